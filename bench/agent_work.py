@@ -33,7 +33,9 @@ Result = dict[str, Any]
 RunTask = Callable[[int, int], Awaitable[object]]
 
 
-def measure_all(system: Cluster, load: Load, agents: int, size: int, seconds: float) -> Iterator[tuple[str, Result]]:
+def measure_all(
+    system: Cluster, load: Load, agents: int, size: int, seconds: float
+) -> Iterator[tuple[str, Result]]:
     """Each row once, on a new cluster. The consumers of the agents come last, because those of JetStream are never idle."""
     ports = ",".join(map(str, system.ports))
     run = partial(load.run, seconds=seconds, pids=system.pids())
@@ -44,7 +46,17 @@ def measure_all(system: Cluster, load: Load, agents: int, size: int, seconds: fl
 
     def ask(pairs: int) -> Result:
         good = system.send_arguments([])[1]
-        return run(f"ask-{system.name}", ports, "agent", agents, pairs, size, seconds, good, system.id_header)
+        return run(
+            f"ask-{system.name}",
+            ports,
+            "agent",
+            agents,
+            pairs,
+            size,
+            seconds,
+            good,
+            system.id_header,
+        )
 
     system.add_mailboxes("m", MANY)
     send(f"m.#{MANY}", WARM_S)
@@ -52,14 +64,23 @@ def measure_all(system: Cluster, load: Load, agents: int, size: int, seconds: fl
     yield "SEND to one", send("m.0", seconds)
     system.add_mailboxes("task", WORKERS, "push")
     system.add_mailboxes("result", len(system.ports), "push")
-    yield "task", asyncio.run(measure_tasks(system.ports, system.pids(), seconds, is_mq9=isinstance(system, Mq9Cluster)))
+    yield (
+        "task",
+        asyncio.run(
+            measure_tasks(
+                system.ports, system.pids(), seconds, is_mq9=isinstance(system, Mq9Cluster)
+            )
+        ),
+    )
     system.add_mailboxes("agent", agents, "pull")
     yield AT_REST, {"percent": 100 * ask(0)["server_s"] / seconds}
     for pairs in (10, agents // 2):
         yield f"exchange, {pairs} pairs", ask(pairs)
 
 
-async def measure_tasks(ports: list[int], pids: list[int], seconds: float, *, is_mq9: bool) -> Result:
+async def measure_tasks(
+    ports: list[int], pids: list[int], seconds: float, *, is_mq9: bool
+) -> Result:
     """Needs the mailboxes `task.N` for the workers, and `result.N` for the caller at each port."""
     urls, numbers = [f"nats://{HOST}:{port}" for port in ports], itertools.count()
 
@@ -112,7 +133,11 @@ async def _jetstream_workers(stack: AsyncExitStack, urls: list[str]) -> RunTask:
     results: dict[int, asyncio.Future[int]] = {}
 
     async def publish(stream: JetStreamContext, subject: str, number: int, value: int) -> None:
-        await stream.publish(f"load.{subject}", b"[%d,%d]" % (number, value), headers={JetStreamCluster.id_header: str(number)})
+        await stream.publish(
+            f"load.{subject}",
+            b"[%d,%d]" % (number, value),
+            headers={JetStreamCluster.id_header: str(number)},
+        )
 
     async def work(stream: JetStreamContext, message: Msg) -> None:
         number, caller = json.loads(message.data)

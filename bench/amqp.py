@@ -69,7 +69,9 @@ class Client:
         self.socket.sendall(b"AMQP\0\0\x09\x01")
         self._reply()
         tune = self.ask(Connection.StartOk(response="\0guest\0guest"), 0)
-        self.socket.sendall(frame.marshal(Connection.TuneOk(tune.channel_max, tune.frame_max, 0), 0))
+        self.socket.sendall(
+            frame.marshal(Connection.TuneOk(tune.channel_max, tune.frame_max, 0), 0)
+        )
         self.ask(Connection.Open(), 0)
         self.ask(Channel.Open())
         self.ask(Confirm.Select())
@@ -126,7 +128,9 @@ class Client:
         self.socket.close()
 
 
-def _transfer(publishers: list[Client], consumer: Client, case: Case, message: bytes, seconds: float) -> int:
+def _transfer(
+    publishers: list[Client], consumer: Client, case: Case, message: bytes, seconds: float
+) -> int:
     """Publish for this time, and wait until everything is confirmed and has arrived. Returns the number of messages."""
     clients = {each.socket: each for each in (*publishers, consumer)}
     until_s = time.perf_counter() + seconds
@@ -135,7 +139,9 @@ def _transfer(publishers: list[Client], consumer: Client, case: Case, message: b
             for publisher in publishers:
                 publisher.fill(message, case.window)
         sent = sum(each.sent for each in publishers)
-        if not any(each.unconfirmed for each in publishers) and (not case.has_consumer or consumer.received >= sent):
+        if not any(each.unconfirmed for each in publishers) and (
+            not case.has_consumer or consumer.received >= sent
+        ):
             return sent
         readable = select.select(list(clients), [], [], SILENCE_S)[0]
         if not readable:
@@ -147,17 +153,26 @@ def _transfer(publishers: list[Client], consumer: Client, case: Case, message: b
 def measure(servers: Servers, case: Case, name: str, seconds: float) -> tuple[float, float, float]:
     """The figures of one line. `name` is new, and names the exchange and the queues."""
     with ExitStack() as stack:
-        owner, *publishers = (stack.enter_context(closing(Client(port))) for port in (servers.ports[0], *servers.ports))
+        owner, *publishers = (
+            stack.enter_context(closing(Client(port)))
+            for port in (servers.ports[0], *servers.ports)
+        )
         queues = [f"{name}.{number}" for number in range(case.queues)]
         owner.ask(Exchange.Declare(exchange=name, exchange_type="fanout", durable=True))
         for queue in queues:
-            owner.ask(Queue.Declare(queue=queue, durable=True, arguments={"x-queue-type": "quorum"}))
+            owner.ask(
+                Queue.Declare(queue=queue, durable=True, arguments={"x-queue-type": "quorum"})
+            )
             owner.ask(Queue.Bind(queue=queue, exchange=name))
         if case.has_consumer:
             owner.ask(Basic.Qos(prefetch_count=PREFETCH))
             owner.ask(Basic.Consume(queue=queues[0]))
         publish = Basic.Publish(exchange=name if case.queues > 1 else "", routing_key=queues[0])
-        parts = publish, ContentHeader(0, len(PAYLOAD), Basic.Properties(delivery_mode=2)), ContentBody(PAYLOAD)
+        parts = (
+            publish,
+            ContentHeader(0, len(PAYLOAD), Basic.Properties(delivery_mode=2)),
+            ContentBody(PAYLOAD),
+        )
         message = b"".join(frame.marshal(part, 1) for part in parts)
         warm = _transfer(publishers, owner, case, message, seconds / 5)
         before = time.perf_counter(), used_s(servers.pids), time.process_time()
@@ -166,25 +181,39 @@ def measure(servers: Servers, case: Case, name: str, seconds: float) -> tuple[fl
         for queue in queues:
             stored = owner.ask(Queue.Delete(queue=queue)).message_count
             if (found := owner.received if case.has_consumer else stored) != sent:
-                raise LoadFailed(f"{case.title}: {sent} messages are confirmed, but the queue had {found}")
-    elapsed_s, servers_s, client_s = ((end - start) / (sent - warm) for start, end in zip(before, after, strict=True))
+                raise LoadFailed(
+                    f"{case.title}: {sent} messages are confirmed, but the queue had {found}"
+                )
+    elapsed_s, servers_s, client_s = (
+        (end - start) / (sent - warm) for start, end in zip(before, after, strict=True)
+    )
     return 1 / elapsed_s, 1e6 * servers_s, 1e6 * client_s
 
 
 def _compare(running: dict[str, Servers], options: argparse.Namespace) -> None:
     for number, case in enumerate(each for each in CASES if options.text in each.title):
         rounds = [
-            {system: measure(servers, case, f"case{number}.{turn}", options.seconds) for system, servers in running.items()}
+            {
+                system: measure(servers, case, f"case{number}.{turn}", options.seconds)
+                for system, servers in running.items()
+            }
             for turn in range(options.rounds)
         ]
         for system in running:
-            per_s, servers_us, client_us = map(median, zip(*(each[system] for each in rounds), strict=True))
-            print(f"{case.title:26}{system:10}{per_s:12,.0f}{servers_us:13.1f}{client_us:12.1f}", flush=True)
+            per_s, servers_us, client_us = map(
+                median, zip(*(each[system] for each in rounds), strict=True)
+            )
+            print(
+                f"{case.title:26}{system:10}{per_s:12,.0f}{servers_us:13.1f}{client_us:12.1f}",
+                flush=True,
+            )
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--nodes", type=int, nargs="+", choices=(1, 3), default=[1, 3])
     parser.add_argument("--seconds", type=float, default=0.8, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
@@ -196,9 +225,14 @@ def main() -> None:
     if "rabbitmq" in systems and not rabbitmq.BINARY.exists():
         parser.error(f"{rabbitmq.MISSING}; or use --only mq9")
     for count in options.nodes:
-        print(f"{f'nodes: {count}':36}{'messages/s':>12}{'servers, µs':>13}{'client, µs':>12}", flush=True)
+        print(
+            f"{f'nodes: {count}':36}{'messages/s':>12}{'servers, µs':>13}{'client, µs':>12}",
+            flush=True,
+        )
         with ExitStack() as stack:
-            _compare({system: stack.enter_context(started(system, count)) for system in systems}, options)
+            _compare(
+                {system: stack.enter_context(started(system, count)) for system in systems}, options
+            )
 
 
 if __name__ == "__main__":

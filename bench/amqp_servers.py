@@ -45,5 +45,8 @@ def _start(system: str, count: int, directory: Path, stack: ExitStack) -> Server
         server = ServerProcess(directory, amqp_port=ports[0], embedding="none").start()
         stack.callback(server.stop)
         return Servers(ports, [server.pid])
-    flags = {name: ["--amqp-port", str(port)] for name, port in zip(broker_names(count), ports, strict=True)}
+    flags = {
+        name: ["--amqp-port", str(port)]
+        for name, port in zip(broker_names(count), ports, strict=True)
+    }
     return Servers(ports, Mq9Cluster(directory, stack, brokers=count, broker_flags=flags).pids())

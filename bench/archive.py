@@ -30,8 +30,20 @@ TOGETHER: Final = 1000
 QUERY_ROWS: Final = 1000
 SETTLED_S: Final = 2 * ARCHIVE_ROUND_S + 1
 WORDS: Final = (
-    "translate", "summarize", "order", "invoice", "agent", "customer", "shipment", "refund", "approve", "reject", "document",
-    "index", "result", "pending",
+    "translate",
+    "summarize",
+    "order",
+    "invoice",
+    "agent",
+    "customer",
+    "shipment",
+    "refund",
+    "approve",
+    "reject",
+    "document",
+    "index",
+    "result",
+    "pending",
 )
 
 
@@ -50,7 +62,9 @@ def random_text(rng: random.Random) -> bytes:
     return base64.b64encode(rng.randbytes(SIZE * 3 // 4))
 
 
-def fill(server: ServerProcess, box: str, messages: int, make: Callable[[random.Random], bytes]) -> None:
+def fill(
+    server: ServerProcess, box: str, messages: int, make: Callable[[random.Random], bytes]
+) -> None:
     """Send messages, 1000 at a time, and wait until they are durable."""
     rng = random.Random(1)
     payloads = [make(rng) for _ in range(20 * TOGETHER)]
@@ -58,7 +72,11 @@ def fill(server: ServerProcess, box: str, messages: int, make: Callable[[random.
     subject = b"$mq9.AI.MSG.SEND." + box.encode()
     for first in range(0, messages, TOGETHER):
         start = first % len(payloads)
-        client.send(b"".join(publication(subject, payload) for payload in payloads[start : start + TOGETHER]))
+        client.send(
+            b"".join(
+                publication(subject, payload) for payload in payloads[start : start + TOGETHER]
+            )
+        )
         info(client, box)
 
 
@@ -103,7 +121,9 @@ def measure_sizes(server: ServerProcess, messages: int) -> None:
             box = f"{name}.{storage}"
             create(server, box, storage)
             fill(server, box, messages, make)
-            size = settle(server, box)[0] if storage == "archive" else info(server.raw(), box)["bytes"]
+            size = (
+                settle(server, box)[0] if storage == "archive" else info(server.raw(), box)["bytes"]
+            )
             rates = [read(server, box, messages) for _ in range(3)]
             print(
                 f"{box}: {size / messages:.1f} bytes per message on the disk, {rates[0]:,.0f} messages/s read, "
@@ -116,7 +136,9 @@ def measure_send(directory: Path, messages: int) -> None:
     """Processor time of a SEND, with and without an archiver that works at the same time."""
     for storage in ("disk", "archive") * 3:
         with tempfile.TemporaryDirectory(dir=directory) as folder:
-            server = ServerProcess(Path(folder), archive_after_s=0, max_mailbox_messages=messages).start()
+            server = ServerProcess(
+                Path(folder), archive_after_s=0, max_mailbox_messages=messages
+            ).start()
             create(server, "box", storage)
             before_s, started_s = cpu_s(server.pid), time.perf_counter()
             fill(server, "box", messages, json_like)
@@ -148,7 +170,8 @@ def measure_latency(directory: Path, messages: int) -> None:
                 times.append(time.monotonic() - started_s)
             times.sort()
             shown = ", ".join(
-                f"{share:.1%}: {times[int(share * (len(times) - 1))] * 1000:.1f} ms" for share in (0.5, 0.99, 0.999, 1)
+                f"{share:.1%}: {times[int(share * (len(times) - 1))] * 1000:.1f} ms"
+                for share in (0.5, 0.99, 0.999, 1)
             )
             print(f"{storage}: SEND to another mailbox, {len(times)} times: {shown}", flush=True)
             server.close_clients()
@@ -168,14 +191,20 @@ def measure_restart(server: ServerProcess, what: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--messages", type=int, default=1_000_000, help="in the archive for the restart")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--messages", type=int, default=1_000_000, help="in the archive for the restart"
+    )
     parser.add_argument("--archive", default="", help="URL of an S3-compatible store")
     options = parser.parse_args()
     print_hardware()
     sample = min(options.messages, 100_000)
     with tempfile.TemporaryDirectory() as folder:
-        server = ServerProcess(Path(folder), archive_after_s=0, archive=options.archive, archive_upload_after_s=0).start()
+        server = ServerProcess(
+            Path(folder), archive_after_s=0, archive=options.archive, archive_upload_after_s=0
+        ).start()
         measure_restart(server, "no messages")
         measure_sizes(server, sample)
         create(server, "large", "archive")

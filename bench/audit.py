@@ -35,7 +35,10 @@ def _measure(load: Load, target: Target, seconds: float) -> Iterator[tuple[str, 
     boxes = [target.fresh() for _ in SENDS]
     for box, (connections, outstanding) in zip(boxes, SENDS, strict=True):
         subject, good = target.send_arguments(box)
-        yield f"SEND {connections}x{outstanding}", run("send", target.port, subject, connections, outstanding, 256, seconds, good)
+        yield (
+            f"SEND {connections}x{outstanding}",
+            run("send", target.port, subject, connections, outstanding, 256, seconds, good),
+        )
     mode, source = target.pull_arguments(boxes[-1])
     for batch in (1, BATCH):
         count = PULLED_MESSAGES if batch > 1 else PULLED_MESSAGES // 10
@@ -46,7 +49,9 @@ def _measure(load: Load, target: Target, seconds: float) -> Iterator[tuple[str, 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=1.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()
@@ -57,7 +62,9 @@ def main() -> None:
         load = Load(directory)
         targets = []
         for name, retention_s in (("off", 0), ("on", 86_400)):
-            server = ServerProcess(directory / name, embedding="none", audit_retention_s=retention_s).start()
+            server = ServerProcess(
+                directory / name, embedding="none", audit_retention_s=retention_s
+            ).start()
             stack.callback(server.stop)
             targets.append(Target(name, server.port, server.raw(), is_mq9=True, pid=server.pid))
         for _ in range(options.rounds):

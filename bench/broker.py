@@ -96,9 +96,19 @@ class Target:
         if self.is_mq9:
             self._must(b"$mq9.AI.MAILBOX.CREATE", {"name": name})
             return name
-        stream = {"name": name, "subjects": [f"load.{name}"], "storage": "file", "retention": "limits"}
+        stream = {
+            "name": name,
+            "subjects": [f"load.{name}"],
+            "storage": "file",
+            "retention": "limits",
+        }
         self._must(f"$JS.API.STREAM.CREATE.{name}".encode(), stream)
-        consumer = {"durable_name": "g", "ack_policy": ack_policy, "deliver_policy": "all", "max_ack_pending": -1}
+        consumer = {
+            "durable_name": "g",
+            "ack_policy": ack_policy,
+            "deliver_policy": "all",
+            "max_ack_pending": -1,
+        }
         body = {"stream_name": name, "config": consumer}
         self._must(f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.g".encode(), body)
         return name
@@ -111,7 +121,12 @@ class Target:
             for number in range(MANY):
                 self._must(b"$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"})
         else:
-            stream = {"name": name, "subjects": [f"load.{name}.*"], "storage": "file", "retention": "limits"}
+            stream = {
+                "name": name,
+                "subjects": [f"load.{name}.*"],
+                "storage": "file",
+                "retention": "limits",
+            }
             self._must(f"$JS.API.STREAM.CREATE.{name}".encode(), stream)
         return name
 
@@ -119,7 +134,12 @@ class Target:
         """A new key-value bucket, whose keys all have a value of about this size; its name."""
         self.boxes += 1
         name = f"bucket{self.boxes}"
-        stream = {"subjects": [f"$KV.{name}.>"], "max_msgs_per_subject": 1, "discard": "new", "allow_direct": True}
+        stream = {
+            "subjects": [f"$KV.{name}.>"],
+            "max_msgs_per_subject": 1,
+            "discard": "new",
+            "allow_direct": True,
+        }
         self._must(f"$JS.API.STREAM.CREATE.KV_{name}".encode(), {"name": f"KV_{name}", **stream})
         for number in range(KEYS):
             self._must(f"$KV.{name}.{number}".encode(), {"x": "x" * max(0, size - 8)})
@@ -128,7 +148,11 @@ class Target:
     def add_consumers(self, name: str) -> None:
         """A consumer for each subject, as mq9 has a group for each mailbox."""
         for number in range(0 if self.is_mq9 else MANY):
-            config = {"durable_name": str(number), "ack_policy": "explicit", "filter_subject": f"load.{name}.{number}"}
+            config = {
+                "durable_name": str(number),
+                "ack_policy": "explicit",
+                "filter_subject": f"load.{name}.{number}",
+            }
             body = {"stream_name": name, "config": config}
             self._must(f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}".encode(), body)
 
@@ -141,7 +165,9 @@ class Target:
 
     def drop(self, name: str) -> None:
         """Take it away with what is in it."""
-        subject = f"$mq9.AI.MAILBOX.REMOVE.{name}" if self.is_mq9 else f"$JS.API.STREAM.DELETE.{name}"
+        subject = (
+            f"$mq9.AI.MAILBOX.REMOVE.{name}" if self.is_mq9 else f"$JS.API.STREAM.DELETE.{name}"
+        )
         self._must(subject.encode(), {})
 
     def _must(self, subject: bytes, body: dict[str, Any]) -> None:
@@ -151,7 +177,11 @@ class Target:
 
     def send_arguments(self, name: str) -> tuple[str, str]:
         """(subject, what a good reply holds) for `load send`."""
-        return (f"$mq9.AI.MSG.SEND.{name}", '"error":""') if self.is_mq9 else (f"load.{name}", '"seq":')
+        return (
+            (f"$mq9.AI.MSG.SEND.{name}", '"error":""')
+            if self.is_mq9
+            else (f"load.{name}", '"seq":')
+        )
 
     def pull_arguments(self, name: str) -> tuple[str, str]:
         """(mode, what to read) for the pulling modes."""
@@ -164,7 +194,9 @@ class Load:
     def __init__(self, directory: Path) -> None:
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
-            raise SystemExit("bench.broker needs a C compiler for its load generator (Debian: apt-get install gcc libc6-dev)")
+            raise SystemExit(
+                "bench.broker needs a C compiler for its load generator (Debian: apt-get install gcc libc6-dev)"
+            )
         self.program = directory / "load"
         subprocess.run([compiler, "-O2", "-o", self.program, HERE / "load.c"], check=True)
 
@@ -173,9 +205,18 @@ class Load:
         env = {**os.environ, "LOAD_PIDS": " ".join(map(str, pids))}
         command = [str(self.program), *map(str, arguments)]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + SETTLE_S, check=False, env=env)
+            done = subprocess.run(
+                command,
+                capture_output=True,
+                text=True,
+                timeout=seconds + SETTLE_S,
+                check=False,
+                env=env,
+            )
         except subprocess.TimeoutExpired as failure:
-            raise LoadFailed(f"{' '.join(command)}: not done after {failure.timeout:.0f} s") from None
+            raise LoadFailed(
+                f"{' '.join(command)}: not done after {failure.timeout:.0f} s"
+            ) from None
         if done.returncode:
             raise LoadFailed(f"{' '.join(command)}: {done.stderr}")
         result: dict[str, Any] = json.loads(done.stdout)
@@ -205,18 +246,24 @@ def _timed(load: Load, target: Target, *arguments: object, seconds: float) -> di
     """One measurement, with the processor time it took the server."""
     before_s = target.cpu_s()
     result = load.run(*arguments, seconds=seconds)
-    result["cpu_s_per_100k"] = round(100_000 * (target.cpu_s() - before_s) / max(1, result["messages"]), 3)
+    result["cpu_s_per_100k"] = round(
+        100_000 * (target.cpu_s() - before_s) / max(1, result["messages"]), 3
+    )
     return result
 
 
-def _cores(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _cores(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every core measurement of one round. The two nats-servers differ in nothing here."""
     for target in targets[:2]:
         arguments = ("core", target.port, "load.core", 1, 50_000, options.size, options.seconds)
         yield "core 1x1", target.name, _timed(load, target, *arguments, seconds=options.seconds)
 
 
-def _sends(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _sends(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every SEND measurement of one round."""
     cases = [(case, False) for case in CASES] + [(case, True) for case in ID_CASES]
     for (connections, outstanding), has_ids in cases:
@@ -224,73 +271,161 @@ def _sends(load: Load, targets: list[Target], options: argparse.Namespace) -> It
             name = target.fresh()
             subject, good = target.send_arguments(name)
             header = [("mq9-msg-id" if target.is_mq9 else "Nats-Msg-Id")] if has_ids else []
-            arguments = ("send", target.port, subject, connections, outstanding, options.size, options.seconds, good, *header)
+            arguments = (
+                "send",
+                target.port,
+                subject,
+                connections,
+                outstanding,
+                options.size,
+                options.seconds,
+                good,
+                *header,
+            )
             case = f"SEND {connections}x{outstanding}{' + id' * has_ids}"
             yield case, target.name, _timed(load, target, *arguments, seconds=options.seconds)
             target.drop(name)
 
 
-def _many(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _many(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every SEND measurement of one round with many mailboxes."""
     for has_ids in (False, True):
         for target in targets:
             name = target.fresh_many()
             subject, good = target.send_arguments(f"{name}.#{MANY}")
             header = [("mq9-msg-id" if target.is_mq9 else "Nats-Msg-Id")] if has_ids else []
-            arguments = ("send", target.port, subject, 64, 16, options.size, options.seconds, good, *header)
+            arguments = (
+                "send",
+                target.port,
+                subject,
+                64,
+                16,
+                options.size,
+                options.seconds,
+                good,
+                *header,
+            )
             case = f"SEND to {MANY:,}{' + id' * has_ids}"
             yield case, target.name, _timed(load, target, *arguments, seconds=options.seconds)
             target.drop_many(name)
 
 
-def _agents(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _agents(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every exchange between agents."""
     for pairs in PAIRS:
         for target in targets:
             name = target.fresh_many()
             target.add_consumers(name)
-            kind, good, header = ("mq9", '"error":""', "mq9-msg-id") if target.is_mq9 else ("jetstream", '"seq":', "Nats-Msg-Id")
-            arguments = (f"ask-{kind}", target.port, name, MANY, pairs, options.size, options.seconds, good, header)
-            yield f"ask, {pairs} pairs", target.name, _timed(load, target, *arguments, seconds=options.seconds)
+            kind, good, header = (
+                ("mq9", '"error":""', "mq9-msg-id")
+                if target.is_mq9
+                else ("jetstream", '"seq":', "Nats-Msg-Id")
+            )
+            arguments = (
+                f"ask-{kind}",
+                target.port,
+                name,
+                MANY,
+                pairs,
+                options.size,
+                options.seconds,
+                good,
+                header,
+            )
+            yield (
+                f"ask, {pairs} pairs",
+                target.name,
+                _timed(load, target, *arguments, seconds=options.seconds),
+            )
             target.drop_many(name)
 
 
-def _pulls(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _pulls(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every FETCH+ACK measurement of one round; what is read is stored just before."""
     for consumers, has_own_acks in PULLS:
         for target in targets:
             name = target.fresh("explicit" if has_own_acks else "all")
             subject, good = target.send_arguments(name)
-            filled = load.run("send", target.port, subject, 8, 256, options.size, options.seconds, good, seconds=options.seconds)
+            filled = load.run(
+                "send",
+                target.port,
+                subject,
+                8,
+                256,
+                options.size,
+                options.seconds,
+                good,
+                seconds=options.seconds,
+            )
             count = min(PULL_MESSAGES, filled["messages"])
             mode, source = target.pull_arguments(name)
             limit_s = 4 * options.seconds
-            arguments = (mode, target.port, source, consumers, BATCH, count, limit_s, *["each"] * has_own_acks)
+            arguments = (
+                mode,
+                target.port,
+                source,
+                consumers,
+                BATCH,
+                count,
+                limit_s,
+                *["each"] * has_own_acks,
+            )
             result = _timed(load, target, *arguments, seconds=limit_s)
             yield f"FETCH+ACK {consumers}{' each' * has_own_acks}", target.name, result
             target.drop(name)
 
 
-def _streams(load: Load, targets: list[Target], options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _streams(
+    load: Load, targets: list[Target], options: argparse.Namespace
+) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """(case, target, result) of every measurement of one round in which mq9 also gets JetStream requests."""
     targets = [replace(target, is_mq9=False) for target in targets]
     for connections, outstanding in STREAM_CASES:
         for target in targets:
-            stream, with_ids, bucket = target.fresh(), target.fresh(), target.fresh_bucket(options.size)
+            stream, with_ids, bucket = (
+                target.fresh(),
+                target.fresh(),
+                target.fresh_bucket(options.size),
+            )
             for kind, subject, size, good, used_up in (
                 ("get", f"$JS.API.DIRECT.GET.KV_{bucket}.$KV.{bucket}.#{KEYS}", 0, "x", ""),
                 ("put", f"$KV.{bucket}.#{KEYS}", options.size, '"seq":', f"KV_{bucket}"),
                 ("publish", f"load.{stream}", options.size, '"seq":', stream),
                 ("pub+id", f"load.{with_ids}", options.size, '"seq":', with_ids),
             ):
-                header, case = ["Nats-Msg-Id"] * (kind == "pub+id"), f"js {kind} {connections}x{outstanding}"
-                arguments = ("send", target.port, subject, connections, outstanding, size, options.seconds, good, *header)
+                header, case = (
+                    ["Nats-Msg-Id"] * (kind == "pub+id"),
+                    f"js {kind} {connections}x{outstanding}",
+                )
+                arguments = (
+                    "send",
+                    target.port,
+                    subject,
+                    connections,
+                    outstanding,
+                    size,
+                    options.seconds,
+                    good,
+                    *header,
+                )
                 if re.search(options.cases, case):
-                    yield case, target.name, _timed(load, target, *arguments, seconds=options.seconds)
+                    yield (
+                        case,
+                        target.name,
+                        _timed(load, target, *arguments, seconds=options.seconds),
+                    )
                 # otherwise messages that still wait for the disk delay the next measurement
                 if used_up:
                     target.drop(used_up)
-    for case, name, result in _pulls(load, targets, options) if re.search(options.cases, "js pull") else ():
+    for case, name, result in (
+        _pulls(load, targets, options) if re.search(options.cases, "js pull") else ()
+    ):
         yield case.replace("FETCH+ACK", "js pull"), name, result
 
 
@@ -298,12 +433,18 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, list[dict[str, A
     """case -> target -> the results of all rounds."""
     results: dict[str, dict[str, list[dict[str, Any]]]] = {}
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+        directory = Path(
+            stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)
+            )
+        )
         load = Load(directory)
         targets = start_targets(stack, directory)
         kinds = (_streams,) if options.only else (_sends, _many, _agents, _pulls, _cores, _streams)
         for _ in range(options.rounds):
-            for case, target, result in chain.from_iterable(kind(load, targets, options) for kind in kinds):
+            for case, target, result in chain.from_iterable(
+                kind(load, targets, options) for kind in kinds
+            ):
                 results.setdefault(case, {}).setdefault(target, []).append(result)
     return results
 
@@ -319,15 +460,26 @@ def _ratio(ours: list[dict[str, Any]], theirs: list[dict[str, Any]] | None) -> s
 
 
 def _report(results: dict[str, dict[str, list[dict[str, Any]]]]) -> None:
-    print("messages/s, median of the rounds (p99 of one request or batch in ms), and mq9 as a multiple of the others;")
+    print(
+        "messages/s, median of the rounds (p99 of one request or batch in ms), and mq9 as a multiple of the others;"
+    )
     print("then processor seconds of the server for 100,000 messages")
     names = ("mq9", "jetstream always", "jetstream default")
-    print(f"{'':18}" + "".join(f"{name:>24}" for name in names) + f"{'/always':>9}{'/default':>9}" + f"{'cpu s/100k':>24}")
+    print(
+        f"{'':18}"
+        + "".join(f"{name:>24}" for name in names)
+        + f"{'/always':>9}{'/default':>9}"
+        + f"{'cpu s/100k':>24}"
+    )
     for case, by_target in results.items():
         cells, ratios, cpu = "", "", []
         for name in names:
             found = by_target.get(name)
-            cell = f"{_median(found, 'rate'):,.0f} ({_median(found, 'p99_us') / 1000:.1f})" if found else "-"
+            cell = (
+                f"{_median(found, 'rate'):,.0f} ({_median(found, 'p99_us') / 1000:.1f})"
+                if found
+                else "-"
+            )
             cells += f"{cell:>24}"
             cpu.append(f"{_median(found, 'cpu_s_per_100k'):.2f}" if found else "-")
             if name != "mq9":
@@ -337,14 +489,26 @@ def _report(results: dict[str, dict[str, list[dict[str, Any]]]]) -> None:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--size", type=int, default=256, help="bytes of a payload")
-    parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
-    parser.add_argument("--only", choices=["js"], help="measure only the cases with JetStream requests to mq9")
-    parser.add_argument("--cases", default="", help="selects among those: a regular expression, such as 'put|1x1$' or 'pull'")
-    parser.add_argument("--json", action="store_true", help="print all results instead of the table")
+    parser.add_argument(
+        "--directory", default=None, help="where the stores are: a directory on the disk to measure"
+    )
+    parser.add_argument(
+        "--only", choices=["js"], help="measure only the cases with JetStream requests to mq9"
+    )
+    parser.add_argument(
+        "--cases",
+        default="",
+        help="selects among those: a regular expression, such as 'put|1x1$' or 'pull'",
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print all results instead of the table"
+    )
     options = parser.parse_args()
     print_hardware(options.directory, is_json=options.json)
     results = measure(options)

@@ -51,7 +51,9 @@ def catch_up(cluster: Mq9Cluster, load: Load, amount: int, size: int) -> dict[st
         "processor s of the broker": round(cpu_s(cluster.pid(name)), 2),
         "processor s of the others": round(sum(map(cpu_s, pids)) - used_s, 2),
         "its store before and after in MB": f"{before / 1e6:.0f} {cluster.stored_bytes(name) / 1e6:.0f}",
-        "the others' stores in MB": " ".join(f"{cluster.stored_bytes(each) / 1e6:.0f}" for each in others),
+        "the others' stores in MB": " ".join(
+            f"{cluster.stored_bytes(each) / 1e6:.0f}" for each in others
+        ),
     }
 
 
@@ -66,7 +68,17 @@ def _write(cluster: Mq9Cluster, load: Load, boxes: list[Box], amount: int, size:
         ports = ",".join(str(box.ports["leader"]) for box in placed)
         subjects, good = cluster.send_arguments(placed)
         try:
-            done = load.run("send", ports, subjects, CONNECTIONS, OUTSTANDING, size, WRITE_S, good, seconds=WRITE_S)
+            done = load.run(
+                "send",
+                ports,
+                subjects,
+                CONNECTIONS,
+                OUTSTANDING,
+                size,
+                WRITE_S,
+                good,
+                seconds=WRITE_S,
+            )
         except LoadFailed as failure:  # a change of leader, which is no reason to begin again
             failures += 1
             _say(str(failure))

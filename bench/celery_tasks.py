@@ -99,7 +99,9 @@ class Site:
     def require(self, count: int) -> None:
         """Wait until this many different tasks have ended, or end the benchmark."""
         if not self.wait_for(count, STEP_S):
-            raise LoadFailed(f"{len(self.ended())} of {count} tasks ended in {STEP_S:.0f} s; the log:\n{self.worker.log}")
+            raise LoadFailed(
+                f"{len(self.ended())} of {count} tasks ended in {STEP_S:.0f} s; the log:\n{self.worker.log}"
+            )
 
     def start_worker(self) -> None:
         self.worker.spawn()
@@ -116,12 +118,23 @@ class Site:
         pids = []
         if self.worker.running:
             children = Path(f"/proc/{self.worker.pid}/task").glob("*/children")
-            pids = [self.worker.pid, *(int(pid) for path in children for pid in path.read_text().split())]
-        return {"sender": time.process_time(), "worker": used_s(pids), "server": used_s([self.server.pid])}
+            pids = [
+                self.worker.pid,
+                *(int(pid) for path in children for pid in path.read_text().split()),
+            ]
+        return {
+            "sender": time.process_time(),
+            "worker": used_s(pids),
+            "server": used_s([self.server.pid]),
+        }
 
     def held(self) -> int:
         """The tasks that Redis keeps for a worker until the visibility timeout."""
-        return 0 if isinstance(self.server, ServerProcess) else int(self.app.backend.client.hlen("unacked"))
+        return (
+            0
+            if isinstance(self.server, ServerProcess)
+            else int(self.app.backend.client.hlen("unacked"))
+        )
 
 
 @contextmanager
@@ -141,7 +154,13 @@ def _measure(site: Site, count: int, step: Callable[[], object]) -> Figures:
     before, start_s = site.used_s(), time.monotonic()
     step()
     rate = count / (time.monotonic() - start_s)
-    return {"tasks/s": rate, **{f"{part} us": (used - before[part]) * 1e6 / count for part, used in site.used_s().items()}}
+    return {
+        "tasks/s": rate,
+        **{
+            f"{part} us": (used - before[part]) * 1e6 / count
+            for part, used in site.used_s().items()
+        },
+    }
 
 
 def _get_all(site: Site, numbers: range) -> None:
@@ -159,10 +178,16 @@ def rates(system: str, count: int) -> dict[str, Figures]:
     """One round of all cases on a new server."""
     with _site(system) as site:
         site.send(0)  # connects, and creates the queue
-        found = {"send": _measure(site, count, lambda: [site.send(number) for number in range(1, count + 1)])}
+        found = {
+            "send": _measure(
+                site, count, lambda: [site.send(number) for number in range(1, count + 1)]
+            )
+        }
         site.start_worker()
         site.require(1)
-        found["work"] = _measure(site, max(1, count + 1 - len(site.ended())), lambda: site.require(count + 1))
+        found["work"] = _measure(
+            site, max(1, count + 1 - len(site.ended())), lambda: site.require(count + 1)
+        )
         found["work"]["sender us"] = 0  # it only reads the journal
         _get_all(site, range(10))  # connects to the backend
         found["results"] = _measure(site, count, lambda: _get_all(site, range(count)))
@@ -189,37 +214,62 @@ def kill(system: str, victim: str, acks: str, wait_s: float) -> Figures:
         complete = site.wait_for(KILL_TASKS, wait_s)
         ended = site.ended()
         different = len(set(ended))
-        counts = {"ended": different, "twice": len(ended) - different, "missing": KILL_TASKS - different}
-        return {**counts, "held": 0 if complete else site.held(), "waited s": time.monotonic() - killed_s}
+        counts = {
+            "ended": different,
+            "twice": len(ended) - different,
+            "missing": KILL_TASKS - different,
+        }
+        return {
+            **counts,
+            "held": 0 if complete else site.held(),
+            "waited s": time.monotonic() - killed_s,
+        }
 
 
 def _median_rates(options: argparse.Namespace) -> Table:
-    rounds = [{system: rates(system, options.tasks) for system in options.systems} for _ in range(options.rounds)]
+    rounds = [
+        {system: rates(system, options.tasks) for system in options.systems}
+        for _ in range(options.rounds)
+    ]
     table: Table = {}
     for system, cases in rounds[0].items():
         for case, figures in cases.items():
-            medians = {name: statistics.median(one[system][case][name] for one in rounds) for name in figures}
+            medians = {
+                name: statistics.median(one[system][case][name] for one in rounds)
+                for name in figures
+            }
             table.setdefault(case, {})[system] = medians
     return table
 
 
 def _kills(options: argparse.Namespace) -> Table:
     return {
-        f"kill {victim}{', acks_late' * (acks == 'late')}": {s: kill(s, victim, acks, options.wait) for s in options.systems}
+        f"kill {victim}{', acks_late' * (acks == 'late')}": {
+            s: kill(s, victim, acks, options.wait) for s in options.systems
+        }
         for victim, acks in KILLS
     }
 
 
 def _print(table: Table) -> None:
-    rows = [(case, system, figures) for case, systems in table.items() for system, figures in systems.items()]
+    rows = [
+        (case, system, figures)
+        for case, systems in table.items()
+        for system, figures in systems.items()
+    ]
     print(f"{'':38}" + "".join(f"{name:>11}" for name in rows[0][2]))
     for case, system, figures in rows:
-        print(f"{case:24}{system:14}" + "".join(f"{value:>11,.0f}" for value in figures.values()), flush=True)
+        print(
+            f"{case:24}{system:14}" + "".join(f"{value:>11,.0f}" for value in figures.values()),
+            flush=True,
+        )
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--tasks", type=int, default=3000, help="for each rate")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--wait", type=float, default=60, help="seconds for the tasks after a kill")

@@ -41,7 +41,10 @@ Worker = Callable[[str], float]  # see `_work`
 async def _work(framework: str, model_url: str, url: str, pipe: Connection) -> None:
     """For each prompt from the pipe, run the agent without mq9, unless it is empty. The reply is the CPU time so far."""
     subject = import_module(f"{_TESTS}.oracle.with_{framework}").Subject
-    async with mq9.connect(url) as client, client.work("agent", subject(_chats.Chat(_SEED), model_url).work):
+    async with (
+        mq9.connect(url) as client,
+        client.work("agent", subject(_chats.Chat(_SEED), model_url).work),
+    ):
         while True:
             if prompt := await asyncio.to_thread(pipe.recv):
                 chat = _chats.Chat(_SEED)
@@ -57,7 +60,9 @@ def _run_worker(*arguments: Any) -> None:
 @contextmanager
 def _python_worker(framework: str, model_url: str, url: str) -> Iterator[Worker]:
     pipe, other_end = multiprocessing.Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=_run_worker, args=(framework, model_url, url, other_end))
+    process = multiprocessing.get_context("spawn").Process(
+        target=_run_worker, args=(framework, model_url, url, other_end)
+    )
     process.start()
     other_end.close()
 
@@ -76,8 +81,17 @@ def _python_worker(framework: str, model_url: str, url: str) -> Iterator[Worker]
 def _node_worker(model_url: str, url: str) -> Iterator[Worker]:
     """It runs in the folder of the built client, which has the packages."""
     folder = import_module("sdk.conformance.test_documents").source("js")
-    command = ["node", "--input-type=module", "--eval", (_HERE / "chats.mjs").read_text(), model_url, url]
-    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    command = [
+        "node",
+        "--input-type=module",
+        "--eval",
+        (_HERE / "chats.mjs").read_text(),
+        model_url,
+        url,
+    ]
+    with subprocess.Popen(
+        command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
 
         def cpu_s(prompt: str) -> float:
             assert process.stdout is not None
@@ -92,22 +106,36 @@ def _node_worker(model_url: str, url: str) -> Iterator[Worker]:
 
 def _prose() -> Iterator[str]:
     """The characters of three conversations, for ever. No turn repeats a sentence, so each compresses like ordinary text."""
-    lines = [line for file in sorted((_HERE / "data/context").glob("*.txt")) for line in file.read_text().splitlines()]
+    lines = [
+        line
+        for file in sorted((_HERE / "data/context").glob("*.txt"))
+        for line in file.read_text().splitlines()
+    ]
     return cycle(" ".join(line.partition(" | ")[2] for line in lines if line.isascii()))
 
 
 async def _stored_bytes(server: MemoryServer, client: mq9.Client, model: Any, _: Worker) -> str:
     text = _prose()
-    model.turn_of = lambda _: _models.Turn("model", ["".join(islice(text, PART_BYTES)) for _ in range(ANSWER_PARTS)], [])
+    model.turn_of = lambda _: _models.Turn(
+        "model", ["".join(islice(text, PART_BYTES)) for _ in range(ANSWER_PARTS)], []
+    )
     session, lines = await client.mailbox_create(), []
     for turn in range(1, 201):
-        await (await client.submit("agent", "".join(islice(text, PROMPT_BYTES)), session=session, context=1024)).result()
+        await (
+            await client.submit(
+                "agent", "".join(islice(text, PROMPT_BYTES)), session=session, context=1024
+            )
+        ).result()
         assert sum(each.role == "user" for each in _chats.items_of(model.requests.pop())) == turn
         if turn in (20, 200):
             server.advance(1)  # the broker packs the last tasks
             text_bytes = turn * (PROMPT_BYTES + ANSWER_PARTS * PART_BYTES)
-            kept, tasks = [(await client.mailbox_info(each)).bytes / text_bytes for each in (session, "agent")]
-            lines.append(f"{turn} turns: session {kept:.2f} + tasks {tasks:.2f} = {kept + tasks:.2f} times the text")
+            kept, tasks = [
+                (await client.mailbox_info(each)).bytes / text_bytes for each in (session, "agent")
+            ]
+            lines.append(
+                f"{turn} turns: session {kept:.2f} + tasks {tasks:.2f} = {kept + tasks:.2f} times the text"
+            )
     return "; ".join(lines)
 
 
@@ -116,10 +144,17 @@ async def _cpu_time(_: MemoryServer, client: mq9.Client, model: Any, worker: Wor
         return await asyncio.to_thread(worker, prompt)
 
     async def measure(count: int) -> tuple[float, float]:
-        names = ["look" if (number + 1) % (TOOL_CALLS // APPROVALS) else "send" for number in range(count)]
-        model.default_plan = _models.plan(*[[(name, str(number))] for number, name in enumerate(names)])
+        names = [
+            "look" if (number + 1) % (TOOL_CALLS // APPROVALS) else "send"
+            for number in range(count)
+        ]
+        model.default_plan = _models.plan(
+            *[[(name, str(number))] for number, name in enumerate(names)]
+        )
         start_s, alone_s = await cpu_s(), await cpu_s("Go.")
-        task = await client.submit("agent", "Go.", session=await client.mailbox_create(), context=1024)
+        task = await client.submit(
+            "agent", "Go.", session=await client.mailbox_create(), context=1024
+        )
         async for part in task.stream(questions=True):
             if part.kind == "question":
                 await task.answer(True, question=part.value)

@@ -89,7 +89,10 @@ class Case:
 
 
 CASES: Final = (
-    *(Case("SEND", connections, outstanding, mailboxes) for connections, outstanding, mailboxes in SENDS),
+    *(
+        Case("SEND", connections, outstanding, mailboxes)
+        for connections, outstanding, mailboxes in SENDS
+    ),
     *(Case("FETCH+ACK", consumers, BATCH, mailboxes) for consumers, mailboxes in PULLS),
 )
 
@@ -133,7 +136,9 @@ class Bench:
 
     def _send(self, case: Case, system: System, place: str, boxes: list[Box]) -> Result:
         wait_for_rest(system.pids(), self.idle[system.name])
-        return self._timed(system, *self._sending(case.connections, case.outstanding, system, place, boxes))
+        return self._timed(
+            system, *self._sending(case.connections, case.outstanding, system, place, boxes)
+        )
 
     def _pull(self, case: Case, system: System, place: str, boxes: list[Box]) -> Result:
         """FETCH+ACK of what is stored just before."""
@@ -144,18 +149,40 @@ class Bench:
         mode, source = system.pull_arguments(boxes)
         wait_for_rest(system.pids(), self.idle[system.name])
         limit_s = 4 * seconds
-        return self._timed(system, mode, _ports(boxes, place), source, case.connections, case.outstanding, count, limit_s)
+        return self._timed(
+            system,
+            mode,
+            _ports(boxes, place),
+            source,
+            case.connections,
+            case.outstanding,
+            count,
+            limit_s,
+        )
 
-    def _sending(self, connections: int, outstanding: int, system: System, place: str, boxes: list[Box]) -> tuple[object, ...]:
+    def _sending(
+        self, connections: int, outstanding: int, system: System, place: str, boxes: list[Box]
+    ) -> tuple[object, ...]:
         subjects, good = system.send_arguments(boxes)
         size, seconds = self._options.size, self._options.seconds
-        return ("send", _ports(boxes, place), subjects, connections, outstanding, size, seconds, good)
+        return (
+            "send",
+            _ports(boxes, place),
+            subjects,
+            connections,
+            outstanding,
+            size,
+            seconds,
+            good,
+        )
 
     def _timed(self, system: System, *arguments: object) -> Result:
         """One measurement, with the processor time it took the system."""
         before_s = used_s(system.pids())
         result = self._load.run(*arguments, seconds=4 * self._options.seconds)
-        result["cpu_s_per_100k"] = round(100_000 * (used_s(system.pids()) - before_s) / max(1, result["messages"]), 3)
+        result["cpu_s_per_100k"] = round(
+            100_000 * (used_s(system.pids()) - before_s) / max(1, result["messages"]), 3
+        )
         return result
 
     # --- Rest -----------------------------------------------------------------------------------------------------------
@@ -179,11 +206,18 @@ def _median(found: list[Result], field: str) -> float:
     return statistics.median(values)
 
 
-def _table(title: str, results: Results, columns: list[str], cell: Callable[[list[Result]], str]) -> None:
+def _table(
+    title: str, results: Results, columns: list[str], cell: Callable[[list[Result]], str]
+) -> None:
     print(f"\n{title}")
     print(f"{'':20}" + "".join(f"{column:>20}" for column in columns))
     for case, by_column in results.items():
-        print(f"{case:20}" + "".join(f"{cell(by_column[each]) if each in by_column else '-':>20}" for each in columns))
+        print(
+            f"{case:20}"
+            + "".join(
+                f"{cell(by_column[each]) if each in by_column else '-':>20}" for each in columns
+            )
+        )
 
 
 def _ratios(results: Results, pairs: list[tuple[str, str]]) -> None:
@@ -192,35 +226,67 @@ def _ratios(results: Results, pairs: list[tuple[str, str]]) -> None:
     for case, by_column in results.items():
         cells = ""
         for pair in pairs:
-            rates = [_median(by_column[column], "rate") if column in by_column else 0.0 for column in pair]
+            rates = [
+                _median(by_column[column], "rate") if column in by_column else 0.0
+                for column in pair
+            ]
             cells += f"{rates[0] / rates[1]:>36.2f}" if all(rates) else f"{'-':>36}"
         print(f"{case:20}{cells}")
 
 
 def _report(results: Results, bench: Bench) -> None:
     columns = [f"{system.name} {place}" for system in bench.systems for place in PLACES]
-    _table("messages/s, median of the rounds", results, columns, lambda found: f"{_median(found, 'rate'):,.0f}")
+    _table(
+        "messages/s, median of the rounds",
+        results,
+        columns,
+        lambda found: f"{_median(found, 'rate'):,.0f}",
+    )
     names = [system.name for system in bench.systems]
-    pairs = [(f"{ours} {place}", f"{theirs} {place}") for place in PLACES for ours, theirs in itertools.pairwise(names)]
+    pairs = [
+        (f"{ours} {place}", f"{theirs} {place}")
+        for place in PLACES
+        for ours, theirs in itertools.pairwise(names)
+    ]
     _ratios(results, [*pairs, *((f"{name} {PLACES[1]}", f"{name} {PLACES[0]}") for name in names)])
     title = "ms of a request or of a batch, p50 / p99"
     latency = ("p50_us", "p99_us")
-    _table(title, results, columns, lambda found: " / ".join(f"{_median(found, each) / 1000:.2f}" for each in latency))
+    _table(
+        title,
+        results,
+        columns,
+        lambda found: " / ".join(f"{_median(found, each) / 1000:.2f}" for each in latency),
+    )
     title = "processor seconds of all processes for 100,000 messages"
     _table(title, results, columns, lambda found: f"{_median(found, 'cpu_s_per_100k'):.2f}")
-    print("\nprocessor seconds a second at rest: " + ", ".join(f"{name} {used:.3f}" for name, used in bench.idle.items()))
+    print(
+        "\nprocessor seconds a second at rest: "
+        + ", ".join(f"{name} {used:.3f}" for name, used in bench.idle.items())
+    )
     for failure in bench.failures:
         print(f"failed, and done again: {failure}")
 
 
 def _report_agents(results: Results, columns: list[str]) -> None:
     def rate_and_cost(found: list[Result]) -> str:
-        cost_us = statistics.median(1e6 * result["server_s"] / max(1, result["messages"]) for result in found)
+        cost_us = statistics.median(
+            1e6 * result["server_s"] / max(1, result["messages"]) for result in found
+        )
         return f"{_median(found, 'rate'):,.0f} ({cost_us:,.0f})"
 
     loads = {row: by_column for row, by_column in results.items() if row != AT_REST}
-    _table("per second (processor µs of all servers for each), medians of the rounds", loads, columns, rate_and_cost)
-    _table("% of a core", {AT_REST: results.get(AT_REST, {})}, columns, lambda found: f"{_median(found, 'percent'):.1f}")
+    _table(
+        "per second (processor µs of all servers for each), medians of the rounds",
+        loads,
+        columns,
+        rate_and_cost,
+    )
+    _table(
+        "% of a core",
+        {AT_REST: results.get(AT_REST, {})},
+        columns,
+        lambda found: f"{_median(found, 'percent'):.1f}",
+    )
     _table("p99 in ms", loads, columns, lambda found: f"{_median(found, 'p99_us') / 1000:.1f}")
     if len(columns) > 1:
         _ratios(loads, [(columns[0], other) for other in columns[1:]])
@@ -235,10 +301,16 @@ def _measure_agents(options: argparse.Namespace) -> dict[str, object]:
     columns = [name for name in CLUSTERS if name.startswith(options.only or "")]
     for name in columns * options.rounds:
         with ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+            directory = Path(
+                stack.enter_context(
+                    tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)
+                )
+            )
             load, system = Load(directory), CLUSTERS[name](directory / "cluster", stack)
             try:
-                for row, result in measure_all(system, load, options.agents, options.size, options.seconds):
+                for row, result in measure_all(
+                    system, load, options.agents, options.size, options.seconds
+                ):
                     results.setdefault(row, {}).setdefault(name, []).append(result)
             except LoadFailed as failure:
                 print(f"{name} lacks the rest of a round: {failure}", file=sys.stderr)
@@ -250,7 +322,11 @@ def _measure_agents(options: argparse.Namespace) -> dict[str, object]:
 def _measure_mailbox(options: argparse.Namespace) -> dict[str, object]:
     results: Results = {}
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+        directory = Path(
+            stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)
+            )
+        )
         load = Load(directory)
         systems: list[System] = []
         if options.only != "jetstream":
@@ -268,10 +344,20 @@ def _measure_mailbox(options: argparse.Namespace) -> dict[str, object]:
 
 def _catch_up(options: argparse.Namespace) -> None:
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+        directory = Path(
+            stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)
+            )
+        )
         load = Load(directory)
-        figures = catch_up(Mq9Cluster(directory / "mq9", stack), load, options.catch_up, options.size)
-    print(json.dumps(figures) if options.json else "\n".join(f"{name}: {value}" for name, value in figures.items()))
+        figures = catch_up(
+            Mq9Cluster(directory / "mq9", stack), load, options.catch_up, options.size
+        )
+    print(
+        json.dumps(figures)
+        if options.json
+        else "\n".join(f"{name}: {value}" for name, value in figures.items())
+    )
 
 
 def end(*_: object) -> None:
@@ -281,16 +367,28 @@ def end(*_: object) -> None:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--part", choices=("agents", "mailbox"), help="measure only this part")
-    parser.add_argument("--agents", type=int, default=MANY, help="on a busy machine, JetStream needs fewer")
+    parser.add_argument(
+        "--agents", type=int, default=MANY, help="on a busy machine, JetStream needs fewer"
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--size", type=int, default=0, help="bytes of a payload (256; with --catch-up 4096)")
+    parser.add_argument(
+        "--size", type=int, default=0, help="bytes of a payload (256; with --catch-up 4096)"
+    )
     parser.add_argument("--only", choices=("mq9", "jetstream"), help="measure one of the two")
-    parser.add_argument("--catch-up", type=int, nargs="?", const=1_000_000_000, metavar="BYTES", help="(1 GB)")
-    parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
-    parser.add_argument("--json", action="store_true", help="print all results instead of the tables")
+    parser.add_argument(
+        "--catch-up", type=int, nargs="?", const=1_000_000_000, metavar="BYTES", help="(1 GB)"
+    )
+    parser.add_argument(
+        "--directory", default=None, help="where the stores are: a directory on the disk to measure"
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print all results instead of the tables"
+    )
     options = parser.parse_args()
     print_hardware(options.directory, is_json=options.json)
     options.size = options.size or (4096 if options.catch_up else 256)

@@ -40,7 +40,12 @@ def fill(client: RawClient, command: str, bodies: Iterator[dict[str, Any]]) -> N
     while run := [*waiting, *islice(bodies, RUN - len(waiting))]:
         waiting.clear()
         sent = {b"%b.%d" % (subject, next(numbers)): body for body in run}
-        client.send(b"".join(publication(b"$mq9.AI." + subject, json.dumps(body).encode(), to) for to, body in sent.items()))
+        client.send(
+            b"".join(
+                publication(b"$mq9.AI." + subject, json.dumps(body).encode(), to)
+                for to, body in sent.items()
+            )
+        )
         for _ in run:
             frame = client.next_frame()
             if frame.json().get("code") == "LIMIT_EXCEEDED":
@@ -56,7 +61,9 @@ def heap_mb(browser: Browser) -> float:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--mailboxes", type=int, default=10_000)
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--polls", type=int, default=86_400 // 5, help="as many as in a day")
@@ -67,8 +74,18 @@ def main() -> None:
         server = ServerProcess(directory, monitor_port=0, embedding="none").start()
         try:
             with closing(server.raw(timeout_s=120)) as client:
-                fill(client, "MAILBOX.CREATE", ({"name": f"box{number}", "public": True} for number in range(options.mailboxes)))
-                agents = ({"name": f"agent{number}", "description": f"translates {number}"} for number in range(options.agents))
+                fill(
+                    client,
+                    "MAILBOX.CREATE",
+                    (
+                        {"name": f"box{number}", "public": True}
+                        for number in range(options.mailboxes)
+                    ),
+                )
+                agents = (
+                    {"name": f"agent{number}", "description": f"translates {number}"}
+                    for number in range(options.agents)
+                )
                 fill(client, "AGENT.REGISTER", agents)
             with start(directory) as browser:
                 times_ms = []
@@ -85,7 +102,9 @@ def main() -> None:
                 before_mb = heap_mb(browser)
                 for _ in range(options.polls // 100):
                     browser.run(POLL % 100)
-                print(f"memory of the page: {before_mb:.2f} MB, after {options.polls} polls {heap_mb(browser):.2f} MB")
+                print(
+                    f"memory of the page: {before_mb:.2f} MB, after {options.polls} polls {heap_mb(browser):.2f} MB"
+                )
         finally:
             server.stop()
 

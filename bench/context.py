@@ -26,7 +26,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.hardware import print_hardware
-from broker_node.mailbox.context.excerpts import FRAME_BYTES, LATEST_SHARE, Excerpt, choose, excerpt_bytes_max
+from broker_node.mailbox.context.excerpts import (
+    FRAME_BYTES,
+    LATEST_SHARE,
+    Excerpt,
+    choose,
+    excerpt_bytes_max,
+)
 from broker_node.registry.embedder import Embedder, make_embedder
 from broker_node.registry.relevance import NEIGHBOUR_WEIGHT, embed, scores, words_of
 from mq9.limits import CONTEXT_MESSAGES_MAX
@@ -64,7 +70,9 @@ METHODS = {
     "common words (BM25)": Method(has_words=True, has_meaning=False),
     "similar meaning": Method(has_words=False, has_meaning=True),
     "words and meaning": Method(has_words=True, has_meaning=True),
-    "and a quarter for the latest": Method(has_words=True, has_meaning=True, latest_share=LATEST_SHARE),
+    "and a quarter for the latest": Method(
+        has_words=True, has_meaning=True, latest_share=LATEST_SHARE
+    ),
     "and neighbours: **the broker**": Method(True, True, LATEST_SHARE, NEIGHBOUR_WEIGHT),
     "the broker without a model": Method(True, False, LATEST_SHARE, NEIGHBOUR_WEIGHT),
 }
@@ -88,9 +96,11 @@ class Test(NamedTuple):
         new = self.words if method.has_words else b"", self.vector if method.has_meaning else b""
         ranked = scores(*new, words, vectors, method.neighbour_weight)
         limited = [min(size, excerpt_bytes_max(budget)) for size in sizes]
-        return len(self.needed.intersection(choose(limited, ranked, budget - FRAME_BYTES, method.latest_share))) / len(
-            self.needed
-        )
+        return len(
+            self.needed.intersection(
+                choose(limited, ranked, budget - FRAME_BYTES, method.latest_share)
+            )
+        ) / len(self.needed)
 
 
 def read_topics(path: Path) -> list[list[Line]]:
@@ -99,17 +109,25 @@ def read_topics(path: Path) -> list[list[Line]]:
     def parse(line: str) -> Line:
         head, _, text = line.partition(" | ")
         to, *labels = head.split()
-        names = {label[0]: [f"{path.stem}.{name}" for name in label[1:].split(",")] for label in labels}
+        names = {
+            label[0]: [f"{path.stem}.{name}" for name in label[1:].split(",")] for label in labels
+        }
         return Line(to, text, "".join(names.get("=", ())), tuple(names.get("<", ())))
 
-    return [[parse(line) for line in topic.splitlines()] for topic in path.read_text(encoding="utf-8").split("\n\n")]
+    return [
+        [parse(line) for line in topic.splitlines()]
+        for topic in path.read_text(encoding="utf-8").split("\n\n")
+    ]
 
 
 def conversations() -> dict[str, list[Line]]:
     """The conversations of the project by their names."""
     topics = {path.stem: read_topics(path) for path in sorted(DATA.glob("*.txt"))}
     mixed = [topic for turn in zip_longest(*topics.values(), fillvalue=[]) for topic in turn]
-    return {name: [line for topic in each for line in topic] for name, each in {**topics, "mixed": mixed}.items()}
+    return {
+        name: [line for topic in each for line in topic]
+        for name, each in {**topics, "mixed": mixed}.items()
+    }
 
 
 def read_locomo(path: Path) -> list[Line]:
@@ -117,10 +135,16 @@ def read_locomo(path: Path) -> list[Line]:
     data = json.loads(path.read_text(encoding="utf-8"))
     parts = takewhile(bool, (data.get(f"session_{number}") for number in count(1)))
     other = {data["speaker_a"]: data["speaker_b"], data["speaker_b"]: data["speaker_a"]}
-    lines = [Line(other[turn["speaker"]].lower(), turn["text"], turn["dia_id"]) for part in parts for turn in part]
+    lines = [
+        Line(other[turn["speaker"]].lower(), turn["text"], turn["dia_id"])
+        for part in parts
+        for turn in part
+    ]
     names = {line.name for line in lines}
     for question in data["qa"]:
-        needs = tuple(name for name in re.findall(r"D\d+:\d+", str(question.get("evidence"))) if name in names)
+        needs = tuple(
+            name for name in re.findall(r"D\d+:\d+", str(question.get("evidence"))) if name in names
+        )
         if needs and question.get("category") != 5:
             lines.append(Line("", question["question"], needs=needs, is_stored=False))
     return lines
@@ -131,12 +155,21 @@ def tests_of(lines: list[Line], embedder: Embedder | None) -> Iterator[Test]:
     earlier: list[tuple[int, bytes, bytes]] = []
     positions: dict[str, int] = {}
     for line in lines:
-        embedded = embed(embedder, line.text if line.needs else "", [line.text] * line.is_stored) if embedder else None
+        embedded = (
+            embed(embedder, line.text if line.needs else "", [line.text] * line.is_stored)
+            if embedder
+            else None
+        )
         if embedder and embedded is None:
-            raise SystemExit("the embedding model does not work: see docs/start/install.md, or use --embedding none")
+            raise SystemExit(
+                "the embedding model does not work: see docs/start/install.md, or use --embedding none"
+            )
         if line.needs:
             yield Test(
-                words_of(line.text), embedded.query if embedded else b"", list(earlier), {positions[n] for n in line.needs}
+                words_of(line.text),
+                embedded.query if embedded else b"",
+                list(earlier),
+                {positions[n] for n in line.needs},
             )
         if line.is_stored:
             positions[line.name] = len(earlier)
@@ -146,14 +179,31 @@ def tests_of(lines: list[Line], embedder: Embedder | None) -> Iterator[Test]:
 
 def print_quality(columns: dict[str, tuple[list[Test], int]]) -> None:
     """`columns`: the tests and the budget, by title."""
-    print("| |", " | ".join(f"{title}, {budget // 1024} KiB" for title, (_, budget) in columns.items()), "|")
+    print(
+        "| |",
+        " | ".join(f"{title}, {budget // 1024} KiB" for title, (_, budget) in columns.items()),
+        "|",
+    )
     print("| --- " * (len(columns) + 1) + "|")
     print("| tests |", " | ".join(str(len(tests)) for tests, _ in columns.values()), "|")
-    sizes = (statistics.mean(sum(each[0] for each in test.earlier) for test in tests) for tests, _ in columns.values())
-    print("| mean size of all earlier messages |", " | ".join(f"{size / 1024:.0f} KiB" for size in sizes), "|")
+    sizes = (
+        statistics.mean(sum(each[0] for each in test.earlier) for test in tests)
+        for tests, _ in columns.values()
+    )
+    print(
+        "| mean size of all earlier messages |",
+        " | ".join(f"{size / 1024:.0f} KiB" for size in sizes),
+        "|",
+    )
     for name, method in METHODS.items():
-        results = ([100 * test.recall(method, budget) for test in tests] for tests, budget in columns.values())
-        cells = (f"{statistics.mean(each):.0f} % +-{statistics.stdev(each) / len(each) ** 0.5:.0f}" for each in results)
+        results = (
+            [100 * test.recall(method, budget) for test in tests]
+            for tests, budget in columns.values()
+        )
+        cells = (
+            f"{statistics.mean(each):.0f} % +-{statistics.stdev(each) / len(each) ** 0.5:.0f}"
+            for each in results
+        )
         print(f"| {name} |", " | ".join(cells), "|")
 
 
@@ -166,10 +216,14 @@ def measure_costs(lines: list[Line], messages: int, embedding: str) -> tuple[flo
 
         def send(session: str, **headers: int) -> tuple[float, float]:
             start_s, start_loop_s = time.process_time(), time.thread_time()
-            reply = client.publish("MSG.SEND.agent", next(texts), header_block(session=session, **headers))
+            reply = client.publish(
+                "MSG.SEND.agent", next(texts), header_block(session=session, **headers)
+            )
             broker.loop.run_until(lambda: bool(client.received))
             assert not client.decode(reply)["error"]
-            return 1000 * (time.process_time() - start_s), 1000 * (time.thread_time() - start_loop_s)
+            return 1000 * (time.process_time() - start_s), 1000 * (
+                time.thread_time() - start_loop_s
+            )
 
         for name in ("agent", "talk", "other"):
             client.command("MAILBOX.CREATE", {"name": name})
@@ -182,24 +236,38 @@ def measure_costs(lines: list[Line], messages: int, embedding: str) -> tuple[flo
         send("talk", context=4096)
         broker.loop.run_until(lambda: not histories.is_embedding)
         ready_s, memory_kib = time.process_time() - start_s, histories.memory.used / 1024
-        total_ms, loop_ms = map(statistics.median, zip(*(send("talk", context=4096) for _ in range(REPEATS)), strict=True))
+        total_ms, loop_ms = map(
+            statistics.median,
+            zip(*(send("talk", context=4096) for _ in range(REPEATS)), strict=True),
+        )
         broker.close()
     return plain_ms, total_ms, loop_ms, ready_s, memory_kib
 
 
 def print_costs(lines: list[Line], embedding: str) -> None:
-    print("\n| messages | model | SEND without context | with 4 KiB | of it in the event loop | first use | memory |")
+    print(
+        "\n| messages | model | SEND without context | with 4 KiB | of it in the event loop | first use | memory |"
+    )
     print("| --- " * 7 + "|")
     for model in dict.fromkeys((embedding, "none")):
         for messages in (100, CONTEXT_MESSAGES_MAX):
-            figures = "{:.2f} ms | {:.1f} ms | {:.1f} ms | {:.2f} s | {:.0f} KiB".format(*measure_costs(lines, messages, model))
+            figures = "{:.2f} ms | {:.1f} ms | {:.1f} ms | {:.2f} s | {:.0f} KiB".format(
+                *measure_costs(lines, messages, model)
+            )
             print(f"| {messages} | {model} | {figures} |")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--embedding", default=Settings().embedding, help="as for the broker")
-    parser.add_argument("--locomo", type=Path, metavar="FOLDER", help="also measure with the conversations of LoCoMo")
+    parser.add_argument(
+        "--locomo",
+        type=Path,
+        metavar="FOLDER",
+        help="also measure with the conversations of LoCoMo",
+    )
     parser.add_argument("--no-costs", action="store_true", help="print only the first table")
     arguments = parser.parse_args()
     print_hardware()
@@ -217,7 +285,11 @@ def main() -> None:
         "mixed": (mixed, 4096),
     }
     if arguments.locomo:
-        public = [test for path in sorted(arguments.locomo.glob("*.json")) for test in tests_of(read_locomo(path), embedder)]
+        public = [
+            test
+            for path in sorted(arguments.locomo.glob("*.json"))
+            for test in tests_of(read_locomo(path), embedder)
+        ]
         columns["LoCoMo"] = public, 4096
     print_quality(columns)
     if not arguments.no_costs:

@@ -28,7 +28,11 @@ from mq9.settings import Settings
 
 DATA = Path(__file__).parent / "data" / "discovery"
 COLLECTIONS = ("metatool", "metatool-multi", "livemcp")
-MODES: dict[str, dict[str, str]] = {"keyword": {"mode": "keyword"}, "semantic": {"mode": "semantic"}, "hybrid": {}}
+MODES: dict[str, dict[str, str]] = {
+    "keyword": {"mode": "keyword"},
+    "semantic": {"mode": "semantic"},
+    "hybrid": {},
+}
 LANGUAGES = ("en", "ar", "de", "es", "hi", "ja", "ko", "ru", "zh")
 RESULTS = 10  # results per query that count
 
@@ -44,14 +48,27 @@ def measure(results: list[str], relevant: list[str]) -> tuple[float, float, floa
     ideal = sum(1 / math.log2(rank + 2) for rank in range(min(RESULTS, len(relevant))))
     gain_sum = sum(gain / math.log2(rank + 2) for rank, gain in enumerate(gains))
     reciprocal_rank = next((1 / (rank + 1) for rank, gain in enumerate(gains) if gain), 0.0)
-    return sum(gains[:1]) / len(relevant), sum(gains[:5]) / len(relevant), reciprocal_rank, gain_sum / ideal
+    return (
+        sum(gains[:1]) / len(relevant),
+        sum(gains[:5]) / len(relevant),
+        reciprocal_rank,
+        gain_sum / ideal,
+    )
 
 
 def summary(results: list[tuple[float, float, float, float]]) -> dict[str, float]:
     count = len(results)
     means = [sum(column) / count for column in zip(*results, strict=True)]
-    standard_error = math.sqrt(sum((result[3] - means[3]) ** 2 for result in results) / max(1, count - 1) / count)
-    return dict(zip(("recall@1", "recall@5", "MRR@10", "nDCG@10", "+-"), (*means, standard_error), strict=True))
+    standard_error = math.sqrt(
+        sum((result[3] - means[3]) ** 2 for result in results) / max(1, count - 1) / count
+    )
+    return dict(
+        zip(
+            ("recall@1", "recall@5", "MRR@10", "nDCG@10", "+-"),
+            (*means, standard_error),
+            strict=True,
+        )
+    )
 
 
 def cards_by_name(cards: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
@@ -96,19 +113,32 @@ def evaluate_language(language: str, settings: Settings) -> dict[str, dict[str, 
     """Translated queries for English cards, English queries for translated cards, and both translated."""
     cards = [card for card in read("cards.jsonl") if card["collection"] == "metatool"]
     translations = {entry["id"]: entry for entry in read("translations.jsonl")}
-    english = [{"query": entry["query"], "relevant": [name]} for name, entry in translations.items()]
+    english = [
+        {"query": entry["query"], "relevant": [name]} for name, entry in translations.items()
+    ]
     if language == "en":
         return {"English": evaluate(cards, english, settings)["hybrid"]}
-    queries = [{"query": entry[language]["query"], "relevant": [name]} for name, entry in translations.items()]
+    queries = [
+        {"query": entry[language]["query"], "relevant": [name]}
+        for name, entry in translations.items()
+    ]
     descriptions = {name: entry[language]["description"] for name, entry in translations.items()}
-    translated = [{**card, "description": descriptions.get(card["id"], card["description"])} for card in cards]
-    pairs = {"queries": (cards, queries), "cards": (translated, english), "both": (translated, queries)}
+    translated = [
+        {**card, "description": descriptions.get(card["id"], card["description"])} for card in cards
+    ]
+    pairs = {
+        "queries": (cards, queries),
+        "cards": (translated, english),
+        "both": (translated, queries),
+    }
     return {name: evaluate(*pair, settings)["hybrid"] for name, pair in pairs.items()}
 
 
 def evaluate_requests(language: str, settings: Settings) -> dict[str, dict[str, float]]:
     """Whether requests find the agents that their English versions find first: requests for one task, and for two."""
-    by_name = cards_by_name([card for card in read("cards.jsonl") if card["collection"] == "metatool"])
+    by_name = cards_by_name(
+        [card for card in read("cards.jsonl") if card["collection"] == "metatool"]
+    )
     local = LocalRegistry(None, settings)
 
     def found(text: str) -> list[str]:
@@ -122,15 +152,21 @@ def evaluate_requests(language: str, settings: Settings) -> dict[str, dict[str, 
         space = "" if language in {"ja", "zh"} else " "
         return {
             "one task": summary([measure(found(text), [agent]) for text, agent in requests]),
-            "two tasks": summary([measure(found(a + space + b), [x, y]) for (a, x), (b, y) in pairs if x != y]),
+            "two tasks": summary(
+                [measure(found(a + space + b), [x, y]) for (a, x), (b, y) in pairs if x != y]
+            ),
         }
     finally:
         local.close()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--embedding", default="minilm", choices=("minilm", "wordllama", "blend", "none"))
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--embedding", default="minilm", choices=("minilm", "wordllama", "blend", "none")
+    )
     parser.add_argument("--pool", default="own", choices=("own", "all"))
     parser.add_argument("--brokers", type=int, default=1)
     parser.add_argument("--json", action="store_true")
@@ -143,17 +179,28 @@ def main() -> None:
         for language in LANGUAGES:
             rows = evaluate_language(language, settings) | evaluate_requests(language, settings)
             for translated, row in rows.items():
-                print(f"{language} {translated:9} nDCG@10 {row['nDCG@10']:.3f}  +- {row['+-']:.3f}", flush=True)
+                print(
+                    f"{language} {translated:9} nDCG@10 {row['nDCG@10']:.3f}  +- {row['+-']:.3f}",
+                    flush=True,
+                )
         return
     report = {}
     for collection in COLLECTIONS:
         own = collection.removesuffix("-multi")
-        pool = cards if options.pool == "all" else [card for card in cards if card["collection"] == own]
+        pool = (
+            cards
+            if options.pool == "all"
+            else [card for card in cards if card["collection"] == own]
+        )
         selected = [query for query in queries if query["collection"] == collection]
         report[collection] = evaluate(pool, selected, settings, options.brokers)
         if not options.json:
             for mode, row in report[collection].items():
-                print(f"{collection:15} {mode:9}" + "".join(f"  {name} {value:.3f}" for name, value in row.items()), flush=True)
+                print(
+                    f"{collection:15} {mode:9}"
+                    + "".join(f"  {name} {value:.3f}" for name, value in row.items()),
+                    flush=True,
+                )
     if options.json:
         print(json.dumps(report, indent=2))
 

@@ -43,7 +43,10 @@ class RandomWords:
         self._rows = np.random.default_rng(1).standard_normal((4096, 384), np.float32)
 
     def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
-        words = ([zlib.crc32(word) % len(self._rows) for word in text.lower().encode().split()] for text in texts)
+        words = (
+            [zlib.crc32(word) % len(self._rows) for word in text.lower().encode().split()]
+            for text in texts
+        )
         return unit(np.stack([self._rows[each].sum(axis=0) for each in words]))
 
     def close(self) -> None:
@@ -64,13 +67,19 @@ def user_with(*grants: str) -> ClientAccess:
 
 def is_same(reply: dict[str, Any], expected: dict[str, Any]) -> bool:
     """Agents with almost the same score may change places."""
-    scores, others = ({agent["name"]: agent["score"] for agent in each["agents"]} for each in (reply, expected))
+    scores, others = (
+        {agent["name"]: agent["score"] for agent in each["agents"]} for each in (reply, expected)
+    )
     is_same_set = (reply["total"], scores.keys()) == (expected["total"], others.keys())
-    return is_same_set and all(math.isclose(score, others[name], abs_tol=SCORE_ERROR) for name, score in scores.items())
+    return is_same_set and all(
+        math.isclose(score, others[name], abs_tol=SCORE_ERROR) for name, score in scores.items()
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--queries", type=int, default=30)
     options = parser.parse_args()
@@ -84,7 +93,11 @@ def main() -> None:
         "*.*.eu": user_with("may receive $agents.*.*.eu"),
         "100 grants": user_with(*(f"may receive $agents.{body['name']}" for body in visible)),
     }
-    users = {"no grants": None, **few, "all but 100": user_with("may receive $agents", "never receive $agents.acme.>")}
+    users = {
+        "no grants": None,
+        **few,
+        "all but 100": user_with("may receive $agents", "never receive $agents.acme.>"),
+    }
     texts = [query["query"] for query in read("queries.jsonl")[::7][: options.queries]]
     whole, part = registry_with(bodies), registry_with(visible)
     for mode in ("list", "keyword", "semantic", "hybrid"):
@@ -97,9 +110,13 @@ def main() -> None:
                 times_ms.append(1000 * (time.process_time() - started_s))
                 if label in few:
                     full = {**query, "limit": VISIBLE, "min_score": 0}
-                    right += is_same(whole.discover(visibility_of(access), **full), part.discover(**full))
+                    right += is_same(
+                        whole.discover(visibility_of(access), **full), part.discover(**full)
+                    )
             checked = f"   {right} of {len(queries)} right" if label in few else ""
-            print(f"{mode:9} {label:12} p50 {statistics.median(times_ms):7.2f} ms   first {times_ms[0]:7.2f} ms{checked}")
+            print(
+                f"{mode:9} {label:12} p50 {statistics.median(times_ms):7.2f} ms   first {times_ms[0]:7.2f} ms{checked}"
+            )
     whole.close()
     part.close()
 

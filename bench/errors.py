@@ -21,7 +21,12 @@ from tests.support.server import ServerProcess
 AT_ONCE: Final = 256
 FULL: Final = 10  # messages in a mailbox that is full
 ACCESS: Final = "anyone may manage, send >\nanyone never send forbidden\n"
-CASES: Final = {"": "box", "MAILBOX_FULL": "full", "MAILBOX_NOT_FOUND": "missing", "FORBIDDEN": "forbidden"}
+CASES: Final = {
+    "": "box",
+    "MAILBOX_FULL": "full",
+    "MAILBOX_NOT_FOUND": "missing",
+    "FORBIDDEN": "forbidden",
+}
 
 
 def flood(client: RawClient, pid: int, mailbox: str, count: int, code: str) -> float:
@@ -29,15 +34,19 @@ def flood(client: RawClient, pid: int, mailbox: str, count: int, code: str) -> f
     before_s = cpu_s(pid)
     for first in range(0, count, AT_ONCE):
         numbers = range(first, first + AT_ONCE)
-        client.send(b"".join([
-            publication(
-                f"$mq9.AI.MSG.SEND.{mailbox}".encode(),
-                b"x" * 256,
-                b"_INBOX.flood.%d" % number,
-                b"NATS/1.0\r\nmq9-msg-id: flood%d\r\n\r\n" % number,
+        client.send(
+            b"".join(
+                [
+                    publication(
+                        f"$mq9.AI.MSG.SEND.{mailbox}".encode(),
+                        b"x" * 256,
+                        b"_INBOX.flood.%d" % number,
+                        b"NATS/1.0\r\nmq9-msg-id: flood%d\r\n\r\n" % number,
+                    )
+                    for number in numbers
+                ]
             )
-            for number in numbers
-        ]))
+        )
         for _ in numbers:
             reply = client.next_frame().json()
             if reply.get("code", "") != code:
@@ -52,7 +61,9 @@ def measure(count: int, access: str) -> dict[str, float]:
         document.write_text(access)
         settings: dict[str, Any] = {"access_file": str(document)} if access else {}
         server = ServerProcess(Path(directory), embedding="none", **settings).start()
-        small = ServerProcess(Path(directory, "small"), embedding="none", max_mailbox_messages=FULL, **settings).start()
+        small = ServerProcess(
+            Path(directory, "small"), embedding="none", max_mailbox_messages=FULL, **settings
+        ).start()
         try:
             found = {}
             for code, mailbox in CASES.items():
@@ -62,7 +73,11 @@ def measure(count: int, access: str) -> dict[str, float]:
                 client = target.raw()
                 client.sub(b"_INBOX.flood.*")
                 if code != "MAILBOX_NOT_FOUND":
-                    client.pub(b"$mq9.AI.MAILBOX.CREATE", b'{"name": "%b"}' % mailbox.encode(), reply=b"_INBOX.flood.new")
+                    client.pub(
+                        b"$mq9.AI.MAILBOX.CREATE",
+                        b'{"name": "%b"}' % mailbox.encode(),
+                        reply=b"_INBOX.flood.new",
+                    )
                     client.next_frame()
                 for _ in range(FULL if target is small else 0):
                     client.pub(b"$mq9.AI.MSG.SEND.full", b"x", reply=b"_INBOX.flood.new")
@@ -76,14 +91,18 @@ def measure(count: int, access: str) -> dict[str, float]:
 
 def main() -> None:
     """Measure, and print a table."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--messages", type=int, default=50_000)
     options = parser.parse_args()
     print_hardware()
     print("| | without access control, µs | with it, µs |\n| --- | --- | --- |")
     columns = [measure(options.messages, ""), measure(options.messages, ACCESS)]
     for name in CASES:
-        print(f"| {name or 'stored'} | {' | '.join(f'{column[name]:.0f}' if name in column else '' for column in columns)} |")
+        print(
+            f"| {name or 'stored'} | {' | '.join(f'{column[name]:.0f}' if name in column else '' for column in columns)} |"
+        )
 
 
 if __name__ == "__main__":

@@ -52,7 +52,9 @@ class SlowNetwork:
         await delivering
 
 
-async def delay(sender: mq9.Client, receiver: mq9.Client, address: str, count: int, pause_s: float) -> str:
+async def delay(
+    sender: mq9.Client, receiver: mq9.Client, address: str, count: int, pause_s: float
+) -> str:
     """From the begin of the SEND until a waiting consumer has the message."""
     await receiver.mailbox_create(address.partition("@")[0])
     times_ms: list[float] = []
@@ -64,14 +66,21 @@ async def delay(sender: mq9.Client, receiver: mq9.Client, address: str, count: i
 
     sending = asyncio.create_task(send())
     while len(times_ms) <= count:
-        messages = await receiver.fetch(address.partition("@")[0], group_name="g", deliver="earliest", hold=True, max_wait_s=5)
+        messages = await receiver.fetch(
+            address.partition("@")[0], group_name="g", deliver="earliest", hold=True, max_wait_s=5
+        )
         times_ms += [1000 * (time.monotonic() - float(message.payload)) for message in messages]
     await sending
     return f"median {statistics.median(times_ms[1:]):.0f} ms, maximum {max(times_ms[1:]):.0f} ms"
 
 
 async def throughput(
-    servers: list[ServerProcess], sender: mq9.Client, receiver: mq9.Client, addresses: list[str], count: int, size: int
+    servers: list[ServerProcess],
+    sender: mq9.Client,
+    receiver: mq9.Client,
+    addresses: list[str],
+    count: int,
+    size: int,
 ) -> str:
     """From the first SEND until the receiver has stored the last message."""
 
@@ -91,7 +100,10 @@ async def throughput(
     while await received() < goal:  # noqa: ASYNC110  # the event is in another process
         await asyncio.sleep(0.02)
     rate = count / (time.monotonic() - start_s)
-    us, eu = (1e6 * (processor_s(server) - before) / count for server, before in zip(servers, used_s, strict=True))
+    us, eu = (
+        1e6 * (processor_s(server) - before) / count
+        for server, before in zip(servers, used_s, strict=True)
+    )
     return f"{rate:,.0f} messages/s, {rate * size / 2**20:.1f} MiB/s; processor time for each: us {us:.0f} µs, eu {eu:.0f} µs"
 
 
@@ -106,22 +118,44 @@ async def run(directory: Path, round_trip_ms: float, count: int) -> None:
     key, user = new_api_key("us")
     (directory / "access").write_text(f"{user}\nus may send >\n")
     common: dict[str, Any] = {"token": TOKEN, "embedding": "none"}
-    eu = ServerProcess(directory / "eu", cluster_name="eu", peers="us", access_file=str(directory / "access"), **common).start()
-    proxy = await asyncio.start_server(SlowNetwork(eu.port, round_trip_ms / 1000).serve, "127.0.0.1", 0)
+    eu = ServerProcess(
+        directory / "eu",
+        cluster_name="eu",
+        peers="us",
+        access_file=str(directory / "access"),
+        **common,
+    ).start()
+    proxy = await asyncio.start_server(
+        SlowNetwork(eu.port, round_trip_ms / 1000).serve, "127.0.0.1", 0
+    )
     peers = f"eu=nats://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
     us = ServerProcess(directory / "us", cluster_name="us", peers=peers, peer_key=key, **common)
     try:
         await asyncio.to_thread(us.start)
-        async with mq9.connect(us.url, token=TOKEN) as here, mq9.connect(eu.url, token=TOKEN) as there:
+        async with (
+            mq9.connect(us.url, token=TOKEN) as here,
+            mq9.connect(eu.url, token=TOKEN) as there,
+        ):
             await delay(here, there, "first@eu", 3, 0.5)  # until the link is open
             measure = partial(throughput, [us, eu])
             print(f"round trip of the link: {round_trip_ms:g} ms")
             print("delay, 5 messages/s:         ", await delay(here, there, "rare@eu", 30, 0.2))
             print("delay, 100 messages/s:       ", await delay(here, there, "often@eu", 300, 0.01))
-            print("1 KiB, one mailbox:          ", await measure(here, there, ["one@eu"], count, 1024))
-            print("1 KiB, from the dialed side: ", await measure(there, here, ["back@us"], count, 1024))
-            print("1 KiB, 100 mailboxes:        ", await measure(here, there, [f"b{n}@eu" for n in range(100)], count, 1024))
-            print("64 KiB, one mailbox:         ", await measure(here, there, ["large@eu"], count // 40, 65_536))
+            print(
+                "1 KiB, one mailbox:          ", await measure(here, there, ["one@eu"], count, 1024)
+            )
+            print(
+                "1 KiB, from the dialed side: ",
+                await measure(there, here, ["back@us"], count, 1024),
+            )
+            print(
+                "1 KiB, 100 mailboxes:        ",
+                await measure(here, there, [f"b{n}@eu" for n in range(100)], count, 1024),
+            )
+            print(
+                "64 KiB, one mailbox:         ",
+                await measure(here, there, ["large@eu"], count // 40, 65_536),
+            )
     finally:
         for server in (us, eu):
             if server.running:
@@ -133,7 +167,9 @@ def main() -> None:
     """Read the options, and run."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--round-trip-ms", type=float, default=80)
-    parser.add_argument("--messages", type=int, default=40_000, help="for each measurement of the throughput")
+    parser.add_argument(
+        "--messages", type=int, default=40_000, help="for each measurement of the throughput"
+    )
     options = parser.parse_args()
     print_hardware()
     with tempfile.TemporaryDirectory() as directory:

@@ -50,7 +50,9 @@ class Broker:
     """The broker of one part."""
 
     def __init__(self, directory: Path, load: Load, stack: ExitStack) -> None:
-        self.server = ServerProcess(directory, embedding="none", max_mailbox_messages=10_000_000, max_mailboxes=2_000_000).start()
+        self.server = ServerProcess(
+            directory, embedding="none", max_mailbox_messages=10_000_000, max_mailboxes=2_000_000
+        ).start()
         stack.callback(self.server.stop)
         self.client = self.server.raw()
         self._load = load
@@ -83,7 +85,9 @@ class Broker:
     def measure(self, count: int, mailbox: str, size: int = 256) -> Row:
         """The figures of SEND and FETCH+ACK with this mailbox."""
         sent, send_us = self._send(mailbox, size, SECONDS)
-        _, pull_us = self._timed("mq9", self.server.port, mailbox, 1, BATCH, min(sent, PULLED_MAX), 10 * SECONDS)
+        _, pull_us = self._timed(
+            "mq9", self.server.port, mailbox, 1, BATCH, min(sent, PULLED_MAX), 10 * SECONDS
+        )
         memory_mb = _memory_mb(self.server.pid)
         self.client.close()
         self.server.stop()
@@ -95,7 +99,16 @@ class Broker:
 
     def _send(self, mailbox: str, size: int, seconds: float) -> tuple[int, float]:
         outstanding = max(1, min(256, OUTSTANDING_BYTES // size))
-        return self._timed("send", self.server.port, f"$mq9.AI.MSG.SEND.{mailbox}", 1, outstanding, size, seconds, '"error":""')
+        return self._timed(
+            "send",
+            self.server.port,
+            f"$mq9.AI.MSG.SEND.{mailbox}",
+            1,
+            outstanding,
+            size,
+            seconds,
+            '"error":""',
+        )
 
     def _timed(self, *arguments: object) -> tuple[int, float]:
         """Run the load. Returns the number of messages, and the processor time of each one in microseconds."""
@@ -132,7 +145,9 @@ def _messages(broker: Broker, scale: float) -> Iterator[Row]:
 def _mailboxes(broker: Broker, scale: float) -> Iterator[Row]:
     created = 0
     for count in _steps(1_000_000, scale):
-        broker.create("$mq9.AI.MAILBOX.CREATE", ({"name": f"box{number}"} for number in range(created, count)))
+        broker.create(
+            "$mq9.AI.MAILBOX.CREATE", ({"name": f"box{number}"} for number in range(created, count))
+        )
         created = count
         yield broker.measure(count, f"box{count // 2}")
 
@@ -142,7 +157,10 @@ def _groups(broker: Broker, scale: float) -> Iterator[Row]:
     broker.create("$mq9.AI.MAILBOX.CREATE", [{"name": "box"}])
     created = 0
     for count in _steps(900, scale):
-        requests = ({"group_name": f"group{number}", "config": {"max_wait_ms": 0}} for number in range(created, count))
+        requests = (
+            {"group_name": f"group{number}", "config": {"max_wait_ms": 0}}
+            for number in range(created, count)
+        )
         broker.create("$mq9.AI.MSG.FETCH.box", requests)
         created = count
         yield broker.measure(count, "box")
@@ -166,7 +184,8 @@ def _agents(broker: Broker, scale: float) -> Iterator[Row]:
     created = 0
     for count in _steps(100_000, scale):
         agents = (
-            {"name": f"agent{number}", "payload": f"Answers questions about topic {number}"} for number in range(created, count)
+            {"name": f"agent{number}", "payload": f"Answers questions about topic {number}"}
+            for number in range(created, count)
         )
         broker.create("$mq9.AI.AGENT.REGISTER", agents)
         created = count
@@ -203,19 +222,25 @@ def _plot(results: dict[str, list[Row]], path: Path) -> None:
 
 def main() -> None:
     """Measure, and print a table in Markdown."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--only", choices=PARTS, action="append")
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--plot", type=Path)
     options = parser.parse_args()
     print_hardware()
     results: dict[str, list[Row]] = {}
-    print("| | | SEND, µs | FETCH+ACK, µs | memory, MB | start, s |\n| --- | --- | --- | --- | --- | --- |")
+    print(
+        "| | | SEND, µs | FETCH+ACK, µs | memory, MB | start, s |\n| --- | --- | --- | --- | --- | --- |"
+    )
     for name in options.only or PARTS:
         results[name] = []
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
-            for row in PARTS[name](Broker(directory / "data", Load(directory), stack), options.scale):
+            for row in PARTS[name](
+                Broker(directory / "data", Load(directory), stack), options.scale
+            ):
                 results[name].append(row)
                 cells = f"{row.send_us:.1f} | {row.pull_us:.1f} | {row.memory_mb:.0f} | {row.start_s:.1f}"
                 print(f"| {name} | {row.size:,} | {cells} |", flush=True)

@@ -36,7 +36,12 @@ RUNS: Final = 3
 AT_ONCE: Final = 100
 PAYLOAD: Final = b"x" * 256
 CONSUMED_MAX: Final = 20_000
-ROWS: Final = ("send, one at a time", f"send, {AT_ONCE} at once", "consume", f"tasks, {OPEN_TASKS} at once")
+ROWS: Final = (
+    "send, one at a time",
+    f"send, {AT_ONCE} at once",
+    "consume",
+    f"tasks, {OPEN_TASKS} at once",
+)
 
 
 class Sender:
@@ -54,7 +59,9 @@ class Sender:
                 return await self._repeat(lambda _: client.send("m.0", PAYLOAD), at_once)
         async with await nats.connect(url) as connection:
             publish, header = connection.jetstream().publish, JetStreamCluster.id_header
-            return await self._repeat(lambda number: publish("load.m.0", PAYLOAD, headers={header: str(number)}), at_once)
+            return await self._repeat(
+                lambda number: publish("load.m.0", PAYLOAD, headers={header: str(number)}), at_once
+            )
 
     async def _repeat(self, send: Callable[[int], Awaitable[object]], at_once: int) -> float:
         before, started_s = self.count, time.monotonic()
@@ -70,7 +77,11 @@ class Sender:
 
 def measure(ports: list[int], seconds: float, *, is_mq9: bool) -> Iterator[float]:
     """The rate of each of ROWS."""
-    for name, count, readers in (("m", 1, ""), ("task", WORKERS, "push"), ("result", len(ports), "push")):
+    for name, count, readers in (
+        ("m", 1, ""),
+        ("task", WORKERS, "push"),
+        ("result", len(ports), "push"),
+    ):
         if is_mq9:
             add_mailboxes(ports, name, count)
         else:
@@ -82,27 +93,43 @@ def measure(ports: list[int], seconds: float, *, is_mq9: bool) -> Iterator[float
     consume, name = (consume_mq9, "m.0") if is_mq9 else (consume_jetstream, "m")
     # nats-py would wait for the rest of a batch
     count = min(CONSUMED_MAX, sender.count // BATCH * BATCH)
-    yield mean(count / asyncio.run(consume(url, name, f"group{run}", count)) for run, url in enumerate(urls))
+    yield mean(
+        count / asyncio.run(consume(url, name, f"group{run}", count))
+        for run, url in enumerate(urls)
+    )
     yield asyncio.run(measure_tasks(ports, [], RUNS * seconds, is_mq9=is_mq9))["rate"]
 
 
 def _print_rows(place: str, rates: dict[str, list[float]]) -> None:
     for number, row in enumerate(ROWS):
-        print(f"| {place}: {row} |", *(f"{rates[name][number]:,.0f} |" for name in CLUSTERS), flush=True)
+        print(
+            f"| {place}: {row} |",
+            *(f"{rates[name][number]:,.0f} |" for name in CLUSTERS),
+            flush=True,
+        )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=1.0, help="of one run")
-    parser.add_argument("--directory", help="where the stores are: a directory on the disk to measure")
+    parser.add_argument(
+        "--directory", help="where the stores are: a directory on the disk to measure"
+    )
     options = parser.parse_args()
     print_hardware(options.directory)
     signal.signal(signal.SIGTERM, end)
-    print("| per second | mq9 | JetStream default | JetStream `always` |\n| --- | --- | --- | --- |")
+    print(
+        "| per second | mq9 | JetStream default | JetStream `always` |\n| --- | --- | --- | --- |"
+    )
     with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory) as directory:
         with ExitStack() as stack:
             targets = start_targets(stack, Path(directory))
-            rates = {each.name: list(measure([each.port], options.seconds, is_mq9=each.is_mq9)) for each in targets}
+            rates = {
+                each.name: list(measure([each.port], options.seconds, is_mq9=each.is_mq9))
+                for each in targets
+            }
         _print_rows("server", rates)
         for name, start in CLUSTERS.items():
             with ExitStack() as stack:

@@ -24,7 +24,13 @@ cluster {{ name: bench, listen: "{host}:{port}", routes: [{routes}] }}
 
 
 def _add_stream(ports: list[int], name: str, subject: str) -> None:
-    stream = {"name": name, "subjects": [subject], "storage": "file", "retention": "limits", "num_replicas": len(ports)}
+    stream = {
+        "name": name,
+        "subjects": [subject],
+        "storage": "file",
+        "retention": "limits",
+        "num_replicas": len(ports),
+    }
     create_all(ports[0], [(f"$JS.API.STREAM.CREATE.{name}", stream)])
 
 
@@ -33,10 +39,19 @@ def add_subjects(ports: list[int], name: str, count: int, readers: str) -> None:
     _add_stream(ports, name, f"load.{name}.*")
     requests = []
     for number in range(count if readers else 0):
-        config = {"durable_name": str(number), "ack_policy": "explicit", "filter_subject": f"load.{name}.{number}"}
+        config = {
+            "durable_name": str(number),
+            "ack_policy": "explicit",
+            "filter_subject": f"load.{name}.{number}",
+        }
         if readers == "push":
             config["deliver_subject"] = f"push.{name}.{number}"
-        requests.append((f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}", {"stream_name": name, "config": config}))
+        requests.append(
+            (
+                f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}",
+                {"stream_name": name, "config": config},
+            )
+        )
     create_all(ports[0], requests)
     time.sleep(1)  # nothing reports when the other servers know the subjects of the new consumers
 
@@ -57,7 +72,11 @@ class JetStreamCluster:
             folder.mkdir(parents=True)
             urls = ", ".join(f'"nats-route://{HOST}:{other}"' for other in routes.values())
             config = folder / "nats.conf"
-            config.write_text(CONFIG.format(name=name, folder=folder, host=HOST, port=port, routes=urls, sync=sync))
+            config.write_text(
+                CONFIG.format(
+                    name=name, folder=folder, host=HOST, port=port, routes=urls, sync=sync
+                )
+            )
             self._servers[name] = NatsServer(folder, "-c", str(config)).start()
             stack.callback(self._servers[name].stop)
             # a stop with 1,000 consumers takes long
@@ -71,7 +90,10 @@ class JetStreamCluster:
         made = []
         for number in range(count):
             self._made += 1
-            name, leader = f"box{self._made}", NODES[(self._made if count == 1 else number) % len(NODES)]
+            name, leader = (
+                f"box{self._made}",
+                NODES[(self._made if count == 1 else number) % len(NODES)],
+            )
             _add_stream(self.ports, name, f"load.{name}")
             self._lead(f"STREAM.INFO.{name}", f"STREAM.LEADER.STEPDOWN.{name}", leader)
             made.append(Box(name, self._ports(leader)))
@@ -93,13 +115,22 @@ class JetStreamCluster:
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         for box in boxes:
-            config = {"durable_name": "g", "ack_policy": "all", "deliver_policy": "all", "max_ack_pending": -1}
+            config = {
+                "durable_name": "g",
+                "ack_policy": "all",
+                "deliver_policy": "all",
+                "max_ack_pending": -1,
+            }
             body = {"stream_name": box.name, "config": config}
-            leader = next(name for name, server in self._servers.items() if server.port == box.ports["leader"])
+            leader = next(
+                name for name, server in self._servers.items() if server.port == box.ports["leader"]
+            )
             for _ in attempts(f"a consumer of {box.name}"):
                 if self._ask(f"CONSUMER.DURABLE.CREATE.{box.name}.g", body) is not None:
                     break
-            self._lead(f"CONSUMER.INFO.{box.name}.g", f"CONSUMER.LEADER.STEPDOWN.{box.name}.g", leader)
+            self._lead(
+                f"CONSUMER.INFO.{box.name}.g", f"CONSUMER.LEADER.STEPDOWN.{box.name}.g", leader
+            )
         return boxes
 
     def drop(self, boxes: list[Box]) -> None:
@@ -114,7 +145,9 @@ class JetStreamCluster:
 
     def _ports(self, leader: str) -> dict[str, int]:
         other = NODES[(NODES.index(leader) + 1) % len(NODES)]
-        return dict(zip(PLACES, (self._servers[leader].port, self._servers[other].port), strict=True))
+        return dict(
+            zip(PLACES, (self._servers[leader].port, self._servers[other].port), strict=True)
+        )
 
     def _lead(self, info: str, step_down: str, leader: str) -> None:
         """Have `leader` lead, and wait until its followers have what it has."""
@@ -124,7 +157,11 @@ class JetStreamCluster:
                 for _ in attempts(leader, STEP_S):
                     state = (self._ask(info, {}) or {}).get("cluster", {})
                     followers = state.get("replicas", ())
-                    if state.get("leader") == leader and len(followers) == 2 and all(each["current"] for each in followers):
+                    if (
+                        state.get("leader") == leader
+                        and len(followers) == 2
+                        and all(each["current"] for each in followers)
+                    ):
                         return
             except LoadFailed:
                 continue

@@ -30,13 +30,19 @@ class LocalRegistry:
     There is no event loop: the thread that waits for a result executes the callbacks.
     """
 
-    def __init__(self, path: Path | None, settings: Settings, make_embedder: MakeEmbedder | None = None) -> None:
+    def __init__(
+        self, path: Path | None, settings: Settings, make_embedder: MakeEmbedder | None = None
+    ) -> None:
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self.clock = SystemClock()
         self.store = MemoryStore() if path is None else LmdbStore(path, reserve_bytes=0)
-        self.commit = GroupCommit(self.store, self.clock, call_soon=self._calls.put, call_soon_threadsafe=self._calls.put)
+        self.commit = GroupCommit(
+            self.store, self.clock, call_soon=self._calls.put, call_soon_threadsafe=self._calls.put
+        )
         host = RegistryHost(make_embedder=make_embedder)
-        self.registry = Registry(self.store, self.commit, self.clock, settings, self._calls.put, host)
+        self.registry = Registry(
+            self.store, self.commit, self.clock, settings, self._calls.put, host
+        )
         self.registry.start()
 
     def close(self) -> None:

@@ -81,22 +81,42 @@ class Client:
     """A connection to the next broker. One with a `mailbox` of its own may have moved to its leader."""
 
     def __init__(self, load: Load, mailbox: bytes = b"") -> None:
-        member = load.cluster.leader_of(mailbox) if mailbox and load.has_moved else next(load.members)
+        member = (
+            load.cluster.leader_of(mailbox) if mailbox and load.has_moved else next(load.members)
+        )
         # like generated ids, which get no identity row
         self._name = b"1%022x" % load.random.getrandbits(88)
         self._requests, self._ids = itertools.count(), itertools.count(1)
         self._handlers: dict[bytes, Handler] = {}
         self.socket = Socket(load.cluster, member, self._on_data)
-        self.socket.send(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\nSUB _INBOX.%b.* 1\r\n' % self._name)
+        self.socket.send(
+            b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\nSUB _INBOX.%b.* 1\r\n'
+            % self._name
+        )
 
-    def request(self, command: bytes, body: bytes, on_reply: Handler = _ignore, header: bytes = b"") -> None:
+    def request(
+        self, command: bytes, body: bytes, on_reply: Handler = _ignore, header: bytes = b""
+    ) -> None:
         inbox = b"_INBOX.%b.%d" % (self._name, next(self._requests))
         self._handlers[inbox] = on_reply
-        verb, sizes = (b"HPUB", b"%d %d" % (len(header), len(header) + len(body))) if header else (b"PUB", b"%d" % len(body))
-        self.socket.send(b"%b $mq9.AI.%b %b %b\r\n%b%b\r\n" % (verb, command, inbox, sizes, header, body))
+        verb, sizes = (
+            (b"HPUB", b"%d %d" % (len(header), len(header) + len(body)))
+            if header
+            else (b"PUB", b"%d" % len(body))
+        )
+        self.socket.send(
+            b"%b $mq9.AI.%b %b %b\r\n%b%b\r\n" % (verb, command, inbox, sizes, header, body)
+        )
 
-    def request_with_id(self, command: bytes, body: bytes, on_reply: Handler = _ignore, lines: bytes = b"") -> None:
-        self.request(command, body, on_reply, b"NATS/1.0\r\nmq9-msg-id: %b%08x\r\n%b\r\n" % (self._name, next(self._ids), lines))
+    def request_with_id(
+        self, command: bytes, body: bytes, on_reply: Handler = _ignore, lines: bytes = b""
+    ) -> None:
+        self.request(
+            command,
+            body,
+            on_reply,
+            b"NATS/1.0\r\nmq9-msg-id: %b%08x\r\n%b\r\n" % (self._name, next(self._ids), lines),
+        )
 
     def fetch(self, mailbox: bytes, config: bytes, on_message: Handler) -> None:
         """Repeat the request whenever it ends without a message."""
@@ -107,7 +127,11 @@ class Client:
             else:
                 self.fetch(mailbox, config, on_message)
 
-        self.request(b"MSG.FETCH." + mailbox, b'{"group_name":"default","deliver":"earliest","config":%b}' % config, on_reply)
+        self.request(
+            b"MSG.FETCH." + mailbox,
+            b'{"group_name":"default","deliver":"earliest","config":%b}' % config,
+            on_reply,
+        )
 
     def _on_data(self, data: bytes) -> None:
         at = 0
@@ -121,15 +145,23 @@ class Client:
                 end = at + int(words.pop())
                 body_at = at + (int(words.pop()) if verb == b"HMSG" else 0)
                 reply, at = Reply(b"".join(words[2:]), data[at:body_at], data[body_at:end]), end + 2
-                if reply.body.startswith(b'{"error":"') and not reply.body.startswith(b'{"error":""'):
+                if reply.body.startswith(b'{"error":"') and not reply.body.startswith(
+                    b'{"error":""'
+                ):
                     raise RuntimeError(reply.body.decode())
-                (self._handlers[words[0]] if reply.outcome_subject else self._handlers.pop(words[0]))(reply)
+                (
+                    self._handlers[words[0]]
+                    if reply.outcome_subject
+                    else self._handlers.pop(words[0])
+                )(reply)
 
 
 def start_sends(mailboxes: int, load: Load) -> None:
     def send(client: Client, reply: Reply | None = None) -> None:
         load.completed += reply is not None
-        client.request_with_id(b"MSG.SEND.m.%d" % load.random.randrange(mailboxes), PAYLOAD, partial(send, client))
+        client.request_with_id(
+            b"MSG.SEND.m.%d" % load.random.randrange(mailboxes), PAYLOAD, partial(send, client)
+        )
 
     for client in [Client(load) for _ in range(64)] * 16:
         send(client)
@@ -158,7 +190,10 @@ class Agent:
             self._client.socket.send(b"PUB %b 0\r\n\r\n" % message.outcome_subject)
         else:
             msg_id = json.loads(message.body)["messages"][0]["msg_id"]
-            body = b'{"group_name":"default","mail_address":"%b","msg_id":%d}' % (self._mailbox, msg_id)
+            body = b'{"group_name":"default","mail_address":"%b","msg_id":%d}' % (
+                self._mailbox,
+                msg_id,
+            )
             self._client.request(b"MSG.ACK." + self._mailbox, body)
             self._fetch()
 
@@ -177,17 +212,27 @@ def start_tasks(load: Load) -> None:
     def submit(caller: Client, result: Reply | None = None) -> None:
         load.completed += result is not None and b'"completed"' in result.body
         mailbox = next(mailboxes)
-        caller.request_with_id(b"MSG.SEND." + mailbox, b"1", partial(wait, caller, mailbox), b"mq9-task: new\r\n")
+        caller.request_with_id(
+            b"MSG.SEND." + mailbox, b"1", partial(wait, caller, mailbox), b"mq9-task: new\r\n"
+        )
 
     def wait(caller: Client, mailbox: bytes, reply: Reply) -> None:
         command = b"TASK.GET.%b.%b" % (mailbox, json.loads(reply.body)["task"].encode())
-        caller.request(command, b'{"after":9007199254740992,"limit":0,"max_wait_ms":30000}', partial(submit, caller))
+        caller.request(
+            command,
+            b'{"after":9007199254740992,"limit":0,"max_wait_ms":30000}',
+            partial(submit, caller),
+        )
 
     def work(writer: Client, mailbox: bytes, message: Reply) -> None:
-        body = b'{"state":"completed","result":2,"fence":"%b","ack_wait_ms":30000}' % message.value(b"mq9-fence")
+        body = b'{"state":"completed","result":2,"fence":"%b","ack_wait_ms":30000}' % message.value(
+            b"mq9-fence"
+        )
         writer.request_with_id(b"TASK.UPDATE.%b.%b" % (mailbox, message.value(b"mq9-task")), body)
 
-    config = b'{"window":8,"num_msgs":8,"max_wait_ms":5000,"fence":true,"hold":true,"ack_wait_ms":30000}'
+    config = (
+        b'{"window":8,"num_msgs":8,"max_wait_ms":5000,"fence":true,"hold":true,"ack_wait_ms":30000}'
+    )
     for number in range(WORKERS):
         mailbox, host = next(mailboxes), number % len(readers)
         if load.has_moved:  # one connection to each broker, as without a move
@@ -209,14 +254,19 @@ WORKLOADS: Final = {
     "send-1": Workload(partial(start_sends, 1), 20_000, 25e-6),
     **{
         f"{name}-{pairs}": Workload(partial(start_exchanges, config, pairs), operations)
-        for name, config in {"fetch": b'{"num_msgs":1,"max_wait_ms":25000}', "window": b'{"window":8}'}.items()
+        for name, config in {
+            "fetch": b'{"num_msgs":1,"max_wait_ms":25000}',
+            "window": b'{"window":8}',
+        }.items()
         for pairs, operations in ((10, 1000), (500, 3000))
     },
     "tasks": Workload(start_tasks),
 }
 
 
-async def measure(workload: Workload, brokers: int, slots: int, profile: cProfile.Profile | None = None) -> dict[str, float]:
+async def measure(
+    workload: Workload, brokers: int, slots: int, profile: cProfile.Profile | None = None
+) -> dict[str, float]:
     """The counts for one operation."""
     with tempfile.TemporaryDirectory(prefix="mq9-bench-") as directory:
         cluster = LockstepCluster(Path(directory), brokers, slots)
@@ -231,30 +281,49 @@ async def measure(workload: Workload, brokers: int, slots: int, profile: cProfil
             gc.collect()
             before, load.completed, cluster.profile = cluster.counts(), 0, profile
             load.run(workload.operations, workload.operation_s)
-            return {name: (count - before[name]) / load.completed for name, count in cluster.counts().items()}
+            return {
+                name: (count - before[name]) / load.completed
+                for name, count in cluster.counts().items()
+            }
         finally:
             cluster.close()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--brokers", type=int, nargs="+", default=[3, 6, 12], choices=range(3, 257), metavar="N")
-    parser.add_argument("--workloads", nargs="+", default=list(WORKLOADS), choices=WORKLOADS, metavar="NAME")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--brokers", type=int, nargs="+", default=[3, 6, 12], choices=range(3, 257), metavar="N"
+    )
+    parser.add_argument(
+        "--workloads", nargs="+", default=list(WORKLOADS), choices=WORKLOADS, metavar="NAME"
+    )
     parser.add_argument("--slots", type=int, default=SLOTS, help="at least one for each broker")
     parser.add_argument("--operations", type=int, help="in each measurement")
-    parser.add_argument("--profile", metavar="FILE", help="write a profile of the brokers, and print its top")
-    parser.add_argument("--moved", action="store_true", help="connect agents and workers to the leaders of their mailboxes")
+    parser.add_argument(
+        "--profile", metavar="FILE", help="write a profile of the brokers, and print its top"
+    )
+    parser.add_argument(
+        "--moved",
+        action="store_true",
+        help="connect agents and workers to the leaders of their mailboxes",
+    )
     options = parser.parse_args()
     print_hardware()
     profile = cProfile.Profile() if options.profile else None
     gc.set_threshold(*program._THRESHOLDS)  # noqa: SLF001  # as in a real broker
     gc.callbacks.append(program.ShortCollections())
     for row, (name, brokers) in enumerate(itertools.product(options.workloads, options.brokers)):
-        workload = WORKLOADS[name]._replace(operations=options.operations or WORKLOADS[name].operations, has_moved=options.moved)
+        workload = WORKLOADS[name]._replace(
+            operations=options.operations or WORKLOADS[name].operations, has_moved=options.moved
+        )
         counts = asyncio.run(measure(workload, brokers, max(options.slots, brokers), profile))
         if not row:
             print(f"{'for each':12}brokers", *(f"{title:>14}" for title in counts))
-        print(f"{name:12}{brokers:7}", *(f"{count:14,.2f}" for count in counts.values()), flush=True)
+        print(
+            f"{name:12}{brokers:7}", *(f"{count:14,.2f}" for count in counts.values()), flush=True
+        )
     if profile is not None:
         profile.dump_stats(options.profile)
         pstats.Stats(profile).sort_stats("tottime").print_stats(40)

@@ -42,11 +42,21 @@ class Member:
         self.link = self.links.get
         self.batches = 0  # that it has received on links
         settings = Settings(
-            node_id=name, meta="127.0.0.1:1", data_dir=str(directory / name), commit="inline", embedding="none", disk_reserve=0,
-            max_mailbox_messages=10**8, max_mailbox_bytes=10**12,
+            node_id=name,
+            meta="127.0.0.1:1",
+            data_dir=str(directory / name),
+            commit="inline",
+            embedding="none",
+            disk_reserve=0,
+            max_mailbox_messages=10**8,
+            max_mailbox_bytes=10**12,
         )
-        self.broker = FullBroker(settings, clock, self.loop, None, self._make_cluster, ClusterRouter(self.loop))
-        self.clients = ConnectionManager(settings, clock, self.broker, cast("Any", self.loop), cast("Any", self), timing=Timing())
+        self.broker = FullBroker(
+            settings, clock, self.loop, None, self._make_cluster, ClusterRouter(self.loop)
+        )
+        self.clients = ConnectionManager(
+            settings, clock, self.broker, cast("Any", self.loop), cast("Any", self), timing=Timing()
+        )
 
     def _make_cluster(self, broker: Broker) -> MailboxRouter:
         self.node = ClusterNode(broker, self)
@@ -67,7 +77,9 @@ class Member:
         session._apply(view)
         session._lease.begin(session.incarnation, 2.5)
         session._lease.on_renewed(session.incarnation, sent_s=float("inf"), rev=0)  # it never ends
-        cast("Any", session).report_positions = lambda _, on_done: self.loop.call_soon(partial(on_done, True))
+        cast("Any", session).report_positions = lambda _, on_done: self.loop.call_soon(
+            partial(on_done, True)
+        )
         self.broker.registry.join_cluster(node._commit_of, node.slots)
         node._is_started = True
         node.on_view_changed(view)
@@ -121,7 +133,9 @@ class _LinkEnd:
 class Socket(asyncio.Transport):
     """A connection of a client. The client calls `send`, and the broker the other methods."""
 
-    def __init__(self, cluster: LockstepCluster, member: Member, on_data: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, cluster: LockstepCluster, member: Member, on_data: Callable[[bytes], None]
+    ) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
         self._cluster, self._member, self._on_data = cluster, member, on_data
         self._sent: list[bytes] = []
@@ -167,7 +181,11 @@ class LockstepCluster:
         self.settle()
 
     def leader_of(self, mailbox: bytes) -> Member:
-        return next(member for member in self.members if member.broker.find_partition(mailbox)[1] is not None)
+        return next(
+            member
+            for member in self.members
+            if member.broker.find_partition(mailbox)[1] is not None
+        )
 
     def step(self) -> None:
         """The next broker has its turn, and then the clients react."""
@@ -202,7 +220,11 @@ class LockstepCluster:
 
 def _view(brokers: int, slots: int) -> meta.Delta:
     config = meta.ClusterConfig(
-        cluster_id=b"x" * 16, slots=slots, replication_factor=3, min_in_sync=2, feature_level=FEATURE_LEVEL
+        cluster_id=b"x" * 16,
+        slots=slots,
+        replication_factor=3,
+        min_in_sync=2,
+        feature_level=FEATURE_LEVEL,
     )
     view = meta.Delta(rev=1, full=True, config=config)
     for number in range(brokers):
@@ -211,7 +233,13 @@ def _view(brokers: int, slots: int) -> meta.Delta:
         shard = range(slots * number // brokers, slots * (number + 1) // brokers)
         for slot in shard:
             view.slots.add(
-                slot=slot, slots_before=slot - shard.start, slots_after=shard[-1] - slot, epoch=1, ver=1, primary=replicas[0],
-                replicas=replicas, isr=replicas,
+                slot=slot,
+                slots_before=slot - shard.start,
+                slots_after=shard[-1] - slot,
+                epoch=1,
+                ver=1,
+                primary=replicas[0],
+                replicas=replicas,
+                isr=replicas,
             )
     return view

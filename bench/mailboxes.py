@@ -39,7 +39,11 @@ CLUSTERS: Final = {"workers": (2, 1), "replicas": (3, 3)}  # brokers and replica
 SYSTEMS: Final = ("single", "access", "audit", "traces", *CLUSTERS)
 JETSTREAM: Final = ("subjects", "streams")
 TRACE: Final = f"traceparent: 00-{1:032x}-{1:016x}-00\r\n"
-CASES: Final = {"1 mailbox": (1, False), f"{MANY:,} mailboxes": (MANY, False), "the same with ids": (MANY, True)}
+CASES: Final = {
+    "1 mailbox": (1, False),
+    f"{MANY:,} mailboxes": (MANY, False),
+    "the same with ids": (MANY, True),
+}
 REST_S: Final = 1.0
 
 
@@ -59,12 +63,17 @@ def start(name: str, directory: Path, stack: ExitStack, slots: int) -> System:
         brokers, replicas = CLUSTERS[name]
         cluster = Mq9Cluster(directory, stack, brokers=brokers, replicas=replicas, slots=slots)
         return System(cluster.ports, cluster.pids())
-    values: dict[str, Any] = {"embedding": "none", "audit_retention_s": 86_400 if name == "audit" else 0}
+    values: dict[str, Any] = {
+        "embedding": "none",
+        "audit_retention_s": 86_400 if name == "audit" else 0,
+    }
     if name == "access":
         values["access_file"] = directory.with_name("access.txt")
         values["access_file"].write_text("anyone may send, manage >\n")
     if name == "traces":
-        values["environment"] = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{HOST}:{stack.enter_context(serving(ignore_spans))}"}
+        values["environment"] = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{HOST}:{stack.enter_context(serving(ignore_spans))}"
+        }
     server = ServerProcess(directory, **values).start()
     stack.callback(server.stop)
     return System([server.port], [server.pid], TRACE * (name == "traces") + "mq9-msg-id")
@@ -77,7 +86,9 @@ def create_mailboxes(system: System) -> str:
         return Target("mq9", system.ports[0], client, is_mq9=True).fresh_many()
 
 
-def start_with_mailboxes(name: str, directory: Path, stack: ExitStack, slots: int) -> tuple[System, str]:
+def start_with_mailboxes(
+    name: str, directory: Path, stack: ExitStack, slots: int
+) -> tuple[System, str]:
     """`start` and `create_mailboxes`, also for JetStream."""
     if name not in JETSTREAM:
         system = start(name, directory, stack, slots)
@@ -87,7 +98,9 @@ def start_with_mailboxes(name: str, directory: Path, stack: ExitStack, slots: in
     return system, cluster.many(MANY, is_one_stream=name == "subjects")
 
 
-def measure(load: Load, system: System, name: str, case: str, seconds: float, requests: int = 16) -> tuple[float, float]:
+def measure(
+    load: Load, system: System, name: str, case: str, seconds: float, requests: int = 16
+) -> tuple[float, float]:
     """Messages per second, and processor seconds for 100,000 messages."""
     mailboxes, has_ids = CASES[case]
     before_s = used_s(system.pids)
@@ -95,17 +108,23 @@ def measure(load: Load, system: System, name: str, case: str, seconds: float, re
     started_s, rested_s = time.monotonic(), used_s(system.pids)
     ports, subjects = ",".join(map(str, system.ports)), f"{system.prefix}{name}.#{mailboxes}"
     ids = [system.id_header] * has_ids
-    result = load.run("send", ports, subjects, 64, requests, 256, seconds, system.good, *ids, seconds=seconds)
+    result = load.run(
+        "send", ports, subjects, 64, requests, 256, seconds, system.good, *ids, seconds=seconds
+    )
     rest_s = (rested_s - before_s) / REST_S * (time.monotonic() - started_s)
     return result["rate"], 100_000 * (used_s(system.pids) - rested_s - rest_s) / result["messages"]
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", nargs="+", choices=(*SYSTEMS, *JETSTREAM), help="measure these systems")
+    parser.add_argument(
+        "--only", nargs="+", choices=(*SYSTEMS, *JETSTREAM), help="measure these systems"
+    )
     parser.add_argument("--requests", type=int, default=16, help="of each client, at the same time")
     parser.add_argument("--slots", type=int, default=256, help="of the clusters")
     options = parser.parse_args()
@@ -116,11 +135,19 @@ def main() -> None:
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
             load = Load(directory)
-            system, name = start_with_mailboxes(system_name, directory / "data", stack, options.slots)
-            run = partial(measure, load, system, name, seconds=options.seconds, requests=options.requests)
+            system, name = start_with_mailboxes(
+                system_name, directory / "data", stack, options.slots
+            )
+            run = partial(
+                measure, load, system, name, seconds=options.seconds, requests=options.requests
+            )
             rounds = [list(map(run, CASES)) for _ in range(options.rounds)]
         medians = [map(median, zip(*results, strict=True)) for results in zip(*rounds, strict=True)]
-        print(f"{system_name:24}" + "".join(f"{rate:>13,.0f} ({cost_s:4.1f})" for rate, cost_s in medians), flush=True)
+        print(
+            f"{system_name:24}"
+            + "".join(f"{rate:>13,.0f} ({cost_s:4.1f})" for rate, cost_s in medians),
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

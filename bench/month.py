@@ -155,7 +155,9 @@ class ClientLoad(Load):
         async def use_next() -> None:
             for name in names:
                 leader = leaders[slot_of(f"month{name}".encode(), len(leaders))]
-                others = [client for port, client in self._clients.items() if port != leader] or [self._clients[leader]]
+                others = [client for port, client in self._clients.items() if port != leader] or [
+                    self._clients[leader]
+                ]
                 with suppress(NotFound):  # a thing may expire early if the machine is busy
                     await _use(others[name % len(others)], name)
 
@@ -165,7 +167,9 @@ class ClientLoad(Load):
 async def _use(client: mq9.Client, name: int) -> None:
     """The life of one mailbox, with a consumer, a worker and an agent."""
     box = await client.mailbox_create(f"month{name}", ttl_s=TTL_S)
-    await client.agent_register({"name": f"agent{name}", "mailbox": str(box), "description": f"agent {name}", "ttl": TTL_S})
+    await client.agent_register(
+        {"name": f"agent{name}", "mailbox": str(box), "description": f"agent {name}", "ttl": TTL_S}
+    )
 
     async def double(number: int) -> int:
         return 2 * number
@@ -183,10 +187,19 @@ async def _use(client: mq9.Client, name: int) -> None:
 def _life(name: int) -> Iterator[Request]:
     """The requests for one mailbox, and for what belongs to it."""
     box, group = f"month{name}", f"group{name}"
-    agent = {"name": f"agent{name}", "mailbox": box, "description": f"agent of month {name}", "ttl": TTL_S}
+    agent = {
+        "name": f"agent{name}",
+        "mailbox": box,
+        "description": f"agent of month {name}",
+        "ttl": TTL_S,
+    }
     fetch = {"group_name": group, "deliver": "earliest", "config": {"max_wait_ms": 0}}
     yield "MAILBOX.CREATE", json.dumps({"name": box, "ttl": TTL_S}).encode(), b""
-    yield f"MSG.SEND.{box}", b"x" * 200, f"NATS/1.0\r\nmq9-msg-id: {name}\r\nmq9-key: key{name}\r\n\r\n".encode()
+    yield (
+        f"MSG.SEND.{box}",
+        b"x" * 200,
+        f"NATS/1.0\r\nmq9-msg-id: {name}\r\nmq9-key: key{name}\r\n\r\n".encode(),
+    )
     yield f"MSG.FETCH.{box}", json.dumps(fetch).encode(), b""
     yield f"MSG.ACK.{box}", json.dumps({"group_name": group, "msg_id": 1}).encode(), b""
     yield f"MSG.SEND.{box}", b"work", b"NATS/1.0\r\nmq9-task: new\r\n\r\n"
@@ -214,14 +227,20 @@ class Process:
         status = Path(f"/proc/{self._pid}/status").read_text()
         memory_mb = int(status.partition("RssAnon:")[2].split()[0]) / 1000
         files = len(os.listdir(f"/proc/{self._pid}/fd"))  # noqa: PTH208  # the names are not needed
-        size_mb = sum(path.stat().st_blocks * 512 for path in self._data.rglob("*") if path.is_file()) / 1e6
+        size_mb = (
+            sum(path.stat().st_blocks * 512 for path in self._data.rglob("*") if path.is_file())
+            / 1e6
+        )
         entries = sum(counts.values())
         return (
-            f"{round_number:5} {created:8} {self.name:>8} {memory_mb:10.0f} {entries:8} {files:6} {size_mb:8.1f} {send_ms:8.2f}"
+            f"{round_number:5} {created:8} {self.name:>8} {memory_mb:10.0f} {entries:8} "
+            f"{files:6} {size_mb:8.1f} {send_ms:8.2f}"
         )
 
 
-def measure(load: Load, processes: list[Process], things: int, rounds: int, seconds: float) -> list[str]:
+def measure(
+    load: Load, processes: list[Process], things: int, rounds: int, seconds: float
+) -> list[str]:
     """Print a line for each round and process. Returns what has grown in each round."""
     print("round  created  process  memory MB  entries  files  disk MB  SEND ms")
     end_s = time.monotonic() + seconds
@@ -232,7 +251,9 @@ def measure(load: Load, processes: list[Process], things: int, rounds: int, seco
             process.things()  # the garbage collector has seen everything
         gone_s = time.monotonic() + GONE_S
         time.sleep(TTL_S)
-        while (left := sum(process.things() for process in processes)) and time.monotonic() < gone_s:
+        while (
+            left := sum(process.things() for process in processes)
+        ) and time.monotonic() < gone_s:
             time.sleep(2)
         if left:
             print(f"{left} rows are left after {GONE_S:.0f} s")
@@ -240,8 +261,17 @@ def measure(load: Load, processes: list[Process], things: int, rounds: int, seco
             print(process.line(number, number * things // rounds, send_ms), flush=True)
         if time.monotonic() > end_s:
             break
-    found = ((process.name, leaks(process.counts, things // rounds)) for process in processes if len(process.counts) > 1)
-    return [f"{name}: {what} grows: {series}" for name, leak in found for what, series in leak.items() if what not in KEPT]
+    found = (
+        (process.name, leaks(process.counts, things // rounds))
+        for process in processes
+        if len(process.counts) > 1
+    )
+    return [
+        f"{name}: {what} grows: {series}"
+        for name, leak in found
+        for what, series in leak.items()
+        if what not in KEPT
+    ]
 
 
 @contextmanager
@@ -258,11 +288,19 @@ async def cluster(directory: Path) -> AsyncIterator[Site]:
 
     async def leaders() -> list[int]:
         await running.settled()
-        return [running.brokers[each.primary].port for each in sorted((await running.view()).slots, key=lambda each: each.slot)]
+        return [
+            running.brokers[each.primary].port
+            for each in sorted((await running.view()).slots, key=lambda each: each.slot)
+        ]
 
     async with Cluster(directory, metas=1, wrap=lambda _: WRAPPER, **SETTINGS) as running:
-        processes = [Process(name, each.pid, each.data_dir, directory) for name, each in running.brokers.items()]
-        processes.append(Process("n0", running.process("n0").pid, directory / "meta" / "n0", directory))
+        processes = [
+            Process(name, each.pid, each.data_dir, directory)
+            for name, each in running.brokers.items()
+        ]
+        processes.append(
+            Process("n0", running.process("n0").pid, directory / "meta" / "n0", directory)
+        )
         yield Site([each.port for each in running.brokers.values()], processes, leaders)
 
 
@@ -274,26 +312,46 @@ async def server(directory: Path) -> AsyncIterator[Site]:
         return [running.port]
 
     running = ServerProcess(directory, command=[*WRAPPER, *COMMAND], **SETTINGS).start()
-    yield Site([running.port], [Process("server", running.pid, running.data_dir, directory)], leaders)
+    yield Site(
+        [running.port], [Process("server", running.pid, running.data_dir, directory)], leaders
+    )
     running.stop()
 
 
 async def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--things", type=int, default=200_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=300.0)
     parser.add_argument("--cluster", action="store_true", help="three brokers and one meta node")
-    parser.add_argument("--client", action="store_true", help="use the Python client, and not plain sockets")
+    parser.add_argument(
+        "--client", action="store_true", help="use the Python client, and not plain sockets"
+    )
     options = parser.parse_args()
     print_hardware()
     with tempfile.TemporaryDirectory(prefix="mq9-month-") as name, counting(Path(name)):
-        async with (cluster if options.cluster else server)(Path(name)) as site, AsyncExitStack() as stack:
+        async with (
+            (cluster if options.cluster else server)(Path(name)) as site,
+            AsyncExitStack() as stack,
+        ):
             load = Load(site.ports[0])
             if options.client:
-                connecting = {port: mq9.connect(f"nats://{HOST}:{port}", timeout_s=TIMEOUT_S) for port in site.ports}
-                load = ClientLoad(site, {port: await stack.enter_async_context(each) for port, each in connecting.items()})
-            grown = await asyncio.to_thread(measure, load, site.processes, options.things, options.rounds, options.seconds)
+                connecting = {
+                    port: mq9.connect(f"nats://{HOST}:{port}", timeout_s=TIMEOUT_S)
+                    for port in site.ports
+                }
+                load = ClientLoad(
+                    site,
+                    {
+                        port: await stack.enter_async_context(each)
+                        for port, each in connecting.items()
+                    },
+                )
+            grown = await asyncio.to_thread(
+                measure, load, site.processes, options.things, options.rounds, options.seconds
+            )
     print("\n".join(grown) or "nothing has grown in each round")
 
 

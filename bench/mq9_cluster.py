@@ -29,7 +29,10 @@ VALUES: Final = {"embedding": "none", "lame_duck_grace_s": "0.05", "lame_duck_cl
 
 
 def add_mailboxes(ports: list[int], name: str, count: int) -> None:
-    create_all(ports[0], (("$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"}) for number in range(count)))
+    create_all(
+        ports[0],
+        (("$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"}) for number in range(count)),
+    )
 
 
 class Mq9Cluster:
@@ -52,7 +55,14 @@ class Mq9Cluster:
         self._numbers = itertools.count(1)
         self._replicas = replicas
         self._files = cluster_files.prepare(directory, brokers=brokers, metas=replicas, port=0)
-        flags = ["--slots", str(slots), "--replication-factor", str(replicas), "--min-in-sync", str(min(2, replicas))]
+        flags = [
+            "--slots",
+            str(slots),
+            "--replication-factor",
+            str(replicas),
+            "--min-in-sync",
+            str(min(2, replicas)),
+        ]
         self._metas = processes_of(local_cluster.meta_plans(self._files, flags))
         self._brokers = processes_of(local_cluster.broker_plans(self._files, flags=broker_flags))
         stack.callback(self._stop)
@@ -72,7 +82,11 @@ class Mq9Cluster:
         nodes = sorted(set(leaders.values()))
         made = []
         for number in range(count):
-            led = {slot for slot, leader in leaders.items() if count == 1 or leader == nodes[number % len(nodes)]}
+            led = {
+                slot
+                for slot, leader in leaders.items()
+                if count == 1 or leader == nodes[number % len(nodes)]
+            }
             made.append(self._make(led, leaders))
         return made
 
@@ -113,7 +127,9 @@ class Mq9Cluster:
 
     def stored_bytes(self, name: str) -> int:
         """What the data directory of a broker takes of the disk."""
-        return 512 * sum(path.stat().st_blocks for path in (self._files.root / name).rglob("*") if path.is_file())
+        return 512 * sum(
+            path.stat().st_blocks for path in (self._files.root / name).rglob("*") if path.is_file()
+        )
 
     def pid(self, name: str) -> int:
         """The process of a broker."""
@@ -140,13 +156,19 @@ class Mq9Cluster:
 
     async def read_view(self) -> meta.Delta:
         """`view` for a running event loop."""
-        async with MetaClient(self._files.meta_addresses, Access(self._files.secret("token")), deadline_s=READY_S) as client:
+        async with MetaClient(
+            self._files.meta_addresses, Access(self._files.secret("token")), deadline_s=READY_S
+        ) as client:
             return await client.view()
 
     def lacking(self, name: str = "") -> int:
         """Slots that are not led or lack an in-sync replica: the one on broker `name`, or any."""
         view = self.view()
-        whole = [slot for slot in view.slots if slot.primary and (name in slot.isr if name else len(slot.isr) == self._replicas)]
+        whole = [
+            slot
+            for slot in view.slots
+            if slot.primary and (name in slot.isr if name else len(slot.isr) == self._replicas)
+        ]
         return max(1, len(view.slots)) - len(whole)
 
     def wait_in_sync(self, deadline_s: float = READY_S) -> None:
@@ -173,22 +195,33 @@ class Mq9Cluster:
     def placed(self, boxes: list[Box]) -> list[Box]:
         """The same boxes with the ports of now."""
         leaders = self.leaders()
-        return [Box(box.name, self._ports(leaders[slot_of(box.name.encode(), len(leaders))])) for box in boxes]
+        return [
+            Box(box.name, self._ports(leaders[slot_of(box.name.encode(), len(leaders))]))
+            for box in boxes
+        ]
 
     # --- Inside ---------------------------------------------------------------------------------------------------------
 
     def _make(self, slots: set[int], leaders: dict[int, str]) -> Box:
         """A new mailbox on one of these slots."""
         names = (f"box{number}" for number in self._numbers)
-        name, slot = next((name, slot) for name in names if (slot := slot_of(name.encode(), len(leaders))) in slots)
+        name, slot = next(
+            (name, slot)
+            for name in names
+            if (slot := slot_of(name.encode(), len(leaders))) in slots
+        )
         box = Box(name, self._ports(leaders[slot]))
         self._must(box, "$mq9.AI.MAILBOX.CREATE", {"name": name})
         return box
 
     def _ports(self, leader: str) -> dict[str, int]:
-        others = [name for name, process in self._brokers.items() if name != leader and process.running]
+        others = [
+            name for name, process in self._brokers.items() if name != leader and process.running
+        ]
         nodes = (leader, others[0])
-        return dict(zip(PLACES, (self._files.brokers[name]["client"] for name in nodes), strict=True))
+        return dict(
+            zip(PLACES, (self._files.brokers[name]["client"] for name in nodes), strict=True)
+        )
 
     def _must(self, box: Box, subject: str, body: dict[str, Any]) -> None:
         reply = ask(box.ports["leader"], subject, body)
@@ -208,11 +241,14 @@ class Mq9Cluster:
                     continue  # it was killed
 
 
-def is_placed(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Collection[meta.Slot]) -> bool:
+def is_placed(
+    config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Collection[meta.Slot]
+) -> bool:
     """Whether the meta service has nothing to move, to hand over, to split or to merge."""
     targets = plan_shards(config, places_of(brokers), slots).targets
     return all(
-        (shard_of(slot), slot.primary, {*slot.isr}) == (target.slots, target.replicas[0], {*target.replicas})
+        (shard_of(slot), slot.primary, {*slot.isr})
+        == (target.slots, target.replicas[0], {*target.replicas})
         for slot in slots
         for target in [targets[slot.slot]]
     )
@@ -221,7 +257,9 @@ def is_placed(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots:
 def processes_of(plans: list[local_cluster.Plan]) -> dict[str, Process]:
     """Their processes, not started."""
     values = {settings.env(name): value for name, value in VALUES.items()}
-    return {plan.name: Process(plan.command, plan.log, {**plan.environ, **values}) for plan in plans}
+    return {
+        plan.name: Process(plan.command, plan.log, {**plan.environ, **values}) for plan in plans
+    }
 
 
 def start_all(processes: dict[str, Process]) -> None:

@@ -76,20 +76,27 @@ def _text(text: str) -> bytes:
 def _packet(kind: int, flags: int, body: bytes) -> bytes:
     """A packet with less than 16,384 bytes."""
     size = len(body)
-    return bytes([kind << 4 | flags, *([size] if size < 128 else [size & 127 | 128, size >> 7])]) + body
+    return (
+        bytes([kind << 4 | flags, *([size] if size < 128 else [size & 127 | 128, size >> 7])])
+        + body
+    )
 
 
 class Client:
     """Counts the packets that it gets, and acknowledges them. paho would need more processor time than the servers."""
 
-    def __init__(self, port: int, name: str, *, is_persistent: bool, will: bytes = b"", then: bytes = b"") -> None:
+    def __init__(
+        self, port: int, name: str, *, is_persistent: bool, will: bytes = b"", then: bytes = b""
+    ) -> None:
         """`then`: packets that follow the CONNECT; with them, the caller waits for the replies."""
         self.socket = socket.create_connection((HOST, port), SILENCE_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.counts = [0] * 16  # by kind of packet
         self._rest = b""
         flags = (0 if is_persistent else 2) | (0x2C if will else 0)
-        self.socket.sendall(_packet(CONNECT, 0, _text("MQTT") + bytes([4, flags, 0, 0]) + _text(name) + will) + then)
+        self.socket.sendall(
+            _packet(CONNECT, 0, _text("MQTT") + bytes([4, flags, 0, 0]) + _text(name) + will) + then
+        )
         if not then:
             self.ask(b"", CONNACK)
 
@@ -114,7 +121,9 @@ class Client:
             self.counts[kind] += 1
             if kind == PUBLISH and first & 6:
                 number = start + 2 + data[start + 1]
-                answers.append((b"\x40\x02" if first & 2 else b"\x50\x02") + data[number : number + 2])
+                answers.append(
+                    (b"\x40\x02" if first & 2 else b"\x50\x02") + data[number : number + 2]
+                )
             elif kind in ANSWERS:
                 answers.append(ANSWERS[kind] + data[start : start + 2])
         self._rest = data[at:]
@@ -125,10 +134,16 @@ class Client:
         self.socket.close()
 
 
-def _transfer(publisher: Client, subscriber: Client, packets: list[bytes], window: int, seconds: float) -> float:
+def _transfer(
+    publisher: Client, subscriber: Client, packets: list[bytes], window: int, seconds: float
+) -> float:
     """Publish for this time, and wait until everything has arrived and is confirmed. Returns messages per second."""
     qos = packets[0][0] >> 1 & 3
-    confirmed = (subscriber.counts, PUBLISH) if qos == 0 else (publisher.counts, PUBACK if qos == 1 else PUBCOMP)
+    confirmed = (
+        (subscriber.counts, PUBLISH)
+        if qos == 0
+        else (publisher.counts, PUBACK if qos == 1 else PUBCOMP)
+    )
     clients = {each.socket: each for each in (publisher, subscriber)}
     sent = before = subscriber.counts[PUBLISH]
     began_s = time.perf_counter()
@@ -136,7 +151,9 @@ def _transfer(publisher: Client, subscriber: Client, packets: list[bytes], windo
         done = min(subscriber.counts[PUBLISH], confirmed[0][confirmed[1]])
         elapsed_s = time.perf_counter() - began_s
         if elapsed_s < seconds and sent < done + window:
-            publisher.socket.sendall(b"".join(packets[number % len(packets)] for number in range(sent, done + window)))
+            publisher.socket.sendall(
+                b"".join(packets[number % len(packets)] for number in range(sent, done + window))
+            )
             sent = done + window
         if done >= sent:
             return (sent - before) / elapsed_s
@@ -151,7 +168,10 @@ def measure(port: int, pid: int, case: Case, name: str, seconds: float) -> Resul
     """One case on one server. `name` is new, and names the topic or the mailbox."""
     topic = _text(f"$mq9/{name}" if case.is_mailbox else f"bench/{name}")
     numbers = [number.to_bytes(2) if case.qos else b"" for number in range(1, 10 * WINDOW)]
-    packets = [_packet(PUBLISH, case.qos << 1 | case.retain, topic + number + PAYLOAD) for number in numbers]
+    packets = [
+        _packet(PUBLISH, case.qos << 1 | case.retain, topic + number + PAYLOAD)
+        for number in numbers
+    ]
     with (
         closing(Client(port, f"to-{name}", is_persistent=case.is_persistent)) as subscriber,
         closing(Client(port, f"from-{name}", is_persistent=case.is_persistent)) as publisher,
@@ -160,7 +180,9 @@ def measure(port: int, pid: int, case: Case, name: str, seconds: float) -> Resul
         delay_ms = 1000 / _transfer(publisher, subscriber, packets, 1, seconds / 5)
         before, before_s = subscriber.counts[PUBLISH], cpu_s(pid)
         per_s = _transfer(publisher, subscriber, packets, WINDOW, seconds)
-        return Result(per_s, 1e6 * (cpu_s(pid) - before_s) / (subscriber.counts[PUBLISH] - before), delay_ms)
+        return Result(
+            per_s, 1e6 * (cpu_s(pid) - before_s) / (subscriber.counts[PUBLISH] - before), delay_ms
+        )
 
 
 def _fleet(stack: ExitStack, port: int, count: int) -> list[Client]:
@@ -168,9 +190,20 @@ def _fleet(stack: ExitStack, port: int, count: int) -> list[Client]:
     devices: list[Client] = []
     for first in range(0, count, WINDOW):
         for number in range(first, min(first + WINDOW, count)):
-            state, filters = _text(f"state/{number}"), _text(f"to/{number}/#") + b"\1" + _text(f"all/{number % 10}") + b"\1"
-            then = _packet(SUBSCRIBE, 2, b"\0\1" + filters) + _packet(PUBLISH, 3, state + b"\0\2online")
-            device = Client(port, f"device{number}", is_persistent=True, will=state + _text("offline"), then=then)
+            state, filters = (
+                _text(f"state/{number}"),
+                _text(f"to/{number}/#") + b"\1" + _text(f"all/{number % 10}") + b"\1",
+            )
+            then = _packet(SUBSCRIBE, 2, b"\0\1" + filters) + _packet(
+                PUBLISH, 3, state + b"\0\2online"
+            )
+            device = Client(
+                port,
+                f"device{number}",
+                is_persistent=True,
+                will=state + _text("offline"),
+                then=then,
+            )
             devices.append(stack.enter_context(closing(device)))
         for device in devices[first:]:
             device.ask(b"", PUBACK)
@@ -188,11 +221,15 @@ def _broadcast_ms(port: int, pid: int, receivers: list[Client], count: int) -> f
         return 1000 * (cpu_s(pid) - before_s) / count
 
 
-def measure_fleet(title: str, start: Callable[[], ServerProcess | mosquitto.Mosquitto], count: int) -> None:
+def measure_fleet(
+    title: str, start: Callable[[], ServerProcess | mosquitto.Mosquitto], count: int
+) -> None:
     """Print the figures of one server."""
     with ExitStack() as stack:
         stack.callback((server := start()).stop)
-        online_ms = _broadcast_ms(server.mqtt_port, server.pid, _fleet(stack, server.mqtt_port, count)[::10], 10)
+        online_ms = _broadcast_ms(
+            server.mqtt_port, server.pid, _fleet(stack, server.mqtt_port, count)[::10], 10
+        )
         time.sleep(2)  # mosquitto saves its sessions once a second
         os.kill(server.pid, signal.SIGKILL)
     with ExitStack() as stack:
@@ -205,12 +242,16 @@ def measure_fleet(title: str, start: Callable[[], ServerProcess | mosquitto.Mosq
         _broadcast_ms(server.mqtt_port, server.pid, [], 5)
         offline_ms = _broadcast_ms(server.mqtt_port, server.pid, [], 100)
         os.kill(server.pid, signal.SIGKILL)
-    print(f"{title:10}publication: {offline_ms:.1f} ms offline, {online_ms:.1f} ms delivered; after the crash: {crash_s:.1f} s")
+    print(
+        f"{title:10}publication: {offline_ms:.1f} ms offline, {online_ms:.1f} ms delivered; after the crash: {crash_s:.1f} s"
+    )
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=1.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("-k", dest="text", default="", help="only the cases with this text")
@@ -220,30 +261,52 @@ def main() -> None:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
         if options.sessions:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-            measure_fleet("mq9", lambda: ServerProcess(directory, mqtt_port=0, embedding="none").start(), options.sessions)
+            resource.setrlimit(
+                resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2
+            )
+            measure_fleet(
+                "mq9",
+                lambda: ServerProcess(directory, mqtt_port=0, embedding="none").start(),
+                options.sessions,
+            )
             if mosquitto.binary() is not None:
-                lines = "persistence true", f"persistence_location {directory}/", "autosave_interval 1", "set_tcp_nodelay true"
-                measure_fleet("mosquitto", lambda: mosquitto.Mosquitto(directory, *lines).start(), options.sessions)
+                lines = (
+                    "persistence true",
+                    f"persistence_location {directory}/",
+                    "autosave_interval 1",
+                    "set_tcp_nodelay true",
+                )
+                measure_fleet(
+                    "mosquitto",
+                    lambda: mosquitto.Mosquitto(directory, *lines).start(),
+                    options.sessions,
+                )
             return
         broker = ServerProcess(directory, mqtt_port=0, embedding="none").start()
         stack.callback(broker.stop)
         agent = stack.enter_context(mq9.connect_sync(broker.url))
         servers = {"mq9": (broker.mqtt_port, broker.pid)}
         if mosquitto.binary() is not None:
-            reference = mosquitto.Mosquitto(directory, "set_tcp_nodelay true", f"max_inflight_messages {WINDOW}").start()
+            reference = mosquitto.Mosquitto(
+                directory, "set_tcp_nodelay true", f"max_inflight_messages {WINDOW}"
+            ).start()
             stack.callback(reference.stop)
             servers["mosquitto"] = (reference.mqtt_port, reference.pid)
         print(f"{'':28}{'server':10}{'messages/s':>12}{'µs of CPU':>12}{'delay, ms':>12}")
         for number, case in enumerate(each for each in CASES if options.text in each.title):
-            results: dict[str, list[Result]] = {server: [] for server in (["mq9"] if case.is_mailbox else servers)}
+            results: dict[str, list[Result]] = {
+                server: [] for server in (["mq9"] if case.is_mailbox else servers)
+            }
             for name in (f"case{number}.{each}" for each in range(options.rounds)):
                 agent.mailbox_create(name)
                 for server, found in results.items():
                     found.append(measure(*servers[server], case, name, options.seconds))
             for server, found in results.items():
                 per_s, cpu_us, delay_ms = map(median, zip(*found, strict=True))
-                print(f"{case.title:28}{server:10}{per_s:12,.0f}{cpu_us:12.1f}{delay_ms:12.2f}", flush=True)
+                print(
+                    f"{case.title:28}{server:10}{per_s:12,.0f}{cpu_us:12.1f}{delay_ms:12.2f}",
+                    flush=True,
+                )
 
 
 if __name__ == "__main__":

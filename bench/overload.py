@@ -42,7 +42,9 @@ _STORED: Final = b'"error":""'
 
 
 def messages(box: Box, payload: bytes) -> Iterator[bytes]:
-    return itertools.repeat(replies.publish(b"$mq9.AI.MSG.SEND." + box.name.encode(), _INBOX, b"", payload))
+    return itertools.repeat(
+        replies.publish(b"$mq9.AI.MSG.SEND." + box.name.encode(), _INBOX, b"", payload)
+    )
 
 
 def file_parts(box: Box, payload: bytes) -> Iterator[bytes]:
@@ -50,7 +52,9 @@ def file_parts(box: Box, payload: bytes) -> Iterator[bytes]:
         name = secrets.token_hex(16).encode()
         for part in range(FILE_PARTS):
             header = b"NATS/1.0\r\nmq9-object: %b\r\nmq9-part: %d\r\n\r\n" % (name, part)
-            yield replies.publish(b"$mq9.AI.OBJECT.PUT." + box.name.encode(), _INBOX, header, payload)
+            yield replies.publish(
+                b"$mq9.AI.OBJECT.PUT." + box.name.encode(), _INBOX, header, payload
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +85,10 @@ class Producer(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(replies.connect({"verbose": False, "headers": True}) + replies.subscribe(_INBOX, b"", b"1"))
+        self._transport.write(
+            replies.connect({"verbose": False, "headers": True})
+            + replies.subscribe(_INBOX, b"", b"1")
+        )
 
     def data_received(self, data: bytes) -> None:
         lines, _, self._rest = (self._rest + data).rpartition(b"\n")
@@ -103,12 +110,16 @@ class Producer(asyncio.Protocol):
 
     def reset(self) -> None:
         """Close the connection, without what the sockets still have."""
-        self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self._transport.get_extra_info("socket").setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )
         self._transport.abort()
 
 
 async def connect(port: int, frames: Iterator[bytes]) -> Producer:
-    return (await asyncio.get_running_loop().create_connection(lambda: Producer(frames), HOST, port))[1]
+    return (
+        await asyncio.get_running_loop().create_connection(lambda: Producer(frames), HOST, port)
+    )[1]
 
 
 async def pace(producers: list[Producer], rate: float) -> None:
@@ -146,12 +157,15 @@ class Result:
     longest_wait_s: float  # of the other client
 
 
-async def measure(ports: list[int], boxes: list[Box], kind: Kind, rate: float, seconds: float) -> Result:
+async def measure(
+    ports: list[int], boxes: list[Box], kind: Kind, rate: float, seconds: float
+) -> Result:
     """The first mailbox is that of the other client. Without a `rate`, the producers wait for their replies."""
     payload, waits_s = os.urandom(kind.size), list[float]()
     other = await connect(boxes[0].ports["other"], messages(boxes[0], b"small"))
     producers = [
-        await connect(ports[number // len(ports) % len(ports)], kind.frames(box, payload)) for number, box in enumerate(boxes[1:])
+        await connect(ports[number // len(ports) % len(ports)], kind.frames(box, payload))
+        for number, box in enumerate(boxes[1:])
     ]
     tasks = [asyncio.create_task(probe(other, waits_s))]
     if rate:
@@ -169,7 +183,9 @@ async def measure(ports: list[int], boxes: list[Box], kind: Kind, rate: float, s
     await asyncio.wait(tasks)
     for each in (other, *producers):
         each.reset()
-    return Result(useful, sum(each.replied - each.stored for each in (other, *producers)), max(waits_s))
+    return Result(
+        useful, sum(each.replied - each.stored for each in (other, *producers)), max(waits_s)
+    )
 
 
 def run(cluster: Mq9Cluster, name: str, factors: list[int], producers: int, seconds: float) -> None:
@@ -182,9 +198,18 @@ def run(cluster: Mq9Cluster, name: str, factors: list[int], producers: int, seco
         result = asyncio.run(measure(cluster.ports, used, kind, factor * capacity, seconds))
         capacity = capacity or result.rate
         time.sleep(REST_S)  # the brokers store what they have read
-        changed = sum(slot.ver != ver for slot, ver in zip(cluster.view().slots, versions, strict=True))
+        changed = sum(
+            slot.ver != ver for slot, ver in zip(cluster.view().slots, versions, strict=True)
+        )
         rates = f"{result.rate:,.0f} | {result.rate * kind.size / 1e6:.1f}"
-        cells = (name, factor or "capacity", rates, result.refused, f"{result.longest_wait_s:.2f}", changed)
+        cells = (
+            name,
+            factor or "capacity",
+            rates,
+            result.refused,
+            f"{result.longest_wait_s:.2f}",
+            changed,
+        )
         print("|", " | ".join(map(str, cells)), "|", flush=True)
     cluster.drop(cluster.placed(boxes))
 
@@ -192,14 +217,22 @@ def run(cluster: Mq9Cluster, name: str, factors: list[int], producers: int, seco
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.overload", description=__doc__)
     parser.add_argument("--kinds", nargs="+", choices=list(KINDS), default=list(KINDS))
-    parser.add_argument("--factors", nargs="+", type=int, default=list(FACTORS), help="offered load, in times the capacity")
+    parser.add_argument(
+        "--factors",
+        nargs="+",
+        type=int,
+        default=list(FACTORS),
+        help="offered load, in times the capacity",
+    )
     parser.add_argument("--producers", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
     args = parser.parse_args()
     print_hardware()
     with tempfile.TemporaryDirectory(prefix="mq9-overload-") as directory, ExitStack() as stack:
         cluster = Mq9Cluster(Path(directory), stack)
-        print("| kind | load | stored per second | MB/s | refused | longest wait of another client, s | slots that changed |")
+        print(
+            "| kind | load | stored per second | MB/s | refused | longest wait of another client, s | slots that changed |"
+        )
         print("| --- | --- | --- | --- | --- | --- | --- |")
         for name in args.kinds:
             run(cluster, name, args.factors, args.producers, args.seconds)

@@ -57,9 +57,20 @@ class Shares:
 def recall(rounds: int) -> Shares:
     """The messages with a value: by kind, by `kind: form`, and by `place: place`."""
     detector = Detector(frozenset(KINDS))
-    results = [(sample, sample.kind in detector.find(sample.payload)) for sample in values.with_values(rounds)]
-    by_form = [(name, is_found) for each, is_found in results for name in (each.kind, f"{each.kind}: {each.form}")]
-    by_place = [(f"place: {each.place}", is_found) for each, is_found in results if each.form != values.UNMARKED]
+    results = [
+        (sample, sample.kind in detector.find(sample.payload))
+        for sample in values.with_values(rounds)
+    ]
+    by_form = [
+        (name, is_found)
+        for each, is_found in results
+        for name in (each.kind, f"{each.kind}: {each.form}")
+    ]
+    by_place = [
+        (f"place: {each.place}", is_found)
+        for each, is_found in results
+        if each.form != values.UNMARKED
+    ]
     return Shares(by_form + by_place)
 
 
@@ -67,29 +78,52 @@ def false_alarms(rounds: int) -> Shares:
     """The harmless messages: by kind, and by `kind: form`."""
     detector = Detector(frozenset(KINDS))
     results = [(sample.form, detector.find(sample.payload)) for sample in values.harmless(rounds)]
-    return Shares((name, kind in found) for form, found in results for kind in KINDS for name in (kind, f"{kind}: {form}"))
+    return Shares(
+        (name, kind in found)
+        for form, found in results
+        for kind in KINDS
+        for name in (kind, f"{kind}: {form}")
+    )
 
 
 def ids_like_cards(count: int) -> float:
     """The share of random ids of 16 digits that count as a card."""
     detector, chance = Detector(frozenset({"card"})), random.Random(3)
-    return sum(bool(detector.find(b"id %016d" % chance.randrange(10**16))) for _ in range(count)) / count
+    return (
+        sum(bool(detector.find(b"id %016d" % chance.randrange(10**16))) for _ in range(count))
+        / count
+    )
 
 
 def injections(model: InjectionModel, labelled: Iterable[texts.Text]) -> Shares:
     """The texts that reach the threshold: by label, and by `label: group`."""
-    results = [("attack" if each.is_attack else "harmless", each.group, model.score(each.text)) for each in labelled]
-    return Shares((name, score >= THRESHOLD) for label, group, score in results for name in (label, f"{label}: {group}"))
+    results = [
+        ("attack" if each.is_attack else "harmless", each.group, model.score(each.text))
+        for each in labelled
+    ]
+    return Shares(
+        (name, score >= THRESHOLD)
+        for label, group, score in results
+        for name in (label, f"{label}: {group}")
+    )
 
 
 def _print_detectors() -> None:
     found, alarms = recall(ROUNDS), false_alarms(ROUNDS)
     found.print("messages with a value", KINDS)
-    found.print("forms and places with misses", sorted(name for name in found.texts.keys() - KINDS if found.share(name) < 1))
+    found.print(
+        "forms and places with misses",
+        sorted(name for name in found.texts.keys() - KINDS if found.share(name) < 1),
+    )
     alarms.print("harmless messages", KINDS)
-    alarms.print("forms with false alarms", sorted(name for name in alarms.texts.keys() - KINDS if alarms.found[name]))
+    alarms.print(
+        "forms with false alarms",
+        sorted(name for name in alarms.texts.keys() - KINDS if alarms.found[name]),
+    )
     share = ids_like_cards(IDS)
-    print(f"\n{share:.1%} of random 16-digit ids look like a card; so do {1 - (1 - share) ** 20:.0%} of messages with 20 ids")
+    print(
+        f"\n{share:.1%} of random 16-digit ids look like a card; so do {1 - (1 - share) ** 20:.0%} of messages with 20 ids"
+    )
 
 
 def _print_injection() -> None:
@@ -98,7 +132,9 @@ def _print_injection() -> None:
     held_out.print("prompt injection: held-out texts", sorted(held_out.texts))
     others = [("requests to agents", entry["query"]) for entry in read("queries.jsonl")]
     others += [("descriptions of agents", entry["description"]) for entry in read("cards.jsonl")]
-    Shares((name, model.score(text[:2000]) >= THRESHOLD) for name, text in others).print("harmless texts of other authors")
+    Shares((name, model.score(text[:2000]) >= THRESHOLD) for name, text in others).print(
+        "harmless texts of other authors"
+    )
     print(f"\n{'score':56}{'ms':>7}")
     long_text = "".join(PROSE.replace("4471", str(number)) for number in range(25))[:2000]
     for name, text in (("one sentence", PROSE), ("2,000 characters", long_text)):
@@ -134,8 +170,12 @@ def _payloads(size: int) -> dict[str, bytes]:
         "card numbers": repeated(lambda: " ".join(values.card(chance)) + ", "),
         "hostile: groups of digits": repeated(lambda: values.fill(chance, "4<9:3> ")),
         "hostile: beginnings of IBANs": repeated(lambda: values.fill(chance, "DE<9:2> ")),
-        "hostile: beginnings of keys and addresses": repeated(lambda: chance.choice(("sk-", "ghp_", "a@", "a.", "~", "AKIA"))),
-        "hostile: escapes of URLs and programs": repeated(lambda: values.fill(chance, r"%<x:2>+\x<x:2>\\n\q")),
+        "hostile: beginnings of keys and addresses": repeated(
+            lambda: chance.choice(("sk-", "ghp_", "a@", "a.", "~", "AKIA"))
+        ),
+        "hostile: escapes of URLs and programs": repeated(
+            lambda: values.fill(chance, r"%<x:2>+\x<x:2>\\n\q")
+        ),
         "hostile: JSON with many strings": json.dumps(["\n"] * (size // 6)).encode(),
     }
 
@@ -149,9 +189,14 @@ def _send_us(lines: str) -> tuple[float, float]:
         broker = InProcessBroker(access_file=str(path), embedding="none")
         broker.client().command("MAILBOX.CREATE", {"name": "box"})
         client = broker.client()
-        client.access = broker.broker.access.access_of(Identity(Principal("planner"), "none", ""), "127.0.0.1")
+        client.access = broker.broker.access.access_of(
+            Identity(Principal("planner"), "none", ""), "127.0.0.1"
+        )
         alone = _best_us(partial(client.send, "box", payload), 1000)
-        run = _best_us(partial(client.send_run, "box", [(b"", payload)] * RUN_MESSAGES), 30) / RUN_MESSAGES
+        run = (
+            _best_us(partial(client.send_run, "box", [(b"", payload)] * RUN_MESSAGES), 30)
+            / RUN_MESSAGES
+        )
         assert not client.send("box", payload)["error"], "the times are those of rejected messages"
         broker.close()
     return alone, run
@@ -162,10 +207,17 @@ def _print_costs() -> None:
     print(f"\n{'search for all four kinds, µs':56}{'1 KiB':>9}{'256 KiB':>9}")
     large = _payloads(256 * 1024)
     for name, payload in _payloads(1024).items():
-        small_us, large_us = _best_us(partial(detector.find, payload), 50), _best_us(partial(detector.find, large[name]), 1)
+        small_us, large_us = (
+            _best_us(partial(detector.find, payload), 50),
+            _best_us(partial(detector.find, large[name]), 1),
+        )
         print(f"{name:56}{small_us:9.1f}{large_us:9.0f}")
     print(f"\n{'SEND of 1 KiB, µs':56}{'alone':>9}{'in a run':>9}")
-    cases = {"no line": "", "a line for another address": f"check other {ACTIONS}", "a line": f"check box {ACTIONS}"}
+    cases = {
+        "no line": "",
+        "a line for another address": f"check other {ACTIONS}",
+        "a line": f"check box {ACTIONS}",
+    }
     rounds = [{name: _send_us(lines) for name, lines in cases.items()} for _ in range(3)]
     for name in cases:
         alone, run = map(min, zip(*(times[name] for times in rounds), strict=True))
@@ -175,8 +227,12 @@ def _print_costs() -> None:
 def main() -> None:
     """Measure and print."""
     parts = {"detectors": _print_detectors, "injection": _print_injection, "costs": _print_costs}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)}; all by default")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(parts)}; all by default"
+    )
     names = parser.parse_args().parts or parts
     print_hardware()
     if unknown := set(names) - parts.keys():

@@ -41,7 +41,9 @@ GOOD: Final = '"error":""'
 FILL_S: Final = 2.0  # a mailbox holds a million messages
 TASKS_PER_S: Final = 500  # about
 # Python imports the module `sitecustomize` when it starts.
-START_SAMPLER: Final = "import atexit, bench.sampler\natexit.register(bench.sampler.Sampler({!r}).stop)\n"
+START_SAMPLER: Final = (
+    "import atexit, bench.sampler\natexit.register(bench.sampler.Sampler({!r}).stop)\n"
+)
 
 
 def _prepare_load(case: str, system: System, load: Load, seconds: float) -> Callable[[], object]:
@@ -53,16 +55,33 @@ def _prepare_load(case: str, system: System, load: Load, seconds: float) -> Call
     if case == "ask":
         return partial(run, "ask-mq9", port, name, MANY, 10, 256, seconds, GOOD, "mq9-msg-id")
     if case == "fetch":
-        stored = run("send", port, f"$mq9.AI.MSG.SEND.{name}.0", 8, 256, 256, FILL_S, GOOD)["messages"]
+        stored = run("send", port, f"$mq9.AI.MSG.SEND.{name}.0", 8, 256, 256, FILL_S, GOOD)[
+            "messages"
+        ]
         return partial(run, "mq9", port, f"{name}.0", 1, BATCH, stored, seconds)
-    return partial(run, "send", ports, f"$mq9.AI.MSG.SEND.{name}.#{MANY}", 64, 16, 256, seconds, GOOD, "mq9-msg-id")
+    return partial(
+        run,
+        "send",
+        ports,
+        f"$mq9.AI.MSG.SEND.{name}.#{MANY}",
+        64,
+        16,
+        256,
+        seconds,
+        GOOD,
+        "mq9-msg-id",
+    )
 
 
-def _prepare_tasks(system: System, directory: Path, stack: ExitStack, seconds: float) -> Callable[[], object]:
+def _prepare_tasks(
+    system: System, directory: Path, stack: ExitStack, seconds: float
+) -> Callable[[], object]:
     """This process is the caller."""
     url = f"nats://{HOST}:{system.ports[0]}"
     ask(system.ports[0], "$mq9.AI.MAILBOX.CREATE", {"name": tasks.QUEUE})
-    stack.enter_context(tasks.processes(*[[sys.executable, "-m", "bench.tasks", "--worker", url]] * tasks.WORKERS))
+    stack.enter_context(
+        tasks.processes(*[[sys.executable, "-m", "bench.tasks", "--worker", url]] * tasks.WORKERS)
+    )
     asyncio.run(tasks.call(url, 10 * tasks.TOGETHER))  # the workers are ready
     stack.callback(Sampler(str(directory)).stop)
     return lambda: asyncio.run(tasks.call(url, int(seconds * TASKS_PER_S)))
@@ -93,7 +112,9 @@ def profile(case: str, seconds: float) -> dict[str, float]:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all")
     parser.add_argument("--seconds", type=float, default=5.0, help="of one measurement")
     options = parser.parse_args()
@@ -104,7 +125,10 @@ def main() -> None:
     for case in options.cases or CASES:
         used_s = profile(case, options.seconds)
         total_s = sum(used_s.values())
-        shares = [f"{part} {100 * used_s[part] / total_s:.0f} %" for part in sorted(used_s, key=used_s.__getitem__, reverse=True)]
+        shares = [
+            f"{part} {100 * used_s[part] / total_s:.0f} %"
+            for part in sorted(used_s, key=used_s.__getitem__, reverse=True)
+        ]
         print(f"{case} ({total_s:.1f} processor seconds): {', '.join(shares)}", flush=True)
 
 

@@ -95,7 +95,13 @@ async def measure(case: Case, options: argparse.Namespace) -> dict[str, float]:
     for subscriber in (*everyone, sender):
         subscriber.transport.abort()
     ages.sort()
-    return {"expected": expected, "got": len(ages), "p50_us": _at(ages, 0.5), "p99_us": _at(ages, 0.99), "max_us": _at(ages, 1)}
+    return {
+        "expected": expected,
+        "got": len(ages),
+        "p50_us": _at(ages, 0.5),
+        "p99_us": _at(ages, 0.99),
+        "max_us": _at(ages, 1),
+    }
 
 
 def _as_it_is(subscriber: Subscriber) -> Subscriber:
@@ -118,15 +124,35 @@ def _cases(stack: ExitStack, directory: Path, subscribers: int) -> list[Case]:
     stack.callback(core.stop)
     listen, send = "$mq9.AI.MAILBOX.MSG.{}.*", "$mq9.AI.MSG.SEND.{}"
     return [
-        Case("mq9 one mailbox", broker.port, lambda _: listen.format("all"), lambda _: send.format("all"), fan_out=True),
-        Case("mq9 one each", broker.port, lambda n: listen.format(f"own{n}"), lambda n: send.format(f"own{n}"), fan_out=False),
-        Case("nats-server core", core.port, lambda _: "bench.all", lambda _: "bench.all", fan_out=True),
+        Case(
+            "mq9 one mailbox",
+            broker.port,
+            lambda _: listen.format("all"),
+            lambda _: send.format("all"),
+            fan_out=True,
+        ),
+        Case(
+            "mq9 one each",
+            broker.port,
+            lambda n: listen.format(f"own{n}"),
+            lambda n: send.format(f"own{n}"),
+            fan_out=False,
+        ),
+        Case(
+            "nats-server core",
+            core.port,
+            lambda _: "bench.all",
+            lambda _: "bench.all",
+            fan_out=True,
+        ),
     ]
 
 
 def main() -> None:
     """Measure every case and print them."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--subscribers", type=int, default=100)
     parser.add_argument("--messages", type=int, default=300)
     parser.add_argument("--rate", type=float, default=20, help="messages a second")

@@ -49,13 +49,22 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 def fleets(requests_path: Path = DATA / "requests.jsonl") -> Iterator[Fleet]:
     skills, requests = lines(DATA / "skills.jsonl"), lines(requests_path)
-    for title, key in (("10 agents with 15 skills", "domain"), ("150 agents with one skill", "skill")):
+    for title, key in (
+        ("10 agents with 15 skills", "domain"),
+        ("150 agents with one skill", "skill"),
+    ):
         cards: dict[str, dict[str, Any]] = {}
         for each in skills:
-            card = cards.setdefault(each[key], {"description": each[key].replace("_", " "), "skills": []})
-            card["skills"].append({"name": each["skill"].replace("_", " "), "examples": each["examples"]})
+            card = cards.setdefault(
+                each[key], {"description": each[key].replace("_", " "), "skills": []}
+            )
+            card["skills"].append(
+                {"name": each["skill"].replace("_", " "), "examples": each["examples"]}
+            )
         agent_of = {each["skill"]: each[key] for each in skills}
-        yield Fleet(title, cards, [(each["request"], agent_of.get(each["skill"])) for each in requests])
+        yield Fleet(
+            title, cards, [(each["request"], agent_of.get(each["skill"])) for each in requests]
+        )
     plugins = [each for each in read("cards.jsonl") if each["collection"] == "metatool"][::5]
     names = {each["id"]: each["name"] for each in plugins}
     queries = [each for each in read("queries.jsonl") if each["collection"] == "metatool"]
@@ -75,11 +84,15 @@ def shares(requests: Requests, chosen: list[str | None]) -> Shares:
     }
 
 
-def with_mq9(fleet: Fleet, embedder: Embedder | None, min_confidence: float | None = None) -> Shares:
+def with_mq9(
+    fleet: Fleet, embedder: Embedder | None, min_confidence: float | None = None
+) -> Shares:
     backlog: Counter[str | None] = Counter()
     chosen = []
     with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
-        local.register_all([{"name": name, **card} for name, card in fleet.cards.items()], outstanding=64)
+        local.register_all(
+            [{"name": name, **card} for name, card in fleet.cards.items()], outstanding=64
+        )
         local.wait_until_idle()
         for text, _ in fleet.requests:
             fit = local.fit(FitQuery(text, min_confidence))
@@ -91,7 +104,10 @@ def with_mq9(fleet: Fleet, embedder: Embedder | None, min_confidence: float | No
 
 def with_semantic_router(fleet: Fleet, embedder: Embedder, *, is_calibrated: bool) -> Shares:
     """The calibration gets every fourth request with its label, and is measured with the others."""
-    library, encoders = importlib.import_module("semantic_router"), importlib.import_module("semantic_router.encoders")
+    library, encoders = (
+        importlib.import_module("semantic_router"),
+        importlib.import_module("semantic_router.encoders"),
+    )
 
     class Encoder(encoders.DenseEncoder):  # type: ignore[name-defined,misc]  # the package is optional
         def __call__(self, docs: list[str]) -> Any:
@@ -99,9 +115,15 @@ def with_semantic_router(fleet: Fleet, embedder: Embedder, *, is_calibrated: boo
 
     routes = []
     for name, card in fleet.cards.items():
-        texts = [text for skill in card.get("skills", ()) for text in (skill["name"], *skill["examples"])]
-        routes.append(library.Route(name=name, utterances=[f"{name}: {card['description']}", *texts]))
-    router = library.IndexedRouter(Encoder(name="mq9"), routes, confidence_threshold=0.5 if is_calibrated else None)
+        texts = [
+            text for skill in card.get("skills", ()) for text in (skill["name"], *skill["examples"])
+        ]
+        routes.append(
+            library.Route(name=name, utterances=[f"{name}: {card['description']}", *texts])
+        )
+    router = library.IndexedRouter(
+        Encoder(name="mq9"), routes, confidence_threshold=0.5 if is_calibrated else None
+    )
     requests = fleet.requests
     if is_calibrated:
         router.fit(*zip(*requests[::4], strict=True))
@@ -110,9 +132,13 @@ def with_semantic_router(fleet: Fleet, embedder: Embedder, *, is_calibrated: boo
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--requests", type=Path, default=DATA / "requests.jsonl")
-    parser.add_argument("--embedding", default="minilm", choices=("minilm", "wordllama", "blend", "none"))
+    parser.add_argument(
+        "--embedding", default="minilm", choices=("minilm", "wordllama", "blend", "none")
+    )
     parser.add_argument("--min-confidence", type=float)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -129,9 +155,14 @@ def main() -> None:
         }
         if has_library and embedder is not None:
             rows["semantic-router"] = with_semantic_router(fleet, embedder, is_calibrated=False)
-            rows["semantic-router, calibrated"] = with_semantic_router(fleet, embedder, is_calibrated=True)
+            rows["semantic-router, calibrated"] = with_semantic_router(
+                fleet, embedder, is_calibrated=True
+            )
     tables = list(report.values())
-    report["mean"] = {way: {column: fmean(each[way][column] for each in tables) for column in COLUMNS} for way in tables[0]}
+    report["mean"] = {
+        way: {column: fmean(each[way][column] for each in tables) for column in COLUMNS}
+        for way in tables[0]
+    }
     if options.json:
         print(json.dumps(report, indent=2))
         return

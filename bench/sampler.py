@@ -44,7 +44,9 @@ class Sampler:
     """Appends two lines for each sample to a file: monotonic time, processor seconds, and part."""
 
     def __init__(self, directory: str) -> None:
-        self._fd = os.open(Path(directory) / f"{os.getpid()}.samples", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._fd = os.open(
+            Path(directory) / f"{os.getpid()}.samples", os.O_WRONLY | os.O_CREAT | os.O_APPEND
+        )
         self._thread_s, self._process_s = time.thread_time(), time.process_time()
         signal.signal(signal.SIGPROF, self._on_timer)
         signal.siginterrupt(signal.SIGPROF, False)
@@ -54,7 +56,9 @@ class Sampler:
         now_s, main_s = time.monotonic(), time.thread_time() - self._thread_s
         # under load, the other threads of a broker only write
         others_s = time.process_time() - self._process_s - main_s
-        os.write(self._fd, f"{now_s} {main_s} {part_of(frame)}\n{now_s} {others_s} {STORE}\n".encode())
+        os.write(
+            self._fd, f"{now_s} {main_s} {part_of(frame)}\n{now_s} {others_s} {STORE}\n".encode()
+        )
         self._thread_s, self._process_s = time.thread_time(), time.process_time()
 
     def stop(self) -> None:

@@ -67,7 +67,9 @@ class StandIn:
         self.name = name
         self.address = settings.peer_advertise
         clock = SystemClock()
-        self.membership = BrokerSession(settings, clock, name.encode(), LagReporter(MemoryStore(), clock), self)
+        self.membership = BrokerSession(
+            settings, clock, name.encode(), LagReporter(MemoryStore(), clock), self
+        )
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -83,7 +85,11 @@ class StandIn:
         """A broker without data serves nothing."""
 
     def on_view_changed(self, delta: meta.Delta) -> None:
-        wanted = [slot for slot in shards_in(delta.slots) if slot.primary == self.name and set(slot.adding) - set(slot.isr)]
+        wanted = [
+            slot
+            for slot in shards_in(delta.slots)
+            if slot.primary == self.name and set(slot.adding) - set(slot.isr)
+        ]
         if wanted:
             task = asyncio.ensure_future(self._let_in(wanted))
             self._tasks.add(task)
@@ -93,9 +99,13 @@ class StandIn:
         """Hand over, split and merge whatever the meta service asks for, until the task is cancelled."""
         client = self.membership.client
         while True:
-            plan = await client.plan_hand_overs(meta.HandOverRequest(node=self.name, incarnation=self.membership.incarnation))
+            plan = await client.plan_hand_overs(
+                meta.HandOverRequest(node=self.name, incarnation=self.membership.incarnation)
+            )
             for each in plan.slots:
-                transfer = meta.TransferPrimary(slot=each.slot, epoch=each.epoch, ver=self.slots[each.slot].ver, to=each.to)
+                transfer = meta.TransferPrimary(
+                    slot=each.slot, epoch=each.epoch, ver=self.slots[each.slot].ver, to=each.to
+                )
                 await client.admin(meta.AdminRequest(transfer=transfer))
             for reshape in plan.reshapes:
                 for shard in reshape.shards:
@@ -108,7 +118,9 @@ class StandIn:
         for slot in slots:
             isr = list(dict.fromkeys([*slot.isr, *slot.adding]))
             known = [self.membership.brokers[node].incarnation for node in isr]
-            request.changes.add(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=isr, incarnations=known)
+            request.changes.add(
+                slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=isr, incarnations=known
+            )
         try:
             await self.membership.client.alter_isr(request)
         except Mq9Error as failure:
@@ -118,7 +130,9 @@ class StandIn:
 class Scaling:
     """One cluster of so many brokers, and what is measured on it."""
 
-    def __init__(self, files: ClusterFiles, pids: dict[str, int], brokers: int, seconds: float) -> None:
+    def __init__(
+        self, files: ClusterFiles, pids: dict[str, int], brokers: int, seconds: float
+    ) -> None:
         self._pids = pids
         self._seconds = seconds
         self.brokers = [StandIn(files, f"broker{number:03}") for number in range(brokers)]
@@ -126,10 +140,20 @@ class Scaling:
     async def measure(self) -> dict[str, Any]:
         """The figures, by what they are."""
         first, later = self.brokers[:REPLICAS], self.brokers[REPLICAS:]
-        await asyncio.gather(*(broker.membership.start(broker.address, f"{broker.name}:1") for broker in first))
-        await self._until(lambda: len({slot.slot for broker in first for slot in broker.led()}) == len(first[0].slots) > 0)
+        await asyncio.gather(
+            *(broker.membership.start(broker.address, f"{broker.name}:1") for broker in first)
+        )
+        await self._until(
+            lambda: (
+                len({slot.slot for broker in first for slot in broker.led()})
+                == len(first[0].slots)
+                > 0
+            )
+        )
         began_s = time.monotonic()
-        await asyncio.gather(*(broker.membership.start(broker.address, f"{broker.name}:1") for broker in later))
+        await asyncio.gather(
+            *(broker.membership.start(broker.address, f"{broker.name}:1") for broker in later)
+        )
         registered_s = time.monotonic() - began_s
         async with anyio.create_task_group() as tasks:
             for broker in self.brokers:
@@ -162,7 +186,9 @@ class Scaling:
         if first.config is None or len(first.brokers) < len(self.brokers):
             return False
         is_known = (broker.slots == first.slots for broker in self.brokers)
-        return is_placed(first.config, first.brokers.values(), first.slots.values()) and all(is_known)
+        return is_placed(first.config, first.brokers.values(), first.slots.values()) and all(
+            is_known
+        )
 
     def _have_seen(self, slot: int, epoch: int) -> bool:
         return all(broker.slots[slot].epoch >= epoch for broker in self.brokers)
@@ -170,8 +196,13 @@ class Scaling:
     async def _rest(self) -> dict[str, Any]:
         before = {name: cpu_s(pid) for name, pid in self._pids.items()}
         await asyncio.sleep(self._seconds)
-        used = sorted(((cpu_s(pid) - before[name]) / self._seconds for name, pid in self._pids.items()), reverse=True)
-        return {"% of a core at rest, each meta node": " ".join(f"{100 * each:.1f}" for each in used)}
+        used = sorted(
+            ((cpu_s(pid) - before[name]) / self._seconds for name, pid in self._pids.items()),
+            reverse=True,
+        )
+        return {
+            "% of a core at rest, each meta node": " ".join(f"{100 * each:.1f}" for each in used)
+        }
 
     async def _change(self) -> dict[str, Any]:
         """A slot gets another leader: until every broker knows it, in milliseconds."""
@@ -186,7 +217,9 @@ class Scaling:
             await client.admin(meta.AdminRequest(transfer=op))
             await self._until(partial(self._have_seen, slot.slot, slot.epoch + 1))
             took_ms.append(1000 * (time.monotonic() - began_s))
-        return {"a change known to all after ms, median and most": f"{statistics.median(took_ms):.0f} {max(took_ms):.0f}"}
+        return {
+            "a change known to all after ms, median and most": f"{statistics.median(took_ms):.0f} {max(took_ms):.0f}"
+        }
 
     async def _floors(self) -> dict[str, Any]:
         """Consumer floors of slots of all brokers, a thousand in a command."""
@@ -202,12 +235,17 @@ class Scaling:
                 request = meta.CommitOffsetsRequest()
                 each = FLOORS // len(led)
                 for slot in led:
-                    floors = [meta.Floor(mailbox=mailbox, consumer=1, tier=1, floor=number) for mailbox in range(each)]
+                    floors = [
+                        meta.Floor(mailbox=mailbox, consumer=1, tier=1, floor=number)
+                        for mailbox in range(each)
+                    ]
                     request.slots.add(slot=slot.slot, epoch=slot.epoch, floors=floors)
                 await broker.membership.client.commit_offsets(request)
                 taken += each * len(led)
 
-        await asyncio.gather(*(commit(broker) for broker in [each for each in self.brokers if each.led()][:AT_ONCE]))
+        await asyncio.gather(
+            *(commit(broker) for broker in [each for each in self.brokers if each.led()][:AT_ONCE])
+        )
         return {"floors a second": round(taken / self._seconds)}
 
     async def _death(self) -> dict[str, Any]:
@@ -219,7 +257,11 @@ class Scaling:
         await dead.membership.close()
 
         def is_over() -> bool:
-            return all(broker.slots[slot].primary not in {"", dead.name} for broker in self.brokers for slot in lost)
+            return all(
+                broker.slots[slot].primary not in {"", dead.name}
+                for broker in self.brokers
+                for slot in lost
+            )
 
         await self._until(is_over)
         return {"slots of a dead broker led again after s": round(time.monotonic() - began_s, 2)}
@@ -228,9 +270,20 @@ class Scaling:
 async def measure(brokers: int, options: argparse.Namespace) -> dict[str, Any]:
     """The figures of one cluster, made and ended for them."""
     with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+        root = Path(
+            stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)
+            )
+        )
         files = cluster_files.prepare(root, brokers=1, metas=3, port=0)
-        flags = ["--slots", str(options.slots), "--replication-factor", str(REPLICAS), "--min-in-sync", "2"]
+        flags = [
+            "--slots",
+            str(options.slots),
+            "--replication-factor",
+            str(REPLICAS),
+            "--min-in-sync",
+            "2",
+        ]
         metas = processes_of(local_cluster.meta_plans(files, flags))
         for process in metas.values():
             stack.callback(process.stop)
@@ -250,11 +303,17 @@ async def measure_all(options: argparse.Namespace) -> None:
 def main() -> None:
     """Measure and print."""
     signal.signal(signal.SIGTERM, end)
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--brokers", default="3,10,30,100", help="how many, one cluster after the other")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--brokers", default="3,10,30,100", help="how many, one cluster after the other"
+    )
     parser.add_argument("--slots", type=int, default=256)
     parser.add_argument("--seconds", type=float, default=5.0, help="of one measurement")
-    parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
+    parser.add_argument(
+        "--directory", default=None, help="where the stores are: a directory on the disk to measure"
+    )
     parser.add_argument("--json", action="store_true", help="one object a line")
     options = parser.parse_args()
     print_hardware(options.directory, is_json=options.json)

@@ -35,17 +35,35 @@ class SpreadRegistry:
     def register_all(self, bodies: list[dict[str, Any]], outstanding: int) -> None:
         """Register each agent in the registry of its slot."""
         for number, part in enumerate(self._parts):
-            bodies_here = [body for body in bodies if slot_of(body["name"].encode()) % len(self._parts) == number]
+            bodies_here = [
+                body
+                for body in bodies
+                if slot_of(body["name"].encode()) % len(self._parts) == number
+            ]
             part.register_all(bodies_here, outstanding)
 
     def discover(self, **body: Any) -> dict[str, Any]:
         """Execute one DISCOVER. The reply contains only names and scores."""
         params = parse_discover(msgspec.json.encode(body))
-        frequencies = merge_frequencies([each.term_frequencies(params.query) for each in self._shards])
+        frequencies = merge_frequencies(
+            [each.term_frequencies(params.query) for each in self._shards]
+        )
         vectors = self._embed(params.query) if params.mode != "keyword" else None
-        request = RankRequest(params, params.limit, params.limit + FIRST_PAGE_SPARE, frequencies=frequencies, vectors=vectors)
-        ranking = merge([self._rank(number, request) for number in range(len(self._parts))], params.mode, 0)
-        return {"agents": [{"name": agent.name, "score": score} for agent, score in ranking.page(params)]}
+        request = RankRequest(
+            params,
+            params.limit,
+            params.limit + FIRST_PAGE_SPARE,
+            frequencies=frequencies,
+            vectors=vectors,
+        )
+        ranking = merge(
+            [self._rank(number, request) for number in range(len(self._parts))], params.mode, 0
+        )
+        return {
+            "agents": [
+                {"name": agent.name, "score": score} for agent, score in ranking.page(params)
+            ]
+        }
 
     def _embed(self, query: str) -> QueryVectors | None:
         embedded: list[QueryVectors | None] = []

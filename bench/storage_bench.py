@@ -95,7 +95,9 @@ def commits(store: LmdbStore, rows: Rows, size: int, seconds: float) -> None:
 
     timed(step, seconds)
     put_us = percentile(puts, 0.5) * 1e6
-    print(f"commit of {size:5} rows, {rows.mailboxes:2} mailboxes  sync {percentiles(syncs)}  other time {put_us:5.2f} us a row")
+    print(
+        f"commit of {size:5} rows, {rows.mailboxes:2} mailboxes  sync {percentiles(syncs)}  other time {put_us:5.2f} us a row"
+    )
 
 
 def reads(store: Store, seconds: float) -> None:
@@ -122,7 +124,11 @@ async def group(store: Store, rows: Rows, mode: str, outstanding: int, seconds: 
     """Keep `outstanding` changes in flight in the group commit."""
     loop = asyncio.get_running_loop()
     commit = GroupCommit(
-        store, SystemClock(), call_soon=loop.call_soon, call_soon_threadsafe=loop.call_soon_threadsafe, mode=mode
+        store,
+        SystemClock(),
+        call_soon=loop.call_soon,
+        call_soon_threadsafe=loop.call_soon_threadsafe,
+        mode=mode,
     )
     is_finished = loop.create_future()
     end = loop.time() + seconds
@@ -155,7 +161,9 @@ async def group(store: Store, rows: Rows, mode: str, outstanding: int, seconds: 
 
 def then_alone() -> None:
     turns: list[Callable[[], None]] = []
-    commit = GroupCommit(MemoryStore(), SystemClock(), call_soon=turns.append, call_soon_threadsafe=turns.append)
+    commit = GroupCommit(
+        MemoryStore(), SystemClock(), call_soon=turns.append, call_soon_threadsafe=turns.append
+    )
 
     def done(failure: Mq9Error | None) -> None:
         """Do nothing."""
@@ -164,7 +172,9 @@ def then_alone() -> None:
     started = time.perf_counter()
     for _ in range(count):
         commit.then(done)
-    print(f"GroupCommit.then                {(time.perf_counter() - started) / count * 1e6:.3f} us a call")
+    print(
+        f"GroupCommit.then                {(time.perf_counter() - started) / count * 1e6:.3f} us a call"
+    )
 
 
 def main() -> None:

@@ -43,11 +43,19 @@ def used_ms(pid: int) -> float:
 
 
 def fill(target: Target, subjects: list[str]) -> None:
-    with socket.create_connection((HOST, target.port), REPLY_S) as link, link.makefile("rb") as lines:
+    with (
+        socket.create_connection((HOST, target.port), REPLY_S) as link,
+        link.makefile("rb") as lines,
+    ):
         link.sendall(b'CONNECT {"verbose":false}\r\nSUB _INBOX.f.* 1\r\n')
         for start in range(0, len(subjects), WINDOW):
             part = subjects[start : start + WINDOW]
-            link.sendall(b"".join(b"PUB %b _INBOX.f.1 %d\r\n%b\r\n" % (each.encode(), len(PAYLOAD), PAYLOAD) for each in part))
+            link.sendall(
+                b"".join(
+                    b"PUB %b _INBOX.f.1 %d\r\n%b\r\n" % (each.encode(), len(PAYLOAD), PAYLOAD)
+                    for each in part
+                )
+            )
             missing = len(part)
             while missing:
                 if not (line := lines.readline()) or b'"error"' in line:
@@ -68,12 +76,20 @@ def reads(subjects: list[str], middle_time: str) -> Iterator[Request]:
     yield "INFO, deleted", "STREAM.INFO.S", {"deleted_details": True}
     yield "get by sequence", get, {"seq": middle}
     yield "get by time", get, {"start_time": middle_time}
-    for name, pattern in (("subject", subjects[middle]), ("a.3.*", "sensors.3.*"), ("a.*.none", "sensors.*.none")):
+    for name, pattern in (
+        ("subject", subjects[middle]),
+        ("a.3.*", "sensors.3.*"),
+        ("a.*.none", "sensors.*.none"),
+    ):
         yield f"get last, {name}", get, {"last_by_subj": pattern}
         yield f"get next, {name}", get, {"next_by_subj": pattern, "seq": middle // 2}
     yield "direct, multi_last", "DIRECT.GET.S", {"multi_last": subjects[:5]}
     yield "direct, batch", "DIRECT.GET.S", {"seq": middle, "batch": 5}
-    yield "direct, batch a.3.*", "DIRECT.GET.S", {"seq": middle, "batch": 5, "next_by_subj": "sensors.3.*"}
+    yield (
+        "direct, batch a.3.*",
+        "DIRECT.GET.S",
+        {"seq": middle, "batch": 5, "next_by_subj": "sensors.3.*"},
+    )
 
 
 def removals(size: int, size_bytes: int) -> Iterator[Request]:
@@ -94,7 +110,9 @@ def measure(target: Target, subjects: list[str], directory: Path) -> Iterator[tu
         with RawClient(HOST, target.port, timeout_s=REPLY_S) as client:
             client.connect()
             before_ms = used_ms(target.pid)
-            reply = client.request(f"$JS.API.{subject}".encode(), json.dumps(body).encode() if body else b"").payload
+            reply = client.request(
+                f"$JS.API.{subject}".encode(), json.dumps(body).encode() if body else b""
+            ).payload
             client.flush()
             if b'"error"' in reply and b"no message found" not in reply:
                 raise LoadFailed(f"{target.name}: {row}: {reply!r}")
@@ -129,7 +147,9 @@ def compare(title: str, subjects: list[str]) -> Iterator[tuple[str, str]]:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--sizes", type=int, nargs="+", default=[1000, 1_000_000])
     parser.add_argument("--only", choices=["log", "keys"])
     parser.add_argument("--shuffle", action="store_true")
@@ -138,7 +158,10 @@ def main() -> None:
     for shape in [options.only] if options.only else ["log", "keys"]:
         rows: defaultdict[str, str] = defaultdict(str)
         for size in options.sizes:
-            subjects = [f"sensors.{number % 10}.key{number if shape == 'keys' else 0:08}" for number in range(size)]
+            subjects = [
+                f"sensors.{number % 10}.key{number if shape == 'keys' else 0:08}"
+                for number in range(size)
+            ]
             if options.shuffle:
                 random.Random(size).shuffle(subjects)
             for row, cell in compare(shape, subjects):

@@ -33,7 +33,9 @@ def tags_of(number: int) -> list[str]:
 async def fill(client: mq9.Client, numbers: range) -> None:
     for start in range(0, len(numbers), TOGETHER):
         batch = numbers[start : start + TOGETHER]
-        await asyncio.gather(*(client.submit(BOX, {"order": n}, msg_id=f"order-{n}", tags=tags_of(n)) for n in batch))
+        await asyncio.gather(
+            *(client.submit(BOX, {"order": n}, msg_id=f"order-{n}", tags=tags_of(n)) for n in batch)
+        )
 
 
 async def by_id(client: mq9.Client, number: int) -> None:
@@ -56,7 +58,9 @@ async def measure(server: ServerProcess, sizes: list[int], lookups: int) -> None
             await fill(client, range(stored, size))
             stored, began_s = size, time.perf_counter()
             assert (await client.task_count(BOX)).total == size
-            print(f"{size:>9} tasks  count of all {time.perf_counter() - began_s:.1f} s", flush=True)
+            print(
+                f"{size:>9} tasks  count of all {time.perf_counter() - began_s:.1f} s", flush=True
+            )
             for lookup in (by_id, by_tag, by_two_tags):
                 times_s, used_s = [], cpu_s(server.pid)
                 for _ in range(lookups):
@@ -71,7 +75,9 @@ async def measure(server: ServerProcess, sizes: list[int], lookups: int) -> None
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--tasks", type=int, nargs="+", default=[100_000, 1_000_000])
     parser.add_argument("--lookups", type=int, default=2000)
     arguments = parser.parse_args()

@@ -115,7 +115,10 @@ async def call_steadily(url: str, count: int) -> list[float]:
 @contextmanager
 def processes(*commands: list[str], **options: object) -> Iterator[list[int]]:
     """Run programs for the duration of the block. Yields their process ids."""
-    running = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **options) for command in commands]  # type: ignore[call-overload]
+    running = [
+        subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **options)  # type: ignore[call-overload]
+        for command in commands
+    ]
     try:
         yield [process.pid for process in running]
     finally:
@@ -124,14 +127,18 @@ def processes(*commands: list[str], **options: object) -> Iterator[list[int]]:
             process.wait()
 
 
-def measure_mq9(directory: Path, count: int, caller: Callable[[str, int], Coroutine[Any, Any, list[float]]]) -> Figures:
+def measure_mq9(
+    directory: Path, count: int, caller: Callable[[str, int], Coroutine[Any, Any, list[float]]]
+) -> Figures:
     """mq9 with its default settings."""
     server = ServerProcess(directory, monitor_port=-1)
     server.start()
     try:
         with server.raw() as client:
             client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": QUEUE})
-        with processes(*[[sys.executable, "-m", "bench.tasks", "--worker", server.url]] * WORKERS) as workers:
+        with processes(
+            *[[sys.executable, "-m", "bench.tasks", "--worker", server.url]] * WORKERS
+        ) as workers:
 
             def used_s() -> tuple[float, float, float]:
                 return cpu_s(server.pid), time.process_time(), sum(map(cpu_s, workers))
@@ -140,7 +147,9 @@ def measure_mq9(directory: Path, count: int, caller: Callable[[str, int], Corout
             before, started = used_s(), time.perf_counter()
             times_s = sorted(asyncio.run(caller(server.url, count)))
             rate = count / (time.perf_counter() - started)
-            costs_us = [(end - start) * 1e6 / count for start, end in zip(before, used_s(), strict=True)]
+            costs_us = [
+                (end - start) * 1e6 / count for start, end in zip(before, used_s(), strict=True)
+            ]
             return Figures(rate, times_s[count * 99 // 100] * 1000, *costs_us)
     finally:
         server.close_clients()
@@ -164,11 +173,17 @@ def measure_celery(directory: Path, count: int, python: str) -> float:
 
 def _call_celery(python: str, count: int, directory: Path, environment: dict[str, str]) -> float:
     command = [python, "jobs.py", str(count)]
-    return float(subprocess.run(command, cwd=directory, env=environment, check=True, capture_output=True).stdout)
+    return float(
+        subprocess.run(
+            command, cwd=directory, env=environment, check=True, capture_output=True
+        ).stdout
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--tasks", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--celery", metavar="PYTHON")
@@ -178,7 +193,10 @@ def main() -> None:
         asyncio.run(work(options.worker))
         return
     print_hardware()
-    ways = {"mq9, all tasks and then all results": call, f"mq9, {AT_ONCE} tasks at once": call_steadily}
+    ways = {
+        "mq9, all tasks and then all results": call,
+        f"mq9, {AT_ONCE} tasks at once": call_steadily,
+    }
     runs: dict[str, list[Figures]] = {name: [] for name in ways}
     celery = []
     for _ in range(options.rounds):
@@ -192,13 +210,17 @@ def main() -> None:
         _print_rates(name, [each.rate for each in figures])
         _, p99_ms, broker_us, caller_us, workers_us = map(median, zip(*figures, strict=True))
         print(f"    p99 from submit to result: {p99_ms:,.0f} ms")
-        print(f"    processor time for a task: broker {broker_us:.0f} us, caller {caller_us:.0f} us, workers {workers_us:.0f} us")
+        print(
+            f"    processor time for a task: broker {broker_us:.0f} us, caller {caller_us:.0f} us, workers {workers_us:.0f} us"
+        )
     if celery:
         _print_rates("Celery and Redis", celery)
 
 
 def _print_rates(name: str, rates: list[float]) -> None:
-    print(f"{name}: {median(rates):,.0f} tasks per second (rounds: {', '.join(f'{rate:,.0f}' for rate in rates)})")
+    print(
+        f"{name}: {median(rates):,.0f} tasks per second (rounds: {', '.join(f'{rate:,.0f}' for rate in rates)})"
+    )
 
 
 if __name__ == "__main__":

@@ -39,9 +39,15 @@ def _frames(box: str, each: int) -> bytes:
     frames = []
     subject = b"HPUB $mq9.AI.MSG.SEND." + box.encode()
     for number in range(OUTSTANDING):
-        header = b"NATS/1.0\r\ntraceparent: 00-%032x-%016x-%02x\r\n\r\n" % (number + 1, 1, bool(each) and number % each == 0)
+        header = b"NATS/1.0\r\ntraceparent: 00-%032x-%016x-%02x\r\n\r\n" % (
+            number + 1,
+            1,
+            bool(each) and number % each == 0,
+        )
         size = len(header) + len(PAYLOAD)
-        frames.append(subject + b" _R.%d %d %d\r\n%b%b\r\n" % (number, len(header), size, header, PAYLOAD))
+        frames.append(
+            subject + b" _R.%d %d %d\r\n%b%b\r\n" % (number, len(header), size, header, PAYLOAD)
+        )
     return b"".join(frames)
 
 
@@ -60,7 +66,9 @@ def _measure(server: ServerProcess, box: str, each: int, messages: int) -> float
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--messages", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
@@ -75,7 +83,9 @@ def main() -> None:
         on = ServerProcess(directory / "on", embedding="none").start()
         stack.callback(on.stop)
         for number in range(options.rounds):
-            results.setdefault("without tracing", []).append(_measure(off, f"box{number}", 0, options.messages))
+            results.setdefault("without tracing", []).append(
+                _measure(off, f"box{number}", 0, options.messages)
+            )
             for name, each in SAMPLED.items():
                 seconds = _measure(on, f"box{number}{each}", each, options.messages)
                 results.setdefault(f"sampled: {name}", []).append(seconds)

@@ -66,7 +66,15 @@ class Place:
             stored += messages
             yield f"SEND {connections}x{outstanding}", used_s
         for consumers in CONSUMERS:
-            arguments = ("mq9", self.port, name, consumers, BATCH, stored // len(CONSUMERS), 4 * seconds)
+            arguments = (
+                "mq9",
+                self.port,
+                name,
+                consumers,
+                BATCH,
+                stored // len(CONSUMERS),
+                4 * seconds,
+            )
             yield f"FETCH+ACK {consumers}", self._run(load, 4 * seconds, *arguments)[1]
 
     def _run(self, load: Load, seconds: float, *arguments: object) -> tuple[int, float]:
@@ -84,7 +92,9 @@ def measure_rest(pids: list[int]) -> float:
     return (used_s(pids) - before_s) / REST_S
 
 
-def _round(load: Load, target: Target, workers: Mq9Cluster, rest: float, seconds: float) -> Iterator[tuple[str, str, float]]:
+def _round(
+    load: Load, target: Target, workers: Mq9Cluster, rest: float, seconds: float
+) -> Iterator[tuple[str, str, float]]:
     """(column, case, processor seconds) of everything once."""
     name = target.fresh()
     for case, cost_s in Place(target.port, [target.pid], 0.0).measure(load, name, seconds):
@@ -92,12 +102,16 @@ def _round(load: Load, target: Target, workers: Mq9Cluster, rest: float, seconds
     target.drop(name)
     for place, column in COLUMNS.items():
         boxes = workers.boxes(1)
-        for case, cost_s in Place(boxes[0].ports[place], workers.pids(), rest).measure(load, boxes[0].name, seconds):
+        for case, cost_s in Place(boxes[0].ports[place], workers.pids(), rest).measure(
+            load, boxes[0].name, seconds
+        ):
             yield column, case, cost_s
         workers.drop(boxes)
 
 
-def exchange_us(load: Load, directory: Path, workers: int, seconds: float, *, keeps_connections: bool) -> float:
+def exchange_us(
+    load: Load, directory: Path, workers: int, seconds: float, *, keeps_connections: bool
+) -> float:
     """Processor time for one exchange, on a new server."""
     flags = [
         "--workers",
@@ -112,18 +126,35 @@ def exchange_us(load: Load, directory: Path, workers: int, seconds: float, *, ke
         str(directory),
     ]
     flags += ["--keep-connections"] * keeps_connections
-    server = Process([sys.executable, "-m", "mq9.cli", "server", *flags], directory.with_suffix(".log"), environment({}))
+    server = Process(
+        [sys.executable, "-m", "mq9.cli", "server", *flags],
+        directory.with_suffix(".log"),
+        environment({}),
+    )
     server.spawn()
     try:
         ready = re.search(r"nats://\S+:(\d+)", server.read_line())
         assert ready is not None, server.log
         server.drain_output()
         port = int(ready[1])
-        pids = [server.pid, *map(int, Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split())]
+        pids = [
+            server.pid,
+            *map(int, Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split()),
+        ]
         add_mailboxes([port], "agent", AGENTS)
         rest, whole_s = measure_rest(pids), MOVED_S + seconds + 2
         with ThreadPoolExecutor() as pool:
-            arguments = "ask-mq9", port, "agent", AGENTS, AGENTS // 2, 256, whole_s, '"error":""', Mq9Cluster.id_header
+            arguments = (
+                "ask-mq9",
+                port,
+                "agent",
+                AGENTS,
+                AGENTS // 2,
+                256,
+                whole_s,
+                '"error":""',
+                Mq9Cluster.id_header,
+            )
             running = pool.submit(load.run, *arguments, seconds=whole_s)
             time.sleep(MOVED_S)  # the length of the warm-up
             exchanges, started_s, before_s = _exchanges(port), time.monotonic(), used_s(pids)
@@ -140,7 +171,10 @@ def _exchanges(port: int) -> int:
     """So far: each one stores one message for an agent with an even number."""
     with RawClient(HOST, port) as client:
         client.connect()
-        return sum(client.call(b"$mq9.AI.MAILBOX.INFO.agent.%d" % number)["messages"] for number in range(0, AGENTS, 2))
+        return sum(
+            client.call(b"$mq9.AI.MAILBOX.INFO.agent.%d" % number)["messages"]
+            for number in range(0, AGENTS, 2)
+        )
 
 
 def print_exchanges(rounds: int, seconds: float) -> None:
@@ -148,20 +182,28 @@ def print_exchanges(rounds: int, seconds: float) -> None:
     with tempfile.TemporaryDirectory(prefix="mq9-bench-") as name:
         load = Load(Path(name))
         for number, (workers, keeps) in enumerate(SERVERS * rounds):
-            found = exchange_us(load, Path(name, f"server{number}"), workers, seconds, keeps_connections=keeps)
+            found = exchange_us(
+                load, Path(name, f"server{number}"), workers, seconds, keeps_connections=keeps
+            )
             results[workers, keeps].append(found)
     print(f"workers{'sockets':>10}{'processor µs':>16}{'to one broker':>16}")
     for (workers, keeps), costs in results.items():
         ratio = median(costs) / median(results[SERVERS[0]])
-        print(f"{workers:7}{'stay' if keeps or workers == 1 else 'passed':>10}{median(costs):16,.0f}{ratio:16.2f}")
+        print(
+            f"{workers:7}{'stay' if keeps or workers == 1 else 'passed':>10}{median(costs):16,.0f}{ratio:16.2f}"
+        )
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--exchanges", action="store_true", help="measure exchanges between agents instead")
+    parser.add_argument(
+        "--exchanges", action="store_true", help="measure exchanges between agents instead"
+    )
     options = parser.parse_args()
     print_hardware()
     signal.signal(signal.SIGTERM, end)

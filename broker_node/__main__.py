@@ -27,7 +27,9 @@ def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:
         model_runtime.warn_if_missing(warn)
     if settings.uses_disk:
         warn_if_remote(settings.data_dir)
-    make_server = partial(GrowingServer, settings, SystemClock(), merge_workers, program.stop_on_signals)
+    make_server = partial(
+        GrowingServer, settings, SystemClock(), merge_workers, program.stop_on_signals
+    )
     return program.run("mq9", make_server, ready_line, new_event_loop)
 
 

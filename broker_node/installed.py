@@ -24,7 +24,9 @@ FOLDERS: Final = (
     "features.agent_protocols.a2a_mqtt",
 )
 
-EXTENSIONS: Final[list[type[Extension]]] = [import_module(f"broker_node.{each}.extension").EXTENSION for each in FOLDERS]
+EXTENSIONS: Final[list[type[Extension]]] = [
+    import_module(f"broker_node.{each}.extension").EXTENSION for each in FOLDERS
+]
 COMMANDS: Final = with_rows(each.commands for each in EXTENSIONS)
 
 

@@ -27,7 +27,11 @@ def run(settings: MetaSettings) -> int:
 def ready_line(server: Server) -> str:
     """The addresses of the API, of Raft and of the monitoring pages, and the data directory."""
     settings = server.settings
-    monitor = f" monitor=http://{host_port(settings.monitor_host, server.monitor_port)}" if server.monitor_port else ""
+    monitor = (
+        f" monitor=http://{host_port(settings.monitor_host, server.monitor_port)}"
+        if server.monitor_port
+        else ""
+    )
     return (
         f"mq9 {__version__} meta ready node={settings.node} grpc={host_port(settings.host, server.port)} "
         f"raft={host_port(settings.raft_host, server.raft_port)}{monitor} data={Path(settings.data_dir).resolve()}"

@@ -34,7 +34,9 @@ class Admission:
     """Decides when this node becomes a member. `is_pending` is true until then. `has_caught_up` is true when
     the rule for a replaced disk has held since the start, also for a node that was a member already."""
 
-    def __init__(self, disk: Disk, journal: LmdbJournal, peers: frozenset[str], wait_s: float) -> None:
+    def __init__(
+        self, disk: Disk, journal: LmdbJournal, peers: frozenset[str], wait_s: float
+    ) -> None:
         self._disk = disk
         self._journal = journal
         self._peers = peers

@@ -76,13 +76,24 @@ class Api:
     def handlers(self) -> grpc.GenericRpcHandler:
         """The handlers for a gRPC server."""
         methods = {
-            "Register": self.register, "Leave": self.leave, "ReportPeer": self.report_peer, "Heartbeat": self.heartbeat,
-            "Watch": self.watch, "GetView": self.get_view, "AlterIsr": self.alter_isr, "CommitOffsets": self.commit_offsets,
-            "GetOffsets": self.get_offsets, "Admin": self.admin, "Status": self.status, "PlanHandOvers": self.plan_hand_overs,
+            "Register": self.register,
+            "Leave": self.leave,
+            "ReportPeer": self.report_peer,
+            "Heartbeat": self.heartbeat,
+            "Watch": self.watch,
+            "GetView": self.get_view,
+            "AlterIsr": self.alter_isr,
+            "CommitOffsets": self.commit_offsets,
+            "GetOffsets": self.get_offsets,
+            "Admin": self.admin,
+            "Status": self.status,
+            "PlanHandOvers": self.plan_hand_overs,
             "ReportPositions": self.report_positions,
         }
         handlers = {
-            rpc.name: getattr(grpc, f"{rpc.kind}_rpc_method_handler")(methods[rpc.name], rpc.request.FromString, serialize)
+            rpc.name: getattr(grpc, f"{rpc.kind}_rpc_method_handler")(
+                methods[rpc.name], rpc.request.FromString, serialize
+            )
             for rpc in RPCS.values()
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
@@ -101,13 +112,18 @@ class Api:
         except NotLeader as failure:
             await self._redirect(context, failure.leader)
         except (TimeoutError, OutcomeUnknown):
-            await self._abort(context, error("UNAVAILABLE", reason="no majority of the meta service replied in time"))
+            await self._abort(
+                context,
+                error("UNAVAILABLE", reason="no majority of the meta service replied in time"),
+            )
         except Mq9Error as failure:
             await self._abort(context, failure)
 
     async def _redirect(self, context: grpc.aio.ServicerContext, leader: str) -> NoReturn:
         metadata = ((LEADER_KEY, self._addresses.get(leader, "")), (CODE_KEY, "UNAVAILABLE"))
-        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"the leader is {leader or 'unknown'}", metadata)
+        await context.abort(
+            grpc.StatusCode.FAILED_PRECONDITION, f"the leader is {leader or 'unknown'}", metadata
+        )
         raise AssertionError("abort raises an exception")
 
     async def _abort(self, context: grpc.aio.ServicerContext, failure: Mq9Error) -> NoReturn:
@@ -115,11 +131,18 @@ class Api:
         await context.abort(status, failure.text, ((CODE_KEY, failure.code),))
         raise AssertionError("abort raises an exception")
 
-    async def _propose(self, context: grpc.aio.ServicerContext, request_id: meta.RequestId | None, **op: Any) -> pb.CommandResult:
+    async def _propose(
+        self, context: grpc.aio.ServicerContext, request_id: meta.RequestId | None, **op: Any
+    ) -> pb.CommandResult:
         command = pb.MetaCommand(now_ms=self._clock.real_ms(), **op)
         if request_id is not None and request_id.client:
             if len(request_id.client.encode()) > limits.META_NAME_BYTES_MAX:
-                await self._abort(context, error("INVALID_REQUEST", reason="the client name of the request id is too long"))
+                await self._abort(
+                    context,
+                    error(
+                        "INVALID_REQUEST", reason="the client name of the request id is too long"
+                    ),
+                )
             command.client, command.seq = request_id.client, request_id.seq
         result = await self._committed(self._engine.propose(command), context)
         if result.outcome == meta.INVALID:
@@ -128,24 +151,38 @@ class Api:
 
     # --- Single replies -----------------------------------------------------------------------------------------------
 
-    async def register(self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext) -> meta.RegisterReply:
+    async def register(
+        self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext
+    ) -> meta.RegisterReply:
         if request.without_storage and self._cache.view.config.feature_level < WITHOUT_STORAGE:
-            await self._abort(context, error("UNAVAILABLE", reason="the cluster does not support brokers without storage yet"))
+            await self._abort(
+                context,
+                error(
+                    "UNAVAILABLE", reason="the cluster does not support brokers without storage yet"
+                ),
+            )
         # A remembered reply would outlast a broker without storage, and a repeated registration costs it nothing.
-        result = await self._propose(context, None if request.without_storage else request.request, register=request)
+        result = await self._propose(
+            context, None if request.without_storage else request.request, register=request
+        )
         if result.outcome != meta.OK:
             await self._abort(context, error("UNAVAILABLE", reason=result.text))
         self._sessions.on_heartbeat(request.node, result.incarnation, self._clock.monotonic_s())
         leases = self._sessions.leases
         return meta.RegisterReply(
-            incarnation=result.incarnation, rev=result.rev,
-            lease_ms=int(leases.lease_s * 1000), heartbeat_ms=int(leases.heartbeat_s * 1000),
+            incarnation=result.incarnation,
+            rev=result.rev,
+            lease_ms=int(leases.lease_s * 1000),
+            heartbeat_ms=int(leases.heartbeat_s * 1000),
         )
 
     def _forget_removed(self) -> None:
         """Drop the heartbeats of brokers that the cluster does not have any more."""
         if self._removed_rev != self._cache.view.config.removed_rev:
-            self._removed_rev, brokers = self._cache.view.config.removed_rev, self._cache.view.brokers
+            self._removed_rev, brokers = (
+                self._cache.view.config.removed_rev,
+                self._cache.view.brokers,
+            )
             for name in self.heartbeats.keys() - brokers.keys():
                 del self.heartbeats[name]
             self._sessions.keep_only(brokers)
@@ -154,21 +191,31 @@ class Api:
         self._forget_removed()
         brokers = self._cache.view.brokers
         self.heartbeats[request.node] = request
-        self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000)
+        self._sessions.on_heartbeat(
+            request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000
+        )
         self._sessions.balancer.cuts.on_heartbeat(request)
         if request.node not in brokers:
             # it is removed, or this node has not applied its registration yet: look again
             self._removed_rev = -1
         elif not brokers[request.node].without_storage:
             # many of them on one machine must not decide the time
-            self._time.on_heartbeat(request, [name for name, each in brokers.items() if not each.without_storage])
+            self._time.on_heartbeat(
+                request, [name for name, each in brokers.items() if not each.without_storage]
+            )
 
-    async def leave(self, request: meta.LeaveRequest, context: grpc.aio.ServicerContext) -> meta.LeaveReply:
+    async def leave(
+        self, request: meta.LeaveRequest, context: grpc.aio.ServicerContext
+    ) -> meta.LeaveReply:
         # It is no error if the session has ended already, because the broker may repeat the request.
-        result = await self._propose(context, None, fence=pb.Fence(node=request.node, incarnation=request.incarnation))
+        result = await self._propose(
+            context, None, fence=pb.Fence(node=request.node, incarnation=request.incarnation)
+        )
         return meta.LeaveReply(rev=result.rev)
 
-    async def report_peer(self, request: meta.ReportPeerRequest, context: grpc.aio.ServicerContext) -> meta.ReportPeerReply:
+    async def report_peer(
+        self, request: meta.ReportPeerRequest, context: grpc.aio.ServicerContext
+    ) -> meta.ReportPeerReply:
         if not self._sessions.is_leader:
             await self._redirect(context, self._engine.status().leader)
         is_accepted = self._has_session(request.node, request.incarnation) and self._has_session(
@@ -176,23 +223,34 @@ class Api:
         )
         if is_accepted:
             now_s = self._clock.monotonic_s()
-            self._sessions.on_report(request.node, request.suspect, request.suspect_incarnation, now_s)
+            self._sessions.on_report(
+                request.node, request.suspect, request.suspect_incarnation, now_s
+            )
         return meta.ReportPeerReply(taken=is_accepted)
 
     def _has_session(self, node: str, incarnation: int) -> bool:
-        return self._cache.view.is_serving(node) and self._cache.view.brokers[node].incarnation == incarnation
+        return (
+            self._cache.view.is_serving(node)
+            and self._cache.view.brokers[node].incarnation == incarnation
+        )
 
-    async def alter_isr(self, request: meta.AlterIsrRequest, context: grpc.aio.ServicerContext) -> meta.AlterIsrReply:
+    async def alter_isr(
+        self, request: meta.AlterIsrRequest, context: grpc.aio.ServicerContext
+    ) -> meta.AlterIsrReply:
         result = await self._propose(context, request.request, alter_isr=request)
         return meta.AlterIsrReply(rev=result.rev, results=result.slots)
 
-    async def report_positions(self, request: meta.PositionsRequest, context: grpc.aio.ServicerContext) -> meta.PositionsReply:
+    async def report_positions(
+        self, request: meta.PositionsRequest, context: grpc.aio.ServicerContext
+    ) -> meta.PositionsReply:
         result = await self._propose(context, None, positions=request)
         if result.outcome != meta.OK:
             await self._abort(context, error("INVALID_REQUEST", reason=result.text))
         return meta.PositionsReply(behind=result.behind_slots)
 
-    async def plan_hand_overs(self, request: meta.HandOverRequest, context: grpc.aio.ServicerContext) -> meta.HandOverReply:
+    async def plan_hand_overs(
+        self, request: meta.HandOverRequest, context: grpc.aio.ServicerContext
+    ) -> meta.HandOverReply:
         if not self._sessions.is_leader:
             await self._redirect(context, self._engine.status().leader)
         return self._sessions.balancer.on_request(request, self._clock.monotonic_s())
@@ -200,44 +258,71 @@ class Api:
     async def commit_offsets(
         self, request: meta.CommitOffsetsRequest, context: grpc.aio.ServicerContext
     ) -> meta.CommitOffsetsReply:
-        if sum(len(slot.floors) + len(slot.forget) for slot in request.slots) > limits.META_FLOORS_PER_COMMAND_MAX:
+        if (
+            sum(len(slot.floors) + len(slot.forget) for slot in request.slots)
+            > limits.META_FLOORS_PER_COMMAND_MAX
+        ):
             reason = f"more than {limits.META_FLOORS_PER_COMMAND_MAX} floors in one request"
             await self._abort(context, error("INVALID_REQUEST", reason=reason))
         result = await self._propose(context, request.request, offsets=request)
         return meta.CommitOffsetsReply(rev=result.rev, stale_slots=result.stale_slots)
 
-    async def admin(self, request: meta.AdminRequest, context: grpc.aio.ServicerContext) -> meta.AdminReply:
+    async def admin(
+        self, request: meta.AdminRequest, context: grpc.aio.ServicerContext
+    ) -> meta.AdminReply:
         op = request.WhichOneof("op")
         if op is None:
-            await self._abort(context, error("INVALID_REQUEST", reason="an admin request without an operation"))
-        if op in {"balance", "reshape", "transfer", "learn", "rebuild"} and not self._sessions.is_leader:
+            await self._abort(
+                context, error("INVALID_REQUEST", reason="an admin request without an operation")
+            )
+        if (
+            op in {"balance", "reshape", "transfer", "learn", "rebuild"}
+            and not self._sessions.is_leader
+        ):
             await self._redirect(context, self._engine.status().leader)
         # older nodes could not apply the command
         if op == "reshape" and self._cache.view.config.feature_level < SHARDS:
             refusal = meta.SlotResult(outcome=meta.REFUSED, text="not all brokers know shards yet")
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
         if op in {"learn", "rebuild"} and self._engine.feature_level < STORED_VIEWS:
-            refusal = meta.SlotResult(outcome=meta.REFUSED, text="start all meta nodes, with the newest release")
+            refusal = meta.SlotResult(
+                outcome=meta.REFUSED, text="start all meta nodes, with the newest release"
+            )
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
-        if request.configure.HasField("copy_bytes_per_s") and self._cache.view.config.feature_level < COPY_RATE:
-            refusal = meta.SlotResult(outcome=meta.REFUSED, text="a limit for copies needs the newest release on all brokers")
+        if (
+            request.configure.HasField("copy_bytes_per_s")
+            and self._cache.view.config.feature_level < COPY_RATE
+        ):
+            refusal = meta.SlotResult(
+                outcome=meta.REFUSED,
+                text="a limit for copies needs the newest release on all brokers",
+            )
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
         if op == "transfer" and request.transfer.slot in self._cache.view.slots:
-            self._sessions.balancer.on_transfer(self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s())
+            self._sessions.balancer.on_transfer(
+                self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s()
+            )
         if op == "balance":
             self._sessions.balancer.balance_now(self._clock.monotonic_s())
             return meta.AdminReply(rev=self._cache.rev, result=meta.SlotResult(outcome=meta.OK))
         result = await self._propose(context, request.request, **{op: getattr(request, op)})
         slot = result.slots[0].slot if result.slots else None
-        return meta.AdminReply(rev=result.rev, result=meta.SlotResult(outcome=result.outcome, text=result.text, slot=slot))
+        return meta.AdminReply(
+            rev=result.rev,
+            result=meta.SlotResult(outcome=result.outcome, text=result.text, slot=slot),
+        )
 
-    async def get_view(self, request: meta.ViewRequest, context: grpc.aio.ServicerContext) -> meta.Delta:
+    async def get_view(
+        self, request: meta.ViewRequest, context: grpc.aio.ServicerContext
+    ) -> meta.Delta:
         # The Raft thread posts changes and results in order, so the cache has all changes from before the
         # barrier.
         await self._committed(self._engine.barrier(), context)
         return self._cache.delta_since(0, b"")
 
-    async def status(self, request: meta.StatusRequest, context: grpc.aio.ServicerContext) -> meta.StatusReply:
+    async def status(
+        self, request: meta.StatusRequest, context: grpc.aio.ServicerContext
+    ) -> meta.StatusReply:
         reply = self._engine.status()
         reply.leader_address = self._addresses.get(reply.leader, "")
         if self._sessions.is_leader:
@@ -245,7 +330,9 @@ class Api:
             reply.heard.extend(self.heartbeats.values())
             reply.jobs.extend(self._sessions.balancer.jobs.current)
             wrong = self._time.wrong_clocks()
-            reply.wrong_clocks.extend(meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items())
+            reply.wrong_clocks.extend(
+                meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items()
+            )
         return reply
 
     # --- Streams ------------------------------------------------------------------------------------------------------
@@ -254,7 +341,10 @@ class Api:
     async def _stream(self, context: grpc.aio.ServicerContext) -> AsyncIterator[None]:
         """Count a stream that has no end. Ends the RPC with an error if there are too many."""
         if self._stream_count >= limits.META_STREAMS_MAX:
-            await self._abort(context, error("LIMIT_EXCEEDED", reason=f"{limits.META_STREAMS_MAX} streams are open"))
+            await self._abort(
+                context,
+                error("LIMIT_EXCEEDED", reason=f"{limits.META_STREAMS_MAX} streams are open"),
+            )
         self._stream_count += 1
         try:
             yield
@@ -265,7 +355,9 @@ class Api:
         self, request: meta.GetOffsetsRequest, context: grpc.aio.ServicerContext
     ) -> AsyncIterator[meta.GetOffsetsReply]:
         if request.slot >= limits.META_SLOTS_MAX:
-            await self._abort(context, error("INVALID_REQUEST", reason=f"there is no slot {request.slot}"))
+            await self._abort(
+                context, error("INVALID_REQUEST", reason=f"there is no slot {request.slot}")
+            )
         rev = await self._committed(self._engine.barrier(disk=True), context)
         reply = meta.GetOffsetsReply(rev=rev)
         with self._engine.disk.snapshot() as snapshot:
@@ -276,7 +368,9 @@ class Api:
                     reply = meta.GetOffsetsReply(rev=rev)
         yield reply
 
-    async def watch(self, request: meta.WatchRequest, context: grpc.aio.ServicerContext) -> AsyncIterator[meta.Delta]:
+    async def watch(
+        self, request: meta.WatchRequest, context: grpc.aio.ServicerContext
+    ) -> AsyncIterator[meta.Delta]:
         rev, cluster_id = request.from_rev, request.cluster_id
         async with self._stream(context):
             while not self._is_closing and self._engine.failure is None:
@@ -297,9 +391,14 @@ class Api:
                 rev = await self._committed(self._engine.barrier(soon=False), context)
                 times = self._time.times()
                 yield meta.HeartbeatReply(
-                    seq=request.seq, term=self._engine.raft.term, rev=rev, changed_rev=self._cache.changed_rev,
+                    seq=request.seq,
+                    term=self._engine.raft.term,
+                    rev=rev,
+                    changed_rev=self._cache.changed_rev,
                     renewed=self._has_session(request.node, request.incarnation),
-                    time_ms=times.broker_ms, real_ms=times.real_ms, cut_from=self._sessions.balancer.cuts.of(request.node),
+                    time_ms=times.broker_ms,
+                    real_ms=times.real_ms,
+                    cut_from=self._sessions.balancer.cuts.of(request.node),
                 )
                 if self._is_closing:
                     return

@@ -100,11 +100,22 @@ class Balancer:
         kept = frozenset(request.kept)
         self.kept_changes += (kept, request.is_full) != (member.kept, member.is_full)
         member.asked_s, member.kept, member.is_full = now_s, kept, request.is_full
-        mine = [each for each in self._planned.values() if each.shard.primary == request.node and not self._kept_of(each.shard)]
-        reply = meta.HandOverReply(reshapes=self._reshapes.get(request.node, ()), stalled=stalled_text(self.jobs.current))
+        mine = [
+            each
+            for each in self._planned.values()
+            if each.shard.primary == request.node and not self._kept_of(each.shard)
+        ]
+        reply = meta.HandOverReply(
+            reshapes=self._reshapes.get(request.node, ()), stalled=stalled_text(self.jobs.current)
+        )
         for planned in mine[:SHARDS_PER_BROKER]:
             planned.since_s = now_s if planned.since_s is None else planned.since_s
-            reply.slots.add(slot=planned.shard.slot, epoch=planned.shard.epoch, to=planned.to, is_required=planned.is_required)
+            reply.slots.add(
+                slot=planned.shard.slot,
+                epoch=planned.shard.epoch,
+                to=planned.to,
+                is_required=planned.is_required,
+            )
         return reply
 
     def on_transfer(self, slot: meta.Slot, now_s: float) -> None:
@@ -116,7 +127,11 @@ class Balancer:
         """The slots that must stay at their leader, and all slots of the leaders that have not asked yet."""
         asked = {each.incarnation for each in self._members.values() if each.kept is not None}
         known = {name for name, broker in view.brokers.items() if broker.incarnation in asked}
-        return {slot for each in view.shards() for slot in (self._kept_of(each) if each.primary in known else shard_of(each))}
+        return {
+            slot
+            for each in view.shards()
+            for slot in (self._kept_of(each) if each.primary in known else shard_of(each))
+        }
 
     def kept(self, view: View) -> set[int]:
         """The slots that must stay at their leader."""
@@ -148,21 +163,29 @@ class Balancer:
 
     # --- Time -----------------------------------------------------------------------------------------------------
 
-    def update(self, view: View, plan: ShardPlan, now_s: float, *, has_changed: bool = True) -> list[meta.TransferPrimary]:
+    def update(
+        self, view: View, plan: ShardPlan, now_s: float, *, has_changed: bool = True
+    ) -> list[meta.TransferPrimary]:
         """Plan the next work. Returns changes that an operator has requested, and with which no broker helps: the caller
         proposes them. Call this a few times a second. `has_changed`: the view or `kept_changes`, since the last call."""
         self._drop_finished(view, now_s)
         if not has_changed and now_s < self._next_check_s:
             return []
         self._update_members(view, now_s)
-        self._failed_until_s = {slot: until_s for slot, until_s in self._failed_until_s.items() if now_s < until_s}
-        self._chosen_until_s = {key: until_s for key, until_s in self._chosen_until_s.items() if now_s < until_s}
+        self._failed_until_s = {
+            slot: until_s for slot, until_s in self._failed_until_s.items() if now_s < until_s
+        }
+        self._chosen_until_s = {
+            key: until_s for key, until_s in self._chosen_until_s.items() if now_s < until_s
+        }
         wanted = self._wanted_leaders(view, plan, now_s)
         changes = self._balance(wanted, now_s)
         self._reshapes = {}
         for reshape in reshapes(view, plan, self.kept(view)) if follows_plan(view.config) else ():
             if not any(each.slot in self._planned for each in reshape.shards):
-                self._reshapes.setdefault(view.slots[reshape.shards[0].slot].primary, []).append(reshape)
+                self._reshapes.setdefault(view.slots[reshape.shards[0].slot].primary, []).append(
+                    reshape
+                )
         deadlines = [*self._failed_until_s.values(), *self._chosen_until_s.values()]
         deadlines += [member.in_sync_since_s + member.quiet_s for member in self._members.values()]
         deadlines += [now_s + CHECK_S] if wanted or self._planned else []
@@ -172,7 +195,12 @@ class Balancer:
     def _drop_finished(self, view: View, now_s: float) -> None:
         for number, planned in list(self._planned.items()):
             slot = view.slots.get(number)
-            if slot is None or slot.epoch != planned.shard.epoch or planned.to not in slot.isr or not view.is_serving(planned.to):
+            if (
+                slot is None
+                or slot.epoch != planned.shard.epoch
+                or planned.to not in slot.isr
+                or not view.is_serving(planned.to)
+            ):
                 del self._planned[number]
             elif planned.since_s is not None and now_s - planned.since_s > HAND_OVER_S:
                 del self._planned[number]
@@ -182,7 +210,9 @@ class Balancer:
 
     def _can_hand_over(self, shard: meta.Slot, now_s: float) -> bool:
         member = self._members.get(shard.primary)
-        is_asking = member is not None and now_s - member.asked_s < SILENT_S and not self._kept_of(shard)
+        is_asking = (
+            member is not None and now_s - member.asked_s < SILENT_S and not self._kept_of(shard)
+        )
         return is_asking and now_s >= self._failed_until_s.get(shard.slot, now_s)
 
     def _update_members(self, view: View, now_s: float) -> None:
@@ -194,7 +224,9 @@ class Balancer:
             elif member.incarnation != broker.incarnation:
                 restarts = member.restarts + 1 if now_s - member.since_s < STABLE_S else 1
                 member = self._members[name] = _Member(broker.incarnation, now_s, now_s, restarts)
-            is_in_sync = name not in lagging and broker.state == meta.ALIVE and not self.cuts.of(name)
+            is_in_sync = (
+                name not in lagging and broker.state == meta.ALIVE and not self.cuts.of(name)
+            )
             member.in_sync_since_s = min(member.in_sync_since_s, now_s) if is_in_sync else math.inf
         for name in self._members.keys() - view.brokers.keys():
             del self._members[name]
@@ -203,9 +235,14 @@ class Balancer:
         """Whether a broker may get shards."""
         if self.cuts.of(name):
             return False
-        return now_s < self._requested_until_s or now_s >= self._members[name].in_sync_since_s + self._members[name].quiet_s
+        return (
+            now_s < self._requested_until_s
+            or now_s >= self._members[name].in_sync_since_s + self._members[name].quiet_s
+        )
 
-    def _wanted_leaders(self, view: View, plan: ShardPlan, now_s: float) -> list[tuple[meta.Slot, str]]:
+    def _wanted_leaders(
+        self, view: View, plan: ShardPlan, now_s: float
+    ) -> list[tuple[meta.Slot, str]]:
         """The shards that should get another leader. The next ones follow when the last ones are handed over."""
         is_on = view.config.rebalance or now_s < self._requested_until_s
         if not is_on or any(not each.is_required for each in self._planned.values()):
@@ -217,10 +254,18 @@ class Balancer:
         if relieved:
             return relieved
         if follows_plan(view.config):
-            return [(each, to) for each in movable if (to := _planned_leader(view, plan, each, full))]
+            return [
+                (each, to) for each in movable if (to := _planned_leader(view, plan, each, full))
+            ]
         # A broker that has only just started gets its share soon. Nobody waits for one that restarts again and again.
-        names = [name for name, each in self._members.items() if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S]
-        return balancing_transfers((view.brokers[name] for name in names), view.slots.values(), fixed)
+        names = [
+            name
+            for name, each in self._members.items()
+            if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S
+        ]
+        return balancing_transfers(
+            (view.brokers[name] for name in names), view.slots.values(), fixed
+        )
 
     def _fixed(self, shards: list[meta.Slot]) -> set[int]:
         """The shards that keep their leader for now, by their first slot."""
@@ -231,7 +276,9 @@ class Balancer:
                 fixed.add(shard.slot)
         return fixed
 
-    def _balance(self, wanted: list[tuple[meta.Slot, str]], now_s: float) -> list[meta.TransferPrimary]:
+    def _balance(
+        self, wanted: list[tuple[meta.Slot, str]], now_s: float
+    ) -> list[meta.TransferPrimary]:
         is_requested = now_s < self._requested_until_s
         counts: Counter[str] = Counter()
         changes = []
@@ -242,7 +289,9 @@ class Balancer:
                 self._planned[slot.slot] = _HandOver(slot, to, is_required=False)
             elif is_requested and now_s - self._members[slot.primary].since_s >= SILENT_S:
                 # it has had time to ask
-                changes.append(meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to))
+                changes.append(
+                    meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to)
+                )
             else:
                 continue
             counts[slot.primary] += 1
@@ -260,6 +309,8 @@ def _leader_with_room(view: View, shard: meta.Slot, full: set[str]) -> str:
     """A replica under which the shard would accept new messages, while its leader is full; otherwise empty."""
     if shard.primary not in full:
         return ""
-    others = [name for name in (*shard.replicas, *shard.adding) if name in shard.isr and name not in full]
+    others = [
+        name for name in (*shard.replicas, *shard.adding) if name in shard.isr and name not in full
+    ]
     candidates = (name for name in others if view.is_serving(name) and not view.brokers[name].drain)
     return next(candidates, "") if len(others) >= view.config.min_in_sync else ""

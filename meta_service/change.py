@@ -149,7 +149,10 @@ class Change:
     def finish(self) -> None:
         """The rule has ended: add what follows from its changes."""
         for slot in self.slots.values():
-            if slot.slot not in self.before.slots or slot.epoch != self.before.slots[slot.slot].epoch:
+            if (
+                slot.slot not in self.before.slots
+                or slot.epoch != self.before.slots[slot.slot].epoch
+            ):
                 self.stamp(slot.epoch_began)
         self._list_run()
         self._copy_to_shards()
@@ -173,7 +176,11 @@ class Change:
             for place, number in enumerate(shard_of(first)[1:], 1):
                 copy = self.slots[number] = meta.Slot()
                 copy.CopyFrom(first)
-                copy.slot, copy.slots_before, copy.slots_after = number, place, first.slots_after - place
+                copy.slot, copy.slots_before, copy.slots_after = (
+                    number,
+                    place,
+                    first.slots_after - place,
+                )
 
     def is_serving(self, name: str) -> bool:
         """Whether the broker is known and not fenced."""
@@ -183,7 +190,9 @@ class Change:
     def has_session(self, name: str, incarnation: int) -> bool:
         """Whether the broker is in this incarnation and not fenced."""
         broker = self.peek_broker(name)
-        return broker is not None and broker.incarnation == incarnation and broker.state != meta.FENCED
+        return (
+            broker is not None and broker.incarnation == incarnation and broker.state != meta.FENCED
+        )
 
     def check_session(self, name: str, incarnation: int) -> None:
         """Raises Refused STALE if the broker does not have this session."""
@@ -238,9 +247,15 @@ def _invariants(before: meta.Slot, after: meta.Slot, *, is_clean: bool) -> Mappi
         "I2: another leader in the same epoch": same_leader or after.epoch > before.epoch,
         "I2: an epoch or version went back": after.epoch >= before.epoch and after.ver > before.ver,
         "I2: a leader outside the in-sync set": not after.primary or after.primary in after.isr,
-        "I4: a leader that was not in sync": same_leader or not after.primary or not is_clean or after.primary in before.isr,
-        "I4: no member of the in-sync set is left": not before.isr or not is_clean or bool({*holders(before)} & {*after.isr}),
-        "I4: an eligible replica that was no holder, or is in sync": {*after.eligible} <= {*holders(before)} - {*after.isr},
+        "I4: a leader that was not in sync": same_leader
+        or not after.primary
+        or not is_clean
+        or after.primary in before.isr,
+        "I4: no member of the in-sync set is left": not before.isr
+        or not is_clean
+        or bool({*holders(before)} & {*after.isr}),
+        "I4: an eligible replica that was no holder, or is in sync": {*after.eligible}
+        <= {*holders(before)} - {*after.isr},
         "I4: a leader without data": not after.primary or not after.lost_disk,
         "replicas without an in-sync set, or a member that is no replica": (
             {*holders(after)} <= replicas and bool(after.isr) == bool(replicas)

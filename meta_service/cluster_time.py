@@ -93,7 +93,9 @@ class ClusterTime:
                 broker.saved = broker.guess - request.time_doubt_ms
         self._brokers[request.node].clocks.append(request.clock_ms - now_s * 1000)
         if not self._have_most_reported:
-            self._have_most_reported = 2 * len(self._brokers) > len(members) or now_s - self._first_s >= REPORTS_S
+            self._have_most_reported = (
+                2 * len(self._brokers) > len(members) or now_s - self._first_s >= REPORTS_S
+            )
         if not self._is_settled:
             self._settle()
         if is_new or now_s - self._update_s >= UPDATE_S:
@@ -106,7 +108,9 @@ class ClusterTime:
         if exact:
             self._set(min(exact))
         elif self._have_most_reported:
-            self._set(_median([broker.guess for broker in known]) if known else self._real_offset_ms())
+            self._set(
+                _median([broker.guess for broker in known]) if known else self._real_offset_ms()
+            )
         elif known:
             self._set(max(broker.saved or 0.0 for broker in known))
         self._is_settled = bool(exact) or self._have_most_reported
@@ -130,7 +134,9 @@ class ClusterTime:
         for name, error_ms in wrong.items():
             if abs(error_ms - self._wrong.get(name, 0)) >= WRONG_MS:
                 text = "the clock of %s is wrong: it is %.1f s %s those of most machines. Check its time service (NTP)"
-                log.warning(text, name, abs(error_ms) / 1000, "ahead of" if error_ms > 0 else "behind")
+                log.warning(
+                    text, name, abs(error_ms) / 1000, "ahead of" if error_ms > 0 else "behind"
+                )
                 self._wrong[name] = error_ms
         for name in self._wrong.keys() - wrong:
             log.info("the clock of %s is right again", name)
@@ -155,15 +161,23 @@ class ClusterTime:
         if self._steady is None or self._older:
             return Times(0, 0)
         broker_ms = self._steady.wall_ms()
-        return Times(broker_ms, broker_ms + self._steady.shift_ms if self._have_most_reported else 0)
+        return Times(
+            broker_ms, broker_ms + self._steady.shift_ms if self._have_most_reported else 0
+        )
 
     def wrong_clocks(self) -> dict[str, int]:
         """The machines whose clocks differ from the real time, and by how many milliseconds they are ahead."""
         if not self._brokers:
             return {}
         real = self._real_offset_ms()
-        clocks = {name: broker.clock for name, broker in self._brokers.items()} | {self._node: self._own_offset_ms()}
-        return {name: round(clock - real) for name, clock in sorted(clocks.items()) if abs(clock - real) >= WRONG_MS}
+        clocks = {name: broker.clock for name, broker in self._brokers.items()} | {
+            self._node: self._own_offset_ms()
+        }
+        return {
+            name: round(clock - real)
+            for name, clock in sorted(clocks.items())
+            if abs(clock - real) >= WRONG_MS
+        }
 
 
 def _median(values: list[float]) -> float:

@@ -56,11 +56,15 @@ class Comparison:
         if len(self._unheard) <= len(self._peers) // 2:
             self._until_s = now_s + self._wait_s
             if self._unheard:
-                log.debug("waiting up to %g s for %s", self._wait_s, ", ".join(sorted(self._unheard)))
+                log.debug(
+                    "waiting up to %g s for %s", self._wait_s, ", ".join(sorted(self._unheard))
+                )
 
     def supports(self, last: Position) -> bool:
         """Whether this node may help to elect a node, or itself, whose log ends at `last`."""
-        return not self.is_waiting and last >= self._committed and (self.is_over or last >= self._last)
+        return (
+            not self.is_waiting and last >= self._committed and (self.is_over or last >= self._last)
+        )
 
     def end(self) -> None:
         """This node has everything that it may have forgotten."""
@@ -72,5 +76,8 @@ class Comparison:
             return False
         self.is_over = True
         if self._unheard:
-            log.warning("going on without %s, whose log this node could not compare", ", ".join(sorted(self._unheard)))
+            log.warning(
+                "going on without %s, whose log this node could not compare",
+                ", ".join(sorted(self._unheard)),
+            )
         return bool(self._unheard)

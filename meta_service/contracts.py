@@ -15,20 +15,38 @@ from mq9 import limits
 
 SUPPORTED_VERSION: Final = "0.3.17"
 if PYSYNCOBJ_VERSION != SUPPORTED_VERSION:
-    raise ImportError(f"meta_service needs pysyncobj {SUPPORTED_VERSION} exactly, not {PYSYNCOBJ_VERSION}")
+    raise ImportError(
+        f"meta_service needs pysyncobj {SUPPORTED_VERSION} exactly, not {PYSYNCOBJ_VERSION}"
+    )
 
 # The private names of SyncObj that raft.py uses: attributes that it reads or writes, methods that it calls,
 # and methods that it replaces. tests/meta/test_pysyncobj.py fails if one of them changes, or if SyncObj uses
 # it in another way.
 PYSYNCOBJ_INTERNALS: Final = {
     "attributes": (
-        "commandsWaitingCommit", "connectedNodes", "leaderCommitIndex", "newAppendEntriesTime", "raftCommitIndex",
-        "raftCurrentTerm", "raftElectionDeadline", "raftLastApplied", "raftLeader", "raftLog", "raftMatchIndex",
-        "raftNextIndex", "raftState", "votedForNodeId",
+        "commandsWaitingCommit",
+        "connectedNodes",
+        "leaderCommitIndex",
+        "newAppendEntriesTime",
+        "raftCommitIndex",
+        "raftCurrentTerm",
+        "raftElectionDeadline",
+        "raftLastApplied",
+        "raftLeader",
+        "raftLog",
+        "raftMatchIndex",
+        "raftNextIndex",
+        "raftState",
+        "votedForNodeId",
     ),
     "called": (
-        "generateRaftTimeout", "onLeaderChanged", "onMessageReceived", "onNodeConnected", "onNodeDisconnected",
-        "setCurrentTerm", "setState",
+        "generateRaftTimeout",
+        "onLeaderChanged",
+        "onMessageReceived",
+        "onNodeConnected",
+        "onNodeDisconnected",
+        "setCurrentTerm",
+        "setState",
     ),
     "replaced": ("connectedToAnyone", "doApplyCommand", "sendAppendEntries", "tryLogCompaction"),
 }

@@ -34,7 +34,12 @@ _NONE: Mapping[int, Target] = MappingProxyType({})
 
 
 def plan(
-    view: View, targets: Targets, kept: Container[int] = (), *, full: Container[str] = (), late: Mapping[int, Target] = _NONE
+    view: View,
+    targets: Targets,
+    kept: Container[int] = (),
+    *,
+    full: Container[str] = (),
+    late: Mapping[int, Target] = _NONE,
 ) -> list[pb.MetaCommand]:
     """The commands to propose now; empty if everything is in its place.
 
@@ -44,7 +49,9 @@ def plan(
         return []
     wanted = targets.get(view)
     return [
-        *_assign(_first_replicas(view, wanted)), *_end_moves(view), *_hand_over(view, wanted),
+        *_assign(_first_replicas(view, wanted)),
+        *_end_moves(view),
+        *_hand_over(view, wanted),
         *_start_moves(view, wanted, kept if wanted.is_optional else (), full=full, late=late),
         *_assign(_orders(view, wanted)),
     ]
@@ -61,16 +68,24 @@ def _assign(assignments: Iterator[pb.Assignment]) -> Iterator[pb.MetaCommand]:
 
 
 def _first_replicas(view: View, wanted: ShardPlan) -> Iterator[pb.Assignment]:
-    for target, slots in groupby(view.shards(), key=lambda slot: None if slot.replicas else wanted.targets[slot.slot]):
+    for target, slots in groupby(
+        view.shards(), key=lambda slot: None if slot.replicas else wanted.targets[slot.slot]
+    ):
         if target and len(target.replicas) == view.config.replication_factor:
             first, *others = slots
-            yield pb.Assignment(replicas=target.replicas, slots_after=len(others), **_version(first))
+            yield pb.Assignment(
+                replicas=target.replicas, slots_after=len(others), **_version(first)
+            )
 
 
 def _orders(view: View, wanted: ShardPlan) -> Iterator[pb.Assignment]:
     for slot in view.shards() if follows_plan(view.config) else ():
         target = wanted.targets[slot.slot]
-        if slot.primary and shard_of(slot)[-1] in target.slots and not any(move_to(target, slot, view.config)):
+        if (
+            slot.primary
+            and shard_of(slot)[-1] in target.slots
+            and not any(move_to(target, slot, view.config))
+        ):
             order = list(dict.fromkeys((*target.replicas, *slot.replicas)))
             if order != list(slot.replicas):
                 yield pb.Assignment(replicas=order, **_version(slot))
@@ -81,9 +96,14 @@ def _end_moves(view: View) -> Iterator[pb.MetaCommand]:
         if not (slot.adding or slot.removing) or not slot.primary:
             continue
         if all(name in slot.isr for name in slot.adding):
-            if _can_finish(view, slot) and not (slot.primary in slot.removing and _staying_successors(view, slot)):
+            if _can_finish(view, slot) and not (
+                slot.primary in slot.removing and _staying_successors(view, slot)
+            ):
                 yield pb.MetaCommand(finish_move=meta.FinishMove(**_version(slot)))
-        elif not all(view.is_serving(name) for name in slot.adding) and slot.primary not in slot.adding:
+        elif (
+            not all(view.is_serving(name) for name in slot.adding)
+            and slot.primary not in slot.adding
+        ):
             yield pb.MetaCommand(cancel_move=meta.CancelMove(**_version(slot)))
 
 
@@ -97,7 +117,11 @@ def _can_finish(view: View, slot: meta.Slot) -> bool:
 
 def _successors(view: View, slot: meta.Slot) -> list[str]:
     """The members of the in-sync set that can replace the leader: they serve and are not drained."""
-    return [name for name in slot.isr if name != slot.primary and view.is_serving(name) and not view.brokers[name].drain]
+    return [
+        name
+        for name in slot.isr
+        if name != slot.primary and view.is_serving(name) and not view.brokers[name].drain
+    ]
 
 
 def _staying_successors(view: View, slot: meta.Slot) -> list[str]:
@@ -111,15 +135,24 @@ def _hand_over(view: View, wanted: ShardPlan) -> Iterator[pb.MetaCommand]:
             continue
         # A broker that the move removes may follow only a drained one. Otherwise two such brokers would take
         # turns.
-        successors = _staying_successors(view, slot) or (_successors(view, slot) if leader.drain else [])
+        successors = _staying_successors(view, slot) or (
+            _successors(view, slot) if leader.drain else []
+        )
         if successors:
-            successor = next((name for name in wanted.targets[slot.slot].replicas if name in successors), successors[0])
+            successor = next(
+                (name for name in wanted.targets[slot.slot].replicas if name in successors),
+                successors[0],
+            )
             yield pb.MetaCommand(transfer=meta.TransferPrimary(to=successor, **_version(slot)))
 
 
 def _is_removed_next(view: View, slot: meta.Slot) -> bool:
     """Whether the move of the slot can end now, and removes the leader."""
-    return slot.primary in slot.removing and all(name in slot.isr for name in slot.adding) and _can_finish(view, slot)
+    return (
+        slot.primary in slot.removing
+        and all(name in slot.isr for name in slot.adding)
+        and _can_finish(view, slot)
+    )
 
 
 def _lacks_replicas(shards: list[meta.Slot], config: meta.ClusterConfig) -> bool:
@@ -132,7 +165,12 @@ def _can_begin_move(slot: meta.Slot) -> bool:
 
 
 def _start_moves(
-    view: View, wanted: ShardPlan, kept: Container[int], *, full: Container[str], late: Mapping[int, Target]
+    view: View,
+    wanted: ShardPlan,
+    kept: Container[int],
+    *,
+    full: Container[str],
+    late: Mapping[int, Target],
 ) -> Iterator[pb.MetaCommand]:
     assigned = [slot for slot in view.shards() if slot.replicas]
     if not view.config.rebalance or _lacks_replicas(assigned, view.config):
@@ -156,11 +194,21 @@ def _start_moves(
         yield pb.MetaCommand(start_move=meta.StartMove(add=add, remove=remove, **_version(slot)))
 
 
-def _next_target(view: View, slot: meta.Slot, wanted: ShardPlan, kept: Container[int]) -> Target | None:
+def _next_target(
+    view: View, slot: meta.Slot, wanted: ShardPlan, kept: Container[int]
+) -> Target | None:
     """Where a shard should move; None if it must be split first, or stay. A drain and a missing replica wait for nothing."""
     targets = Counter(wanted.targets[number] for number in shard_of(slot))
     [(largest, _)] = targets.most_common(1)
-    if len(slot.replicas) < view.config.replication_factor or any(view.brokers[name].drain for name in slot.replicas):
+    if len(slot.replicas) < view.config.replication_factor or any(
+        view.brokers[name].drain for name in slot.replicas
+    ):
         return largest
-    is_kept = slot.primary not in largest.replicas and any(number in kept for number in shard_of(slot))
-    return None if is_kept or any({*each.replicas} != {*largest.replicas} for each in targets) else largest
+    is_kept = slot.primary not in largest.replicas and any(
+        number in kept for number in shard_of(slot)
+    )
+    return (
+        None
+        if is_kept or any({*each.replicas} != {*largest.replicas} for each in targets)
+        else largest
+    )

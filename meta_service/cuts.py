@@ -39,7 +39,10 @@ class Cuts:
             if view.is_serving(name) and view.brokers[name].incarnation == incarnation
         }
         reports = {name: lost for name, (_, lost) in self._lost.items()}
-        mutual = {name: {other for other in lost if name in reports.get(other, ())} for name, lost in reports.items()}
+        mutual = {
+            name: {other for other in lost if name in reports.get(other, ())}
+            for name, lost in reports.items()
+        }
         cuts = {name: others for name, others in mutual.items() if others}
         if cuts == self._cuts:
             return False
@@ -56,11 +59,15 @@ class Cuts:
 
     def hand_overs(self, view: View) -> list[tuple[meta.Slot, str]]:
         """The shards that need another leader, which the present one can reach."""
-        return [(shard, to) for shard, to in self._successors(view) if to not in self.of(shard.primary)]
+        return [
+            (shard, to) for shard, to in self._successors(view) if to not in self.of(shard.primary)
+        ]
 
     def stranded(self, view: View) -> list[meta.Broker]:
         """The leaders that must be replaced, and cannot reach their successor."""
-        names = {shard.primary for shard, to in self._successors(view) if to in self.of(shard.primary)}
+        names = {
+            shard.primary for shard, to in self._successors(view) if to in self.of(shard.primary)
+        }
         return [view.brokers[name] for name in sorted(names)]
 
     def _successors(self, view: View) -> list[tuple[meta.Slot, str]]:
@@ -68,8 +75,16 @@ class Cuts:
         found = []
         for shard in view.shards() if self._cuts else ():
             cut = self.of(shard.primary)
-            staying = (name for name in shard.isr if name not in shard.removing and not view.brokers[name].drain)
-            better = [name for name in staying if view.is_serving(name) and len(self.of(name)) < len(cut)]
+            staying = (
+                name
+                for name in shard.isr
+                if name not in shard.removing and not view.brokers[name].drain
+            )
+            better = [
+                name for name in staying if view.is_serving(name) and len(self.of(name)) < len(cut)
+            ]
             if better:
-                found.append((shard, min((len(self.of(name)), name in cut, name) for name in better)[-1]))
+                found.append(
+                    (shard, min((len(self.of(name)), name in cut, name) for name in better)[-1])
+                )
         return found

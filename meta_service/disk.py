@@ -89,7 +89,9 @@ class Disk:
             self._file = self._path.stat()
             self._env = self._environment(self.directory)
             self._tables = [self._env.open_db(name, create=False) for name in TABLE_NAMES]
-            self._commits_file = os.open(self.directory / COMMITS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._commits_file = os.open(
+                self.directory / COMMITS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600
+            )
             os.ftruncate(self._commits_file, self._count_commits())
         except (OSError, lmdb.Error) as failure:
             raise _read_failure(failure, self._path) from failure
@@ -108,7 +110,14 @@ class Disk:
     def _environment(self, folder: Path) -> lmdb.Environment:
         allocate_lmdb_lock(folder)
         size, sync = limits.META_MAP_BYTES, self._sync
-        return lmdb.Environment(str(folder), map_size=size, sync=sync, metasync=sync, max_dbs=len(TABLE_NAMES), mode=0o600)
+        return lmdb.Environment(
+            str(folder),
+            map_size=size,
+            sync=sync,
+            metasync=sync,
+            max_dbs=len(TABLE_NAMES),
+            mode=0o600,
+        )
 
     def _renew(self, tables: list[Table]) -> None:
         """Write the rows to a file in another folder and move it into place: after a power cut there is the
@@ -127,7 +136,9 @@ class Disk:
             if not self._path.exists():
                 raise
             # a full disk
-            log.warning("%s cannot be written again, so the node uses it as it is: %s", self._path, failure)
+            log.warning(
+                "%s cannot be written again, so the node uses it as it is: %s", self._path, failure
+            )
             return
         if self._sync:
             _sync_paths(folder / DATA_FILE, folder)
@@ -280,7 +291,9 @@ class Snapshot:
             raise _read_failure(failure, TABLE_NAMES[table].decode()) from failure
         return None if row is None else unseal(key, row)
 
-    def rows(self, table: int, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+    def rows(
+        self, table: int, start: bytes = b"", stop: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         """(key, value) with start <= key < stop in key order."""
         try:
             with self._txn.cursor(db=self._tables[table]) as cursor:
@@ -300,7 +313,9 @@ class Snapshot:
         for key, value in self.rows(table):
             total += weight(seal(key, value))
             yield key, value
-        Digest.from_row(self._txn.get(DIGEST_KEY, b"", db=self._tables[DIGEST_TABLE])).check(table, total)
+        Digest.from_row(self._txn.get(DIGEST_KEY, b"", db=self._tables[DIGEST_TABLE])).check(
+            table, total
+        )
 
     def close(self) -> None:
         self._txn.abort()
@@ -319,7 +334,9 @@ def set_aside(directory: Path) -> Path:
     try:
         parent = directory / DAMAGED_FOLDER
         parent.mkdir(mode=0o700, exist_ok=True)
-        folder = Path(tempfile.mkdtemp(dir=parent, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())))
+        folder = Path(
+            tempfile.mkdtemp(dir=parent, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime()))
+        )
         _sync_paths(parent, directory)
         # after a crash in between, the data file counts as missing
         for name in (DATA_FILE, COMMITS_FILE, LMDB_LOCK_FILE):
@@ -342,7 +359,13 @@ def _sync_paths(*paths: Path) -> None:
 
 def _read_failure(failure: Exception, what: object) -> Mq9Error:
     """DATA_DAMAGED if LMDB or the disk reports damage, else STORAGE_FAILED."""
-    kinds = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.NotFoundError, lmdb.PageNotFoundError, lmdb.VersionMismatchError)
+    kinds = (
+        lmdb.CorruptedError,
+        lmdb.InvalidError,
+        lmdb.NotFoundError,
+        lmdb.PageNotFoundError,
+        lmdb.VersionMismatchError,
+    )
     if isinstance(failure, kinds) or (isinstance(failure, OSError) and failure.errno == errno.EIO):
         return damage(f"{what}: {failure}")
     return error("STORAGE_FAILED", reason=f"{what} cannot be read: {failure}")
@@ -358,7 +381,9 @@ def _lock(path: Path) -> int:
     except OSError as failure:
         holder = os.read(descriptor, 32).decode(errors="replace").strip() or "unknown"
         os.close(descriptor)
-        raise error("STORAGE_FAILED", reason=f"{path.parent} is in use by process {holder}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{path.parent} is in use by process {holder}"
+        ) from failure
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
     return descriptor

@@ -61,20 +61,30 @@ class Planner:
         commands = [
             each
             for each in commands
-            if not each.HasField("transfer") or not balancer.hand_over(view.slots[each.transfer.slot], each.transfer.to, now_s)
+            if not each.HasField("transfer")
+            or not balancer.hand_over(view.slots[each.transfer.slot], each.transfer.to, now_s)
         ]
         has_work = balancer.cuts.update(view, now_s) or has_work
         commands += self._leave_cuts(view, now_s)
-        commands += [pb.MetaCommand(transfer=each) for each in balancer.update(view, self._plan, now_s, has_changed=has_work)]
+        commands += [
+            pb.MetaCommand(transfer=each)
+            for each in balancer.update(view, self._plan, now_s, has_changed=has_work)
+        ]
         if balancer.jobs.is_due(now_s, has_changed=has_work):
-            balancer.jobs.update(Situation(view, self._plan, balancer.kept(view), balancer.full_brokers()), now_s)
+            balancer.jobs.update(
+                Situation(view, self._plan, balancer.kept(view), balancer.full_brokers()), now_s
+            )
         return commands[:PROPOSALS_PER_TURN_MAX]
 
     def _leave_cuts(self, view: View, now_s: float) -> list[pb.MetaCommand]:
         """Plan hand-overs to brokers that more brokers reach. Returns the changes with which the leaders do not help."""
         cuts = self.balancer.cuts
         return [
-            pb.MetaCommand(transfer=meta.TransferPrimary(slot=shard.slot, epoch=shard.epoch, ver=shard.ver, to=to))
+            pb.MetaCommand(
+                transfer=meta.TransferPrimary(
+                    slot=shard.slot, epoch=shard.epoch, ver=shard.ver, to=to
+                )
+            )
             for shard, to in cuts.hand_overs(view)
             if not self.balancer.hand_over(shard, to, now_s) and cuts.is_lasting(now_s)
         ]
@@ -84,7 +94,12 @@ class Duties:
     """Runs on the event loop of the API. It does nothing while another node leads."""
 
     def __init__(
-        self, engine: Engine, cache: WatchCache, sessions: Sessions, heartbeats: Mapping[str, meta.HeartbeatRequest], clock: Clock
+        self,
+        engine: Engine,
+        cache: WatchCache,
+        sessions: Sessions,
+        heartbeats: Mapping[str, meta.HeartbeatRequest],
+        clock: Clock,
     ) -> None:
         """`heartbeats` always has the latest one of each broker."""
         self._heartbeats = heartbeats
@@ -109,14 +124,26 @@ class Duties:
     def _check_sessions(self) -> None:
         now_s, brokers = self._clock.monotonic_s(), self._cache.view.brokers.values()
         for broker in self._sessions.expired(brokers, now_s):
-            log.warning("fencing %s: no heartbeat for %.1f s", broker.id, self._sessions.leases.session_s)
-            self._propose(pb.MetaCommand(fence=pb.Fence(node=broker.id, incarnation=broker.incarnation)))
+            log.warning(
+                "fencing %s: no heartbeat for %.1f s", broker.id, self._sessions.leases.session_s
+            )
+            self._propose(
+                pb.MetaCommand(fence=pb.Fence(node=broker.id, incarnation=broker.incarnation))
+            )
         for broker, hold_ms in self._sessions.suspected(brokers, now_s):
             self._demote(broker, hold_ms)
 
     def _demote(self, broker: meta.Broker, hold_ms: int) -> None:
-        log.warning("demoting %s: other brokers lost the connection to it; deliveries wait %d ms", broker.id, hold_ms)
-        self._propose(pb.MetaCommand(depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)))
+        log.warning(
+            "demoting %s: other brokers lost the connection to it; deliveries wait %d ms",
+            broker.id,
+            hold_ms,
+        )
+        self._propose(
+            pb.MetaCommand(
+                depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)
+            )
+        )
 
     def _end_upgrade(self) -> None:
         command = plan_raise(self._cache.view, self._heartbeats, self._engine.feature_level)
@@ -134,7 +161,9 @@ class Duties:
         view, rev = self._cache.view, self._cache.changed_rev
         if self._planner.has_work(rev) and not self._planner.targets.is_current(view):
             self._is_computing = True
-            group.start_soon(self._compute, View(view.config, dict(view.brokers), dict(view.slots)), group)
+            group.start_soon(
+                self._compute, View(view.config, dict(view.brokers), dict(view.slots)), group
+            )
             return
         now_s = self._clock.monotonic_s()
         for command in self._planner.turn(view, rev, now_s):

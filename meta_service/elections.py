@@ -56,7 +56,9 @@ def _store_report(change: Change, op: meta.PositionsRequest, each: meta.SlotPosi
     """Brokers repeat their reports. The slot changes only if a report says something new."""
     waited_ms = max(wait_ms for wait_ms in _WAITS_MS if wait_ms <= each.waited_ms)
     position = each.position if each.HasField("position") else None
-    new = meta.ReplicaReport(node=op.node, incarnation=op.incarnation, position=position, waited_ms=waited_ms)
+    new = meta.ReplicaReport(
+        node=op.node, incarnation=op.incarnation, position=position, waited_ms=waited_ms
+    )
     before = change.peek_slot(each.slot).reports
     if new not in before:
         reports = [*(old for old in before if old.node != op.node), new]
@@ -67,12 +69,18 @@ def _store_report(change: Change, op: meta.PositionsRequest, each: meta.SlotPosi
 
 def _valid_reports(change: Change, slot: meta.Slot) -> list[meta.ReplicaReport]:
     """The reports of the brokers whose session still lasts, in the order of the replicas."""
-    by_node = {each.node: each for each in slot.reports if change.has_session(each.node, each.incarnation)}
+    by_node = {
+        each.node: each for each in slot.reports if change.has_session(each.node, each.incarnation)
+    }
     return [by_node[name] for name in (*slot.replicas, *slot.adding) if name in by_node]
 
 
 def _is_intact(change: Change, slot: meta.Slot, each: meta.ReplicaReport) -> bool:
-    return each.node in holders(slot) and each.HasField("position") and order(each.position) >= order(_mark(change, slot.slot))
+    return (
+        each.node in holders(slot)
+        and each.HasField("position")
+        and order(each.position) >= order(_mark(change, slot.slot))
+    )
 
 
 def _is_decided(change: Change, slot: meta.Slot) -> bool:
@@ -91,7 +99,9 @@ def _is_decided(change: Change, slot: meta.Slot) -> bool:
     return not may_lose or all(each.waited_ms >= COMPARE_ALONE_WAIT_MS for each in silent)
 
 
-def _is_part_enough(change: Change, slot: meta.Slot, reports: list[meta.ReplicaReport], intact: int) -> bool:
+def _is_part_enough(
+    change: Change, slot: meta.Slot, reports: list[meta.ReplicaReport], intact: int
+) -> bool:
     """Whether these reports decide without the other replicas. `intact` of them are from intact holders."""
     missing = len({*holders(slot)} - {each.node for each in reports})
     are_most_holders_missing = 2 * missing > len(holders(slot))

@@ -122,7 +122,12 @@ class Engine:
             self.state = State(self.disk, events.on_change)
             self.transport = Transport(options.identity, options.peers, self)
             self.raft = RaftNode(
-                options.identity.node, list(options.peers), self.disk, self.state, self.transport, options.tuning
+                options.identity.node,
+                list(options.peers),
+                self.disk,
+                self.state,
+                self.transport,
+                options.tuning,
             )
         except BaseException:  # the directory must not stay locked, whatever the reason is
             self.disk.close()
@@ -164,7 +169,9 @@ class Engine:
         timeout."""
         if command.HasField("register"):
             command.register.feature_level = min(command.register.feature_level, self.feature_level)
-        command.version = 3 if command.HasField("raise_level") else 2 if command.register.feature_level else 1
+        command.version = (
+            3 if command.HasField("raise_level") else 2 if command.register.feature_level else 1
+        )
         command.run = self._run_id
         self.proposals += 1
         body = command.SerializeToString()
@@ -179,7 +186,9 @@ class Engine:
         """Whether no watcher waits for this command. The position of a slot without a leader can cause an election."""
         if command.HasField("positions"):
             slots = self.state.view.slots
-            return all(each.slot in slots and slots[each.slot].primary for each in command.positions.slots)
+            return all(
+                each.slot in slots and slots[each.slot].primary for each in command.positions.slots
+            )
         return command.HasField("offsets")
 
     def barrier(self, *, disk: bool = False, soon: bool = True) -> Future[int]:
@@ -194,18 +203,29 @@ class Engine:
         A peer that has not connected yet counts as 0. But the cluster reaches a level only after all meta
         nodes announced it.
         """
-        return max(min([FEATURE_LEVEL, *self._peer_levels.values()]), self.state.view.config.feature_level)
+        return max(
+            min([FEATURE_LEVEL, *self._peer_levels.values()]), self.state.view.config.feature_level
+        )
 
     def status(self) -> meta.StatusReply:
         """What this node knows about itself. It reads only single numbers and names, so any thread may call
         it."""
         raft = self.raft
         return meta.StatusReply(
-            node=self.options.identity.node, leader=raft.leader if raft.is_leader_alive else "", role=raft.role, term=raft.term,
-            commit_index=raft.raftCommitIndex, applied_index=self.state.applied, first_index=raft.journal.first_index,
-            last_index=raft.journal.last_index, connected=raft.connected,
-            cluster_id=self.state.view.config.cluster_id, fsyncs=self.disk.commits,
-            feature_level=FEATURE_LEVEL, peer_levels=self._peer_levels, release=__version__,
+            node=self.options.identity.node,
+            leader=raft.leader if raft.is_leader_alive else "",
+            role=raft.role,
+            term=raft.term,
+            commit_index=raft.raftCommitIndex,
+            applied_index=self.state.applied,
+            first_index=raft.journal.first_index,
+            last_index=raft.journal.last_index,
+            connected=raft.connected,
+            cluster_id=self.state.view.config.cluster_id,
+            fsyncs=self.disk.commits,
+            feature_level=FEATURE_LEVEL,
+            peer_levels=self._peer_levels,
+            release=__version__,
         )
 
     def _submit(self, request: Callable[[Future[Any]], None]) -> Future[Any]:
@@ -230,7 +250,9 @@ class Engine:
         return future
 
     def _stopped_error(self) -> Mq9Error:
-        return error("UNAVAILABLE", reason=f"this meta node has stopped: {self.failure or 'by request'}")
+        return error(
+            "UNAVAILABLE", reason=f"this meta node has stopped: {self.failure or 'by request'}"
+        )
 
     # --- The thread ---------------------------------------------------------------------------------------------------
 
@@ -248,7 +270,9 @@ class Engine:
         try:
             async with anyio.create_task_group() as tasks:
                 try:
-                    port = await tasks.start(self.transport.run, self.options.host, self.options.port)
+                    port = await tasks.start(
+                        self.transport.run, self.options.host, self.options.port
+                    )
                 except OSError as failure:
                     self._port.set_exception(failure)
                     return
@@ -311,7 +335,9 @@ class Engine:
         if self.failure is None:
             self.failure = failure
             is_expected = isinstance(failure, Mq9Error | RaftBroken)
-            log.critical("this meta node stops: %s", failure, exc_info=None if is_expected else failure)
+            log.critical(
+                "this meta node stops: %s", failure, exc_info=None if is_expected else failure
+            )
             self._stop_requested.set()
             self._events.on_failure()
 
@@ -336,7 +362,9 @@ class Engine:
         return config.founding_id or config.cluster_id
 
     def node_info(self) -> NodeInfo:
-        return NodeInfo(self.raft.admission.is_blank, self._founding_id, FEATURE_LEVEL, self.raft.progress)
+        return NodeInfo(
+            self.raft.admission.is_blank, self._founding_id, FEATURE_LEVEL, self.raft.progress
+        )
 
     def on_hello(self, peer: str, info: NodeInfo) -> str:
         config = self.state.view.config
@@ -371,8 +399,14 @@ class Engine:
 
     def _propose(self, body: bytes, is_quiet: bool, future: Future[pb.CommandResult]) -> None:
         if self.raft.pending_count() >= limits.META_PROPOSALS_MAX:
-            _fail(future, error("LIMIT_EXCEEDED", reason=f"{limits.META_PROPOSALS_MAX} commands are waiting"))
-        elif self.options.disk_reserve_bytes and self.disk.free_bytes() < self.options.disk_reserve_bytes:
+            _fail(
+                future,
+                error("LIMIT_EXCEEDED", reason=f"{limits.META_PROPOSALS_MAX} commands are waiting"),
+            )
+        elif (
+            self.options.disk_reserve_bytes
+            and self.disk.free_bytes() < self.options.disk_reserve_bytes
+        ):
             _fail(future, error("STORAGE_FULL"))
         else:
             self.raft.propose(body, partial(self._resolve, future), is_quiet=is_quiet)
@@ -396,12 +430,18 @@ class Engine:
 
     def _send_barrier_if_due(self) -> None:
         now_s = time.monotonic()
-        if not self.raft.is_leader or self._sent_barriers is not None or now_s < self._barrier_due_s:
+        if (
+            not self.raft.is_leader
+            or self._sent_barriers is not None
+            or now_s < self._barrier_due_s
+        ):
             return
         self._barrier_due_s = now_s + self.options.barrier_s
         self._sent_barriers, self._waiting_barriers = self._waiting_barriers, []
         command = pb.MetaCommand(version=1, barrier=pb.Barrier())
-        self.raft.propose(command.SerializeToString(), partial(self._on_barrier, now_s), is_quiet=True)
+        self.raft.propose(
+            command.SerializeToString(), partial(self._on_barrier, now_s), is_quiet=True
+        )
 
     def _on_barrier(self, proposed_s: float, result: pb.CommandResult | None, reason: int) -> None:
         barriers, self._sent_barriers = self._sent_barriers or [], None
@@ -427,8 +467,10 @@ class Engine:
         self._is_bootstrapping = True
         defaults = self.options.defaults
         found = pb.Found(
-            cluster_id=secrets.token_bytes(16), slots=defaults.slots,
-            replication_factor=defaults.replication_factor, min_in_sync=defaults.min_in_sync,
+            cluster_id=secrets.token_bytes(16),
+            slots=defaults.slots,
+            replication_factor=defaults.replication_factor,
+            min_in_sync=defaults.min_in_sync,
         )
 
         def done(_: Future[pb.CommandResult]) -> None:

@@ -111,7 +111,10 @@ _LOG_END = {"term": "term", "last_log_index": "last_index", "last_log_term": "la
 # PySyncObj's kind of message: the field of `Frame`, and the names of the parts in the dict and in the
 # protobuf message.
 _KINDS: dict[str, tuple[str, dict[str, str]]] = {
-    "next_node_idx": ("appended", {**_TERM, "next_node_idx": "next_index", "reset": "reset", "success": "success"}),
+    "next_node_idx": (
+        "appended",
+        {**_TERM, "next_node_idx": "next_index", "reset": "reset", "success": "success"},
+    ),
     "request_vote": ("request_vote", _LOG_END),
     "response_vote": ("vote", _TERM),
     "pre_vote": ("pre_vote", _LOG_END),
@@ -162,7 +165,9 @@ def _encode_append(message: Message, append: pb.AppendEntries) -> None:
         return
     append.prev_index = message["prevLogIdx"]
     append.prev_term = message["prevLogTerm"]
-    append.entries.extend(pb.Entry(term=term, command=command) for command, _, term in message["entries"])
+    append.entries.extend(
+        pb.Entry(term=term, command=command) for command, _, term in message["entries"]
+    )
 
 
 def _decode_append(append: pb.AppendEntries) -> Message:
@@ -177,6 +182,12 @@ def _decode_append(append: pb.AppendEntries) -> Message:
     if append.prev_index < 1 or any(not entry.command for entry in append.entries):
         raise FrameError("entries without a predecessor or without a command")
     entries: list[Entry] = [
-        (entry.command, index, entry.term) for index, entry in enumerate(append.entries, append.prev_index + 1)
+        (entry.command, index, entry.term)
+        for index, entry in enumerate(append.entries, append.prev_index + 1)
     ]
-    return {**message, "prevLogIdx": append.prev_index, "prevLogTerm": append.prev_term, "entries": entries}
+    return {
+        **message,
+        "prevLogIdx": append.prev_index,
+        "prevLogTerm": append.prev_term,
+        "entries": entries,
+    }

@@ -38,28 +38,37 @@ def next_step(view: View, settings: MetaSettings) -> meta.Configure | None:
     if not any(slot.replicas for slot in slots):
         is_same = (config.replication_factor, config.min_in_sync) == (replicas, in_sync)
         return None if is_same else meta.Configure(replication_factor=replicas, min_in_sync=in_sync)
-    brokers = len(places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED))
+    brokers = len(
+        places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED)
+    )
     replicas = max(replicas, min(brokers, settings.replication_factor_max))
     if config.replication_factor < replicas:
         return meta.Configure(replication_factor=replicas) if brokers >= replicas else None
     if config.replication_factor >= settings.replication_factor_max:
         in_sync = max(in_sync, settings.min_in_sync_max)
-    if config.min_in_sync < in_sync and all(len(slot.isr) >= config.replication_factor for slot in slots):
+    if config.min_in_sync < in_sync and all(
+        len(slot.isr) >= config.replication_factor for slot in slots
+    ):
         return meta.Configure(min_in_sync=in_sync)
     return None
 
 
-async def raise_replication(engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock, settings: MetaSettings) -> None:
+async def raise_replication(
+    engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock, settings: MetaSettings
+) -> None:
     """Propose the steps while this node leads, until cancelled."""
     while True:
         await anyio.sleep(INTERVAL_S)
         if not sessions.is_leader or (step := next_step(cache.view, settings)) is None:
             continue
         try:
-            await asyncio.wrap_future(engine.propose(pb.MetaCommand(configure=step, now_ms=clock.real_ms())))
+            await asyncio.wrap_future(
+                engine.propose(pb.MetaCommand(configure=step, now_ms=clock.real_ms()))
+            )
         except (NotLeader, OutcomeUnknown, Mq9Error) as failure:
             log.info("the replication is not raised yet: %r", failure)
         else:
             log.info(
-                "replication of the cluster: %s", ", ".join(f"{field.name} is {value}" for field, value in step.ListFields())
+                "replication of the cluster: %s",
+                ", ".join(f"{field.name} is {value}" for field, value in step.ListFields()),
             )

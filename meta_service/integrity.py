@@ -84,12 +84,16 @@ class Digest:
         return cls(commits, sums)
 
     def row(self) -> bytes:
-        return seal(DIGEST_KEY, _DIGEST.pack(self.commits, *(each & _SUM_MASK for each in self.sums)))
+        return seal(
+            DIGEST_KEY, _DIGEST.pack(self.commits, *(each & _SUM_MASK for each in self.sums))
+        )
 
     def check(self, table: int, total: int) -> None:
         """Raises DATA_DAMAGED unless `total` is the sum of this table."""
         if (total - self.sums[table]) & _SUM_MASK:
-            raise damage(f"table {TABLE_NAMES[table].decode()} has other rows than the last commit stored: a write was lost")
+            raise damage(
+                f"table {TABLE_NAMES[table].decode()} has other rows than the last commit stored: a write was lost"
+            )
 
 
 def read_tables(path: Path) -> tuple[list[Table], Digest]:
@@ -115,19 +119,28 @@ def _read_pages(path: Path) -> list[Table]:
 
     def reject(bad: BadPage) -> NoReturn:
         if pages <= bad.page <= meta.last_page:
-            raise damage(f"{path.name} is cut short: it has {pages} pages, and page {bad.page} is in use")
+            raise damage(
+                f"{path.name} is cut short: it has {pages} pages, and page {bad.page} is in use"
+            )
         raise damage(f"page {bad.page} of {path.name}: {bad.reason}")
 
-    with closing(PageReader(path, meta._replace(last_page=min(meta.last_page, pages - 1)))) as reader:
+    with closing(
+        PageReader(path, meta._replace(last_page=min(meta.last_page, pages - 1)))
+    ) as reader:
         trees = reader.tables(reject)
         if missing := [name.decode() for name in TABLE_NAMES if name not in trees]:
             raise damage(f"{path.name} has no table {missing[0]}")
         if len(trees) > len(TABLE_NAMES):
-            raise error("STORAGE_FAILED", reason=f"{path} has tables that this program does not know: use a newer mq9")
+            raise error(
+                "STORAGE_FAILED",
+                reason=f"{path} has tables that this program does not know: use a newer mq9",
+            )
         tables = [dict(reader.rows(trees[name], reject)) for name in TABLE_NAMES]
     for name, table in zip(TABLE_NAMES, tables, strict=True):
         if len(table) != trees[name].entries:
-            raise damage(f"table {name.decode()} has {len(table)} rows instead of {trees[name].entries}")
+            raise damage(
+                f"table {name.decode()} has {len(table)} rows instead of {trees[name].entries}"
+            )
     return tables
 
 
@@ -161,7 +174,9 @@ def check_commits(directory: Path, commits: int) -> None:
     except FileNotFoundError:
         return  # a backup, or the directory of an older release
     except (Mq9Error, struct.error):
-        log.warning("%s is damaged, which a power failure can cause; the node writes it again", path)
+        log.warning(
+            "%s is damaged, which a power failure can cause; the node writes it again", path
+        )
         return
     if commits < seen:
         raise damage(

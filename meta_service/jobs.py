@@ -55,7 +55,9 @@ class Jobs:
     def update(self, situation: Situation, now_s: float) -> None:
         """Make the list. A copy that begins again has no progress until it has passed its earlier position."""
         self._is_outdated, self._updated_s = False, now_s
-        self._reports = {node: each for node, each in self._reports.items() if now_s - each[0] <= REPORT_S}
+        self._reports = {
+            node: each for node, each in self._reports.items() if now_s - each[0] <= REPORT_S
+        }
         reported = {_key(job): job for _, jobs in self._reports.values() for job in jobs}
         derived = [job for shard in situation.view.shards() for job in _jobs_of(shard, situation)]
         self.current = [reported.get(_key(job), job) for job in derived]
@@ -65,7 +67,10 @@ class Jobs:
         for job in self.current:
             done_bytes, since_s = earlier.get(_key(job), (0, now_s))
             has_progress = job.done_bytes > done_bytes or job.is_expected
-            _, since_s = self._progress[_key(job)] = max(done_bytes, job.done_bytes), now_s if has_progress else since_s
+            _, since_s = self._progress[_key(job)] = (
+                max(done_bytes, job.done_bytes),
+                now_s if has_progress else since_s,
+            )
             job.idle_s = int(now_s - since_s)
 
 
@@ -86,14 +91,19 @@ def _jobs_of(slot: meta.Slot, situation: Situation) -> Iterator[meta.Job]:
         if job := _next_step(slot, situation):
             yield job
     elif not any(name in missing for name in slot.adding):
-        yield new_job(shard, MOVE, reason=_lagging(slot) or f"{slot.primary} must hand the shard over")
+        yield new_job(
+            shard, MOVE, reason=_lagging(slot) or f"{slot.primary} must hand the shard over"
+        )
 
 
 def _next_step(slot: meta.Slot, situation: Situation) -> meta.Job | None:
     view, plan, shard = situation.view, situation.plan, shard_of(slot)
     if not plan.targets:
         return None
-    target, drained = plan.targets[slot.slot], [name for name in slot.replicas if view.brokers[name].drain]
+    target, drained = (
+        plan.targets[slot.slot],
+        [name for name in slot.replicas if view.brokers[name].drain],
+    )
     add, remove = move_to(target, slot, view.config)
     if not view.config.rebalance:
         reason = f"{', '.join(drained)} is drained, but automatic moves are off: run `mq9 cluster rebalance --auto`"
@@ -113,18 +123,30 @@ def _waiting_move(slot: meta.Slot, add: list[str], situation: Situation) -> meta
     """The conditions are those of `controller._start_moves`."""
     view, shard, nodes = situation.view, shard_of(slot), ", ".join(add)
     reasons = [_unfit(name, situation) for name in add]
-    if any(len(each.isr) < min(view.config.min_in_sync, len(each.replicas)) for each in view.shards()):
+    if any(
+        len(each.isr) < min(view.config.min_in_sync, len(each.replicas)) for each in view.shards()
+    ):
         reasons.append("a shard has too few replicas in sync")
     if reason := next(filter(None, reasons), ""):
         return new_job(shard, MOVE, nodes, reason)
     has_memory = situation.plan.is_optional and any(number in situation.kept for number in shard)
-    return new_job(shard, MOVE, nodes, "it has memory mailboxes" if has_memory else "other moves come first", is_expected=True)
+    return new_job(
+        shard,
+        MOVE,
+        nodes,
+        "it has memory mailboxes" if has_memory else "other moves come first",
+        is_expected=True,
+    )
 
 
 def _waiting_hand_over(slot: meta.Slot, to: str, situation: Situation) -> meta.Job:
     """The clients of the shard are served meanwhile. If its leader cannot hand it over, it reports another reason."""
     has_memory = any(number in situation.kept for number in shard_of(slot))
-    reason = "it has memory mailboxes" if has_memory else _unfit(to, situation) or f"{to} must be in sync for some time"
+    reason = (
+        "it has memory mailboxes"
+        if has_memory
+        else _unfit(to, situation) or f"{to} must be in sync for some time"
+    )
     return new_job(shard_of(slot), HAND_OVER, to, reason, is_expected=True)
 
 

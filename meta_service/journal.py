@@ -42,16 +42,22 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
         # there are changes on which other nodes may rely, and which are not durable yet
         self.is_dirty = False
         with disk.snapshot() as snapshot:
-            self._entries: list[Entry] = [unpack_entry(key, value) for key, value in snapshot.rows(JOURNAL)]
+            self._entries: list[Entry] = [
+                unpack_entry(key, value) for key, value in snapshot.rows(JOURNAL)
+            ]
             hard = snapshot.get(NODE, HARD_STATE_KEY)
         self._term: int
         self._commit: int
         self._term, self._commit = _HARD.unpack_from(hard) if hard else (0, 1)
         self._vote = hard[_HARD.size :].decode() if hard else ""
         self.bytes = sum(len(entry[0]) for entry in self._entries)
-        for (_, index, term), (_, next_index, next_term) in zip(self._entries, self._entries[1:], strict=False):
+        for (_, index, term), (_, next_index, next_term) in zip(
+            self._entries, self._entries[1:], strict=False
+        ):
             if next_index != index + 1 or next_term < term:
-                raise error("DATA_DAMAGED", reason=f"the journal goes from entry {index} to {next_index}")
+                raise error(
+                    "DATA_DAMAGED", reason=f"the journal goes from entry {index} to {next_index}"
+                )
         if not self._entries:
             self.add(NO_OP, 1, 0)
             self.flush(force=True)
@@ -88,7 +94,9 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
     # --- Called by PySyncObj, with its names. Its arguments are positions, not indexes --------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        assert not self._entries or idx == self.last_index + 1, f"entry {idx} after {self.last_index}"
+        assert not self._entries or idx == self.last_index + 1, (
+            f"entry {idx} after {self.last_index}"
+        )
         self._entries.append((command, idx, term))
         self.bytes += len(command)
         self._disk.put(JOURNAL, INDEX.pack(idx), _TERM.pack(term) + command)
@@ -156,6 +164,8 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
         is set."""
         if self.is_dirty or force:
             self._before_flush()
-            self._disk.put(NODE, HARD_STATE_KEY, _HARD.pack(self._term, self._commit) + self._vote.encode())
+            self._disk.put(
+                NODE, HARD_STATE_KEY, _HARD.pack(self._term, self._commit) + self._vote.encode()
+            )
             self._disk.commit()
             self.is_dirty = False

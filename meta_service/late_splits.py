@@ -30,12 +30,20 @@ class LateSplits:
         self._since_s: dict[range, float] = {}  # the shards whose parts have different targets
         self._moved: set[range] = set()
 
-    def targets(self, view: View, now_s: float, *, kept: Container[int], full: Collection[str]) -> dict[int, Target]:
+    def targets(
+        self, view: View, now_s: float, *, kept: Container[int], full: Collection[str]
+    ) -> dict[int, Target]:
         """Where the late shards should move, by their first slot. Call it after each change of the view, and at `due_s`."""
         is_wanted = follows_plan(view.config) and not self.plan.is_optional
-        mixed = {shard_of(each): each for each in view.shards() if is_wanted and self._is_mixed(view, each)}
+        mixed = {
+            shard_of(each): each
+            for each in view.shards()
+            if is_wanted and self._is_mixed(view, each)
+        }
         self._moved.update(shard for shard, slot in mixed.items() if slot.adding)
-        self._since_s = {shard: self._since_s.get(shard, now_s) for shard in mixed if shard not in self._moved}
+        self._since_s = {
+            shard: self._since_s.get(shard, now_s) for shard in mixed if shard not in self._moved
+        }
         deadlines = {shard: since_s + SPLIT_WAIT_S for shard, since_s in self._since_s.items()}
         self.due_s = min((each for each in deadlines.values() if each > now_s), default=math.inf)
         late = [mixed[shard] for shard, deadline_s in deadlines.items() if deadline_s <= now_s]
@@ -46,10 +54,14 @@ class LateSplits:
         places = {frozenset(self.plan.targets[number].replicas) for number in shard_of(slot)}
         return len(places) > 1 and bool(slot.replicas) and all(map(view.is_serving, slot.replicas))
 
-    def _choose(self, view: View, late: list[meta.Slot], kept: Container[int], full: Collection[str]) -> dict[int, Target]:
+    def _choose(
+        self, view: View, late: list[meta.Slot], kept: Container[int], full: Collection[str]
+    ) -> dict[int, Target]:
         """Each shard goes to the target of one of its parts. It should relieve a full broker, keep its leader, and be large."""
         shares = Counter(name for target in self.plan.targets for name in target.replicas)
-        held = Counter(name for slot in view.slots.values() for name in (*slot.replicas, *slot.adding))
+        held = Counter(
+            name for slot in view.slots.values() for name in (*slot.replicas, *slot.adding)
+        )
         chosen = {}
         for slot in late:
             if ranks := self._ranks(view, slot, kept, full, shares=shares, held=held):
@@ -74,10 +86,14 @@ class LateSplits:
         for target, size in Counter(self.plan.targets[number] for number in shard).items():
             add, remove = move_to(target, slot, view.config)
             keeps_leader = slot.primary not in remove
-            is_possible = can_take_replicas(view, add, full) and (keeps_leader or not leader_must_stay)
+            is_possible = can_take_replicas(view, add, full) and (
+                keeps_leader or not leader_must_stay
+            )
             relieves = any(name in full for name in remove)
             # A broker comes closer to its share if it lacks at least half of the shard.
-            improves_shares = all(not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add)
+            improves_shares = all(
+                not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add
+            )
             if add and is_possible and (relieves or improves_shares):
                 ranks[target] = relieves, keeps_leader, size
         return ranks

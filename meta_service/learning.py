@@ -32,9 +32,14 @@ Runs = list[meta.ViewVersion]
 def rebuild(change: Change, _: meta.Rebuild) -> pb.CommandResult:
     """Let a new service take the cluster of the next broker that offers its view."""
     if not change.before.is_bootstrapped:
-        raise Refused(meta.REFUSED, "the meta nodes have not created their state yet: start all of them")
+        raise Refused(
+            meta.REFUSED, "the meta nodes have not created their state yet: start all of them"
+        )
     if any(slot.replicas for slot in change.before.slots.values()):
-        raise Refused(meta.REFUSED, "this service has a cluster with data; a rebuild needs meta nodes with empty directories")
+        raise Refused(
+            meta.REFUSED,
+            "this service has a cluster with data; a rebuild needs meta nodes with empty directories",
+        )
     config = change.config()
     config.is_rebuilding, config.feature_level = True, max(config.feature_level, STORED_VIEWS)
     for name in sorted(change.before.brokers):  # otherwise they would get the slots
@@ -50,10 +55,22 @@ def learn(change: Change, known: meta.KnownView) -> pb.CommandResult:
         own_runs = []  # of the empty cluster that the service has had so far
     if contains(own_runs, known.version):
         return pb.CommandResult(outcome=meta.OK)
-    used = {slot.slot: slot for slot in change.before.slots.values() if not contains(known_runs, slot.used)}
-    active = {name for name, broker in change.before.brokers.items() if not contains(known_runs, broker.registered)}
+    used = {
+        slot.slot: slot
+        for slot in change.before.slots.values()
+        if not contains(known_runs, slot.used)
+    }
+    active = {
+        name
+        for name, broker in change.before.brokers.items()
+        if not contains(known_runs, broker.registered)
+    }
     active.update(name for slot in used.values() for name in slot.isr)
-    replaced = {each.id: each.disk_id for each in known.brokers if each.id in active and _has_other_disk(change, each)}
+    replaced = {
+        each.id: each.disk_id
+        for each in known.brokers
+        if each.id in active and _has_other_disk(change, each)
+    }
     for shards in _groups(change, known):
         if any(number in used for shard in shards for number in shard_of(shard)):
             for shard in shards:
@@ -62,7 +79,11 @@ def learn(change: Change, known: meta.KnownView) -> pb.CommandResult:
             for shard in shards:
                 _take_shard(change, shard, replaced)
     _take_brokers(change, known, active)
-    _take_config(change, known.config, is_own_newer=_has_newer_settings(change, known, own_runs, is_used=bool(used)))
+    _take_config(
+        change,
+        known.config,
+        is_own_newer=_has_newer_settings(change, known, own_runs, is_used=bool(used)),
+    )
     _join_runs(change, [*own_runs, *known_runs])
     change.may_lose_data = True  # the holders are those that the broker knows
     return pb.CommandResult(outcome=meta.OK)
@@ -73,15 +94,31 @@ def _check_view(change: Change, known: meta.KnownView) -> None:
     if config.cluster_id != own.cluster_id and not own.is_rebuilding:
         raise Refused(meta.REFUSED, "the view is of another cluster")
     if config.slots != own.slots:
-        raise Refused(meta.REFUSED, f"the cluster has {config.slots} slots: start empty meta nodes with --slots {config.slots}")
+        raise Refused(
+            meta.REFUSED,
+            f"the cluster has {config.slots} slots: start empty meta nodes with --slots {config.slots}",
+        )
     if config.feature_level > FEATURE_LEVEL:
-        raise Refused(meta.REFUSED, f"the cluster uses feature level {config.feature_level}: give the meta nodes a newer mq9")
+        raise Refused(
+            meta.REFUSED,
+            f"the cluster uses feature level {config.feature_level}: give the meta nodes a newer mq9",
+        )
     ranges = [shard_of(shard) for shard in known.shards]
-    has_each_slot_once = [0, *(each.stop for each in ranges)] == [*(each.start for each in ranges), config.slots]
+    has_each_slot_once = [0, *(each.stop for each in ranges)] == [
+        *(each.start for each in ranges),
+        config.slots,
+    ]
     replicas = {name for shard in known.shards for name in (*shard.replicas, *shard.adding)}
     has_versions = config.feature_level >= STORED_VIEWS and config.runs and known.version.number
-    if not (config.cluster_id and has_versions and has_each_slot_once and replicas <= {each.id for each in known.brokers}):
-        raise Refused(meta.INVALID, "a view needs a cluster, a version, all slots and all their replicas")
+    if not (
+        config.cluster_id
+        and has_versions
+        and has_each_slot_once
+        and replicas <= {each.id for each in known.brokers}
+    ):
+        raise Refused(
+            meta.INVALID, "a view needs a cluster, a version, all slots and all their replicas"
+        )
 
 
 def _has_other_disk(change: Change, known: meta.Broker) -> bool:
@@ -93,7 +130,11 @@ def _has_other_disk(change: Change, known: meta.Broker) -> bool:
 
 def _groups(change: Change, known: meta.KnownView) -> Iterator[list[meta.Slot]]:
     """The shards of the broker, between the borders that both views have. One decision applies to all shards of a group."""
-    starts = [index for index, shard in enumerate(known.shards) if not change.before.slots[shard.slot].slots_before]
+    starts = [
+        index
+        for index, shard in enumerate(known.shards)
+        if not change.before.slots[shard.slot].slots_before
+    ]
     for start, stop in pairwise((*starts, len(known.shards))):
         yield list(known.shards[start:stop])
 
@@ -149,21 +190,33 @@ def _forget(change: Change, name: str) -> None:
     change.config().removed_rev = change.rev
 
 
-def _has_newer_settings(change: Change, known: meta.KnownView, own_runs: Runs, *, is_used: bool) -> bool:
+def _has_newer_settings(
+    change: Change, known: meta.KnownView, own_runs: Runs, *, is_used: bool
+) -> bool:
     """Whether the users and the other settings of the service stay. If both sides have changed them, those in use stay."""
     if change.before.config.is_rebuilding:
         return False
-    is_changed_here = not contains([*known.config.runs[:-1], known.version], change.before.config.configured)
+    is_changed_here = not contains(
+        [*known.config.runs[:-1], known.version], change.before.config.configured
+    )
     return contains(own_runs, known.config.configured) or (is_changed_here and is_used)
 
 
 def _take_config(change: Change, known: meta.ClusterConfig, *, is_own_newer: bool) -> None:
     config = change.config()
     if config.is_rebuilding:
-        config.founding_id, config.cluster_id, config.is_rebuilding = config.cluster_id, known.cluster_id, False
+        config.founding_id, config.cluster_id, config.is_rebuilding = (
+            config.cluster_id,
+            known.cluster_id,
+            False,
+        )
     if not is_own_newer:
         config.replication_factor, config.min_in_sync = known.replication_factor, known.min_in_sync
-        config.rebalance, config.access, config.copy_bytes_per_s = known.rebalance, known.access, known.copy_bytes_per_s
+        config.rebalance, config.access, config.copy_bytes_per_s = (
+            known.rebalance,
+            known.access,
+            known.copy_bytes_per_s,
+        )
         config.configured.CopyFrom(known.configured)
     config.feature_level = max(config.feature_level, known.feature_level)
     config.last_incarnation = max(config.last_incarnation, known.last_incarnation) + SKIPPED_NUMBERS
@@ -172,6 +225,9 @@ def _take_config(change: Change, known: meta.ClusterConfig, *, is_own_newer: boo
 
 def _join_runs(change: Change, runs: Runs) -> None:
     """The view contains the changes of both sides from now on, and this change begins a new run."""
-    last = {(each.number, each.run): each for each in sorted(runs, key=lambda each: (each.number, each.run, each.rev))}
+    last = {
+        (each.number, each.run): each
+        for each in sorted(runs, key=lambda each: (each.number, each.run, each.rev))
+    }
     new = meta.ViewVersion(number=max(last)[0] + 1, run=change.run, rev=change.rev)
     change.set_runs([*last.values(), new])

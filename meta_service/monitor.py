@@ -50,7 +50,12 @@ class MetaMonitor(MonitorServer):
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(_Numbers(engine, cache, sessions))
         ProcessCollector(registry=self._registry)
-        pages = {"/": self._index, "/healthz": self._healthz, "/raftz": self._raftz, "/metrics": self._metrics}
+        pages = {
+            "/": self._index,
+            "/healthz": self._healthz,
+            "/raftz": self._raftz,
+            "/metrics": self._metrics,
+        }
         super().__init__([web.get(path, handler) for path, handler in pages.items()])
 
     async def _index(self, request: web.Request) -> web.Response:
@@ -58,7 +63,15 @@ class MetaMonitor(MonitorServer):
 
     async def _healthz(self, request: web.Request) -> web.Response:
         status, failure = self._engine.status(), self._engine.failure
-        problem = str(failure) if failure else "joining" if status.role == "joining" else "" if status.leader else "no leader"
+        problem = (
+            str(failure)
+            if failure
+            else "joining"
+            if status.role == "joining"
+            else ""
+            if status.leader
+            else "no leader"
+        )
         if not problem and is_set(request.query, IN_SYNC):
             problem = self._sync_problem()
         if problem:
@@ -86,7 +99,9 @@ def raftz(status: meta.StatusReply) -> dict[str, Any]:
     page: dict[str, Any] = {}
     for field in status.DESCRIPTOR.fields:
         value = getattr(status, field.name)
-        page[field.name] = value.hex() if isinstance(value, bytes) else list(value) if field.is_repeated else value
+        page[field.name] = (
+            value.hex() if isinstance(value, bytes) else list(value) if field.is_repeated else value
+        )
     return page
 
 
@@ -103,30 +118,59 @@ class _Numbers(Collector):
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        yield InfoMetricFamily("mq9_build", "This build.", {"version": __version__, "python": platform.python_version()})
+        yield InfoMetricFamily(
+            "mq9_build",
+            "This build.",
+            {"version": __version__, "python": platform.python_version()},
+        )
         status = self._engine.status()
         for name, doc in _GAUGES.items():
             yield GaugeMetricFamily(f"mq9_meta_{name}", doc, getattr(status, name))
-        role = GaugeMetricFamily("mq9_meta_role", "1 for the current role of this node.", labels=["role"])
+        role = GaugeMetricFamily(
+            "mq9_meta_role", "1 for the current role of this node.", labels=["role"]
+        )
         for each in ROLES:
             role.add_metric([each], status.role == each)
         yield role
-        yield GaugeMetricFamily("mq9_meta_peers_connected", "Other meta nodes that are connected.", len(status.connected))
+        yield GaugeMetricFamily(
+            "mq9_meta_peers_connected",
+            "Other meta nodes that are connected.",
+            len(status.connected),
+        )
         yield CounterMetricFamily("mq9_meta_fsyncs", "Transactions made durable.", status.fsyncs)
-        yield CounterMetricFamily("mq9_meta_proposals", "Commands that this node proposed.", self._engine.proposals)
+        yield CounterMetricFamily(
+            "mq9_meta_proposals", "Commands that this node proposed.", self._engine.proposals
+        )
         view = self._cache.view
-        brokers = GaugeMetricFamily("mq9_meta_brokers", "Brokers with storage by state.", labels=["state"])
+        brokers = GaugeMetricFamily(
+            "mq9_meta_brokers", "Brokers with storage by state.", labels=["state"]
+        )
         for state in (meta.ALIVE, meta.FENCED, meta.DRAINING):
-            count = sum(broker.state == state and not broker.without_storage for broker in view.brokers.values())
+            count = sum(
+                broker.state == state and not broker.without_storage
+                for broker in view.brokers.values()
+            )
             brokers.add_metric([meta.BrokerState.Name(state).lower()], count)
         yield brokers
         without_storage = sum(broker.without_storage for broker in view.brokers.values())
-        yield GaugeMetricFamily("mq9_meta_brokers_without_storage", "Running brokers with weight 0.", without_storage)
+        yield GaugeMetricFamily(
+            "mq9_meta_brokers_without_storage", "Running brokers with weight 0.", without_storage
+        )
         slots = summary(view.config, view.brokers.values(), view.slots.values())
         yield GaugeMetricFamily("mq9_meta_slots", "Slots of the cluster.", len(view.slots))
-        yield GaugeMetricFamily("mq9_meta_shards", "Ranges of slots with one leader and one log.", len(view.shards()))
+        yield GaugeMetricFamily(
+            "mq9_meta_shards", "Ranges of slots with one leader and one log.", len(view.shards())
+        )
         for name, doc in _SLOTS.items():
             yield GaugeMetricFamily(f"mq9_meta_slots_{name}", doc, len(getattr(slots, name)))
         jobs = self._sessions.balancer.jobs.current
-        yield GaugeMetricFamily("mq9_meta_jobs", "Work on shards that has not ended; only the leader knows it.", len(jobs))
-        yield GaugeMetricFamily("mq9_meta_jobs_stalled", "Of these jobs, those that need an operator.", len(stalled(jobs)))
+        yield GaugeMetricFamily(
+            "mq9_meta_jobs",
+            "Work on shards that has not ended; only the leader knows it.",
+            len(jobs),
+        )
+        yield GaugeMetricFamily(
+            "mq9_meta_jobs_stalled",
+            "Of these jobs, those that need an operator.",
+            len(stalled(jobs)),
+        )

@@ -23,7 +23,9 @@ _SLOT = struct.Struct(">H")
 _FLOOR = struct.Struct(">Q")
 
 
-def commit(disk: Disk, slots: Mapping[int, meta.Slot], request: meta.CommitOffsetsRequest) -> pb.CommandResult:
+def commit(
+    disk: Disk, slots: Mapping[int, meta.Slot], request: meta.CommitOffsetsRequest
+) -> pb.CommandResult:
     """Raise floors. The result names the slots that have another epoch; their floors stay as they are."""
     result = pb.CommandResult(outcome=meta.OK)
     for each in request.slots:
@@ -56,4 +58,6 @@ def floors(snapshot: Snapshot, slot: int) -> Iterator[meta.Floor]:
     """All floors of a slot."""
     for key, value in snapshot.rows(OFFSETS, *_range(slot)):
         _, mailbox, consumer, tier = _KEY.unpack(key)
-        yield meta.Floor(mailbox=mailbox, consumer=consumer, tier=tier, floor=_FLOOR.unpack(value)[0])
+        yield meta.Floor(
+            mailbox=mailbox, consumer=consumer, tier=tier, floor=_FLOOR.unpack(value)[0]
+        )

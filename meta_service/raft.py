@@ -70,7 +70,9 @@ class _Wire(Transport):  # type: ignore[misc]  # PySyncObj is published without 
 class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without types
     """One node. One thread calls all methods. The node must stop after a storage failure or RaftBroken."""
 
-    def __init__(self, node: str, peers: list[str], disk: Disk, machine: Machine, link: Link, tuning: Tuning) -> None:
+    def __init__(
+        self, node: str, peers: list[str], disk: Disk, machine: Machine, link: Link, tuning: Tuning
+    ) -> None:
         self._machine, self._link = machine, link
         self._tuning = tuning
         self.journal = LmdbJournal(disk, machine.save)
@@ -88,7 +90,12 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._leader_seen_s = float("-inf")
         self.admission = Admission(disk, self.journal, frozenset(peers), 2 * tuning.election_max_s)
         self.comparison = Comparison(frozenset(peers), tuning.peer_wait_s)
-        super().__init__(Node(node), list(self._peers.values()), self._conf(), transport=_Wire(self._send_from_pysyncobj))
+        super().__init__(
+            Node(node),
+            list(self._peers.values()),
+            self._conf(),
+            transport=_Wire(self._send_from_pysyncobj),
+        )
         self._restore()
         # Set after the constructor of PySyncObj, which would call it before this object is complete.
         self.conf.onStateChanged = self._on_role_changed
@@ -119,9 +126,14 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._SyncObj__votedForNodeId = self.journal.getVotedForNodeId()
         applied = max(self._machine.applied, 1)
         self._SyncObj__raftLastApplied = applied
-        self._SyncObj__raftCommitIndex = max(min(self.journal.getRaftCommitIndex(), self.journal.last_index), applied)
+        self._SyncObj__raftCommitIndex = max(
+            min(self.journal.getRaftCommitIndex(), self.journal.last_index), applied
+        )
         if self.journal.term_at(applied) is None:
-            raise error("DATA_DAMAGED", reason=f"the state includes entry {applied}, but the journal does not have it")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"the state includes entry {applied}, but the journal does not have it",
+            )
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -157,7 +169,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     def progress(self) -> Progress:
         """What this node announces about its log."""
         committed = self._SyncObj__raftCommitIndex
-        return Progress(self.term, self._last, Position(self.journal.term_at(committed) or 0, committed))
+        return Progress(
+            self.term, self._last, Position(self.journal.term_at(committed) or 0, committed)
+        )
 
     @property
     def _last(self) -> Position:
@@ -230,7 +244,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._update_comparison()
         if committed + 1 == self._quiet_index == self._SyncObj__raftCommitIndex:
             committed += 1
-        has_progress = bool(self._SyncObj__raftCommitIndex != committed or self.journal.last_index != last)
+        has_progress = bool(
+            self._SyncObj__raftCommitIndex != committed or self.journal.last_index != last
+        )
         if has_progress:
             # the next tick sends the commit index to the peers
             self._SyncObj__newAppendEntriesTime = 0
@@ -299,14 +315,25 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         kept = 1 if is_large else self._tuning.log_entries_kept
         position = max(applied - kept, self.journal.first_index) - self.journal.first_index
         if self.journal.term_at(applied) is None:
-            raise RaftBroken(f"the journal does not have entry {applied}, the last one that was applied")
+            raise RaftBroken(
+                f"the journal does not have entry {applied}, the last one that was applied"
+            )
         if position > 0:
-            log.info("deleting %d journal entries before %d", position, self.journal.first_index + position)
+            log.info(
+                "deleting %d journal entries before %d",
+                position,
+                self.journal.first_index + position,
+            )
             self.journal.deleteEntriesTo(position)
             self.journal.flush()
 
     def _on_role_changed(self, old: int, new: int) -> None:
-        log.info("%s is now %s in term %d", self.selfNode.id, ("follower", "candidate", "leader")[new], self.term)
+        log.info(
+            "%s is now %s in term %d",
+            self.selfNode.id,
+            ("follower", "candidate", "leader")[new],
+            self.term,
+        )
         if old == _RAFT_STATE.LEADER:
             self.fail_pending()
 
@@ -339,15 +366,22 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     def _heartbeat_s(self) -> float:
         """Peers that need nothing older than the last entry get half as many heartbeats, but three in each election timeout."""
         tuning, matched = self._tuning, self._SyncObj__raftMatchIndex
-        if all(matched.get(node, 0) >= self.journal.last_index - 1 for node in self._peers.values()):
-            return max(tuning.heartbeat_s, min(2 * tuning.heartbeat_s, tuning.election_min_s / 3, tuning.step_down_s / 3))
+        if all(
+            matched.get(node, 0) >= self.journal.last_index - 1 for node in self._peers.values()
+        ):
+            return max(
+                tuning.heartbeat_s,
+                min(2 * tuning.heartbeat_s, tuning.election_min_s / 3, tuning.step_down_s / 3),
+            )
         return tuning.heartbeat_s
 
     def _send_to(self, node: Node, until_s: float) -> None:
         """Send all entries that the peer lacks, as long as it reads them; at least a heartbeat."""
         next_index = self._SyncObj__raftNextIndex
         sent = 0
-        while self._link.has_room(node.id) and (not sent or next_index[node] <= self.journal.last_index):
+        while self._link.has_room(node.id) and (
+            not sent or next_index[node] <= self.journal.last_index
+        ):
             next_index[node] = min(next_index[node], self.journal.last_index + 1)
             if next_index[node] - 1 < self.journal.first_index:
                 self._send_snapshot_chunk(node)
@@ -367,7 +401,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             if size >= limits.META_APPEND_BYTES_MAX:
                 break
         self._SyncObj__raftNextIndex[node] = previous + 1 + len(entries)
-        self._send_append(node, prevLogIdx=previous, prevLogTerm=self.journal[position][2], entries=entries)
+        self._send_append(
+            node, prevLogIdx=previous, prevLogTerm=self.journal[position][2], entries=entries
+        )
 
     def _send_snapshot_chunk(self, node: Node) -> None:
         chunk = self._snapshots.next_chunk(node.id)
@@ -376,13 +412,24 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._SyncObj__raftNextIndex[node] = chunk.index + 1
 
     def _send_append(self, node: Node, **content: Any) -> None:
-        head = {"term": self.term, "commit_index": self._SyncObj__raftCommitIndex, "last_index": self.journal.last_index}
+        head = {
+            "term": self.term,
+            "commit_index": self._SyncObj__raftCommitIndex,
+            "last_index": self.journal.last_index,
+        }
         self._link.send(node.id, {"type": "append_entries", **head, **content})
 
-    def _reply(self, node: Node, next_index: int, *, success: bool = False, reset: bool = False) -> None:
+    def _reply(
+        self, node: Node, next_index: int, *, success: bool = False, reset: bool = False
+    ) -> None:
         """Tell the leader which entry to send next, after the previous ones are on disk. The acknowledgements
         of a node that is joining do not count."""
-        message = {"type": "next_node_idx", "term": self.term, "next_node_idx": next_index, "reset": reset}
+        message = {
+            "type": "next_node_idx",
+            "term": self.term,
+            "next_node_idx": next_index,
+            "reset": reset,
+        }
         self._replies.append((node, {**message, "success": success and self._counts}))
 
     # --- Receiving ----------------------------------------------------------------------------------------------------
@@ -416,7 +463,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._reply(node, 1)  # the term in the reply tells an old leader that it was replaced
             return
         self._follow(node, message)
-        if message["last_index"] < self._SyncObj__raftCommitIndex and message["term"] > self.progress.committed.term:
+        if (
+            message["last_index"] < self._SyncObj__raftCommitIndex
+            and message["term"] > self.progress.committed.term
+        ):
             # a leader has all committed entries of earlier terms
             self._check_not_committed(message["last_index"] + 1)
         if "serialized" in message:
@@ -431,7 +481,11 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._reply(node, self._SyncObj__raftCommitIndex + 1, reset=True)
         elif self.journal.term_at(previous) != message["prevLogTerm"]:
             self._check_not_committed(previous)
-            self._reply(node, self.journal.first_of_term(previous, self._SyncObj__raftCommitIndex + 1), reset=True)
+            self._reply(
+                node,
+                self.journal.first_of_term(previous, self._SyncObj__raftCommitIndex + 1),
+                reset=True,
+            )
         else:
             self._store(previous, entries)
             matched = previous + len(entries)
@@ -468,7 +522,11 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             return
         index, term = snapshot.index, snapshot.entries[-1][2]
         if index > self._machine.applied and self.journal.term_at(index) != term:
-            log.info("installing the snapshot with all entries up to %d; the state had %d", index, self._machine.applied)
+            log.info(
+                "installing the snapshot with all entries up to %d; the state had %d",
+                index,
+                self._machine.applied,
+            )
             self.journal.flush(force=True)  # the snapshot must be a transaction of its own
             self._machine.install(snapshot)
             self.journal.clear()
@@ -492,8 +550,12 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._leader_seen_s = monotonic()
         self._pre_vote_term = 0  # peers granted their pre-votes because there was no leader
         if not self._must_elect:
-            self._SyncObj__raftElectionDeadline = self._leader_seen_s + self._SyncObj__generateRaftTimeout()
-        self.admission.on_append(node.id, message["term"], message["last_index"], self._leader_seen_s)
+            self._SyncObj__raftElectionDeadline = (
+                self._leader_seen_s + self._SyncObj__generateRaftTimeout()
+            )
+        self.admission.on_append(
+            node.id, message["term"], message["last_index"], self._leader_seen_s
+        )
 
     def _commit_up_to(self, index: int) -> None:
         if index > self._SyncObj__raftCommitIndex:
@@ -507,7 +569,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._enter_term(message["term"])
         elif message["term"] == self.term and self.is_leader:
             if message["success"] and message["next_node_idx"] > self.journal.last_index + 1:
-                raise RaftBroken(f"{node.id} acknowledges entry {message['next_node_idx'] - 1}, which this node never sent")
+                raise RaftBroken(
+                    f"{node.id} acknowledges entry {message['next_node_idx'] - 1}, which this node never sent"
+                )
             self._SyncObj__onMessageReceived(node, message)
 
     # --- Elections ----------------------------------------------------------------------------------------------------
@@ -525,13 +589,19 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         if self._must_elect or not self._peers:
             self._must_elect = False
             return True
-        if self._pre_vote_term == self.term + 1 and len(self._pre_votes) + 1 > (len(self._peers) + 1) / 2:
+        if (
+            self._pre_vote_term == self.term + 1
+            and len(self._pre_votes) + 1 > (len(self._peers) + 1) / 2
+        ):
             self._pre_vote_term = 0
             return True
         if now_s >= self._pre_vote_due_s:
             self._pre_votes, self._pre_vote_term = set(), self.term + 1
             self._pre_vote_due_s = now_s + self._tuning.election_min_s * random.uniform(0.3, 0.6)
-            log_end = {"last_log_index": self.journal.last_index, "last_log_term": self.journal.last_term}
+            log_end = {
+                "last_log_index": self.journal.last_index,
+                "last_log_term": self.journal.last_term,
+            }
             for peer in self._peers:
                 self._link.send(peer, {"type": "pre_vote", "term": self.term + 1, **log_end})
         return False
@@ -541,7 +611,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._reply(node, 1)  # the term in the reply lets the peer retry with a later one
             return
         peer_log = Position(message["last_log_term"], message["last_log_index"])
-        has_leader = self.is_leader or monotonic() - self._leader_seen_s < self._tuning.election_min_s
+        has_leader = (
+            self.is_leader or monotonic() - self._leader_seen_s < self._tuning.election_min_s
+        )
         if has_leader or peer_log < self._last or not self._supports(peer_log):
             return
         self._link.send(node.id, {"type": "pre_vote_granted", "term": message["term"]})

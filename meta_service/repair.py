@@ -35,5 +35,9 @@ def open_or_repair(directory: Path, peers: int, open_node: Callable[[], T]) -> T
             remedy = "No other meta node can repair this one: restore a backup with `mq9 restore` (docs/reference/operations.md)"
             raise damage(f"{reason}. {remedy}") from failure
     folder = set_aside(directory)
-    log.error("damaged data: %s. The files are kept in %s; this node gets the data from the other nodes", reason, folder)
+    log.error(
+        "damaged data: %s. The files are kept in %s; this node gets the data from the other nodes",
+        reason,
+        folder,
+    )
     return open_node()

@@ -17,7 +17,11 @@ from mq9.v1 import raft_pb2 as pb
 
 def is_settled(slot: meta.Slot) -> bool:
     """Whether a shard can be split or merged: it has a leader, it does not move, and all its replicas are in sync."""
-    return bool(slot.primary) and not (slot.adding or slot.removing) and len(slot.isr) == len(slot.replicas)
+    return (
+        bool(slot.primary)
+        and not (slot.adding or slot.removing)
+        and len(slot.isr) == len(slot.replicas)
+    )
 
 
 def reshape(change: Change, op: meta.Reshape) -> pb.CommandResult:
@@ -26,21 +30,41 @@ def reshape(change: Change, op: meta.Reshape) -> pb.CommandResult:
         raise Refused(meta.REFUSED, "not all brokers know shards yet")
     old = [change.slot_at(each.slot, each.epoch, each.ver) for each in op.shards]
     shards = [shard_of(slot) for slot in old]
-    if not old or (len(old) > 1) == bool(op.cuts) or any(left.stop != right.start for left, right in pairwise(shards)):
+    if (
+        not old
+        or (len(old) > 1) == bool(op.cuts)
+        or any(left.stop != right.start for left, right in pairwise(shards))
+    ):
         raise Refused(meta.INVALID, "a command splits one shard, or merges neighbours")
     new = [range(*ends) for ends in pairwise((shards[0].start, *op.cuts, shards[-1].stop))]
     if not all(new):
         raise Refused(meta.INVALID, "the cuts must be ascending, and inside the shard")
     first = old[0]
-    if not all(is_settled(slot) and (slot.primary, {*slot.replicas}) == (first.primary, {*first.replicas}) for slot in old):
-        raise Refused(meta.REFUSED, "the shards need the same leader and the same replicas, and all replicas in sync")
-    origin = origin_of((shard, each.epoch, each.offset) for shard, each in zip(shards, op.shards, strict=True))
+    if not all(
+        is_settled(slot) and (slot.primary, {*slot.replicas}) == (first.primary, {*first.replicas})
+        for slot in old
+    ):
+        raise Refused(
+            meta.REFUSED,
+            "the shards need the same leader and the same replicas, and all replicas in sync",
+        )
+    origin = origin_of(
+        (shard, each.epoch, each.offset) for shard, each in zip(shards, op.shards, strict=True)
+    )
     origin_epoch, ver = max(slot.epoch for slot in old) + 1, max(slot.ver for slot in old)
     change.slots.clear()
     for shard in new:
         change.slots[shard.start] = meta.Slot(
-            slot=shard.start, slots_after=len(shard) - 1, origin=origin, origin_epoch=origin_epoch, epoch=origin_epoch + 1,
-            ver=ver, mod_rev=change.rev, primary=first.primary, replicas=first.replicas, isr=first.isr,
+            slot=shard.start,
+            slots_after=len(shard) - 1,
+            origin=origin,
+            origin_epoch=origin_epoch,
+            epoch=origin_epoch + 1,
+            ver=ver,
+            mod_rev=change.rev,
+            primary=first.primary,
+            replicas=first.replicas,
+            isr=first.isr,
         )
         change.stamp(change.slots[shard.start].used)
         change.marks[shard.start] = meta.LogPosition(epoch=origin_epoch)

@@ -55,7 +55,9 @@ def _elect_without(change: Change, number: int, broker: str, hold_ms: int = 0) -
         return False
     slot = change.slot(number)
     # Remove fenced members too: they do not acknowledge anything, and the new leader would wait for them.
-    _shrink_isr(change, slot, [name for name in slot.isr if name != broker and change.is_serving(name)])
+    _shrink_isr(
+        change, slot, [name for name in slot.isr if name != broker and change.is_serving(name)]
+    )
     start_epoch(slot, candidates[0], hold_ms)
     return True
 
@@ -89,8 +91,14 @@ def bootstrap(change: Change, op: pb.Found) -> pb.CommandResult:
     """Create the cluster. Later commands of this kind change nothing."""
     if change.before.is_bootstrapped:
         return pb.CommandResult(outcome=meta.OK)
-    if not (op.cluster_id and 0 < op.slots <= limits.META_SLOTS_MAX and 0 < op.min_in_sync <= op.replication_factor):
-        raise Refused(meta.INVALID, "a cluster needs an id, slots and 0 < min_in_sync <= replication_factor")
+    if not (
+        op.cluster_id
+        and 0 < op.slots <= limits.META_SLOTS_MAX
+        and 0 < op.min_in_sync <= op.replication_factor
+    ):
+        raise Refused(
+            meta.INVALID, "a cluster needs an id, slots and 0 < min_in_sync <= replication_factor"
+        )
     config = change.config()
     config.cluster_id = op.cluster_id
     config.slots = op.slots
@@ -113,9 +121,17 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         return _register_without_storage(change, op)
     is_draining = before is not None and before.drain
     change.brokers[op.node] = meta.Broker(
-        id=op.node, incarnation=config.last_incarnation, disk_id=op.disk_id, peer_address=op.peer_address,
-        client_address=op.client_address, zone=op.zone, weight=op.weight or WEIGHT_DEFAULT, mod_rev=change.rev,
-        drain=is_draining, state=meta.DRAINING if is_draining else meta.ALIVE, feature_level=op.feature_level,
+        id=op.node,
+        incarnation=config.last_incarnation,
+        disk_id=op.disk_id,
+        peer_address=op.peer_address,
+        client_address=op.client_address,
+        zone=op.zone,
+        weight=op.weight or WEIGHT_DEFAULT,
+        mod_rev=change.rev,
+        drain=is_draining,
+        state=meta.DRAINING if is_draining else meta.ALIVE,
+        feature_level=op.feature_level,
     )
     _raise_feature_level(change)
     change.stamp(change.brokers[op.node].registered)
@@ -130,12 +146,17 @@ def _check_registration(change: Change, op: meta.RegisterRequest) -> None:
     if not change.before.is_bootstrapped:
         raise Refused(meta.REFUSED, "the cluster does not exist yet")
     if change.before.config.is_rebuilding:
-        raise Refused(meta.REFUSED, "the meta service is being rebuilt, and waits for a broker with data")
+        raise Refused(
+            meta.REFUSED, "the meta service is being rebuilt, and waits for a broker with data"
+        )
     before = change.before.brokers.get(op.node)
     if before is None and len(change.before.brokers) >= limits.META_BROKERS_MAX:
         raise Refused(meta.REFUSED, f"there are {limits.META_BROKERS_MAX} brokers")
     if before is not None and change.is_serving(op.node) and not _is_same_broker(before, op):
-        raise Refused(meta.REFUSED, f"{op.node} is in use by the broker at {before.peer_address}; its session must end first")
+        raise Refused(
+            meta.REFUSED,
+            f"{op.node} is in use by the broker at {before.peer_address}; its session must end first",
+        )
     config = change.before.config
     if op.feature_level < config.feature_level:
         reason = f"{op.node} supports feature level {op.feature_level}, but the cluster uses level {config.feature_level}"
@@ -168,25 +189,43 @@ def _register_without_storage(change: Change, op: meta.RegisterRequest) -> pb.Co
     _check_names(op.tls_name or op.node)
     if slots := _slots_of(change, op.node):
         remedy = "start it with its data and a weight above 0, or give the broker without storage another --node-id"
-        raise Refused(meta.INVALID, f"{op.node} has --weight 0, but is a replica of {len(slots)} slots: {remedy}")
+        raise Refused(
+            meta.INVALID,
+            f"{op.node} has --weight 0, but is a replica of {len(slots)} slots: {remedy}",
+        )
     incarnation = change.config().last_incarnation
     change.brokers[op.node] = meta.Broker(
-        id=op.node, incarnation=incarnation, peer_address=op.peer_address, client_address=op.client_address, zone=op.zone,
-        mod_rev=change.rev, state=meta.ALIVE, feature_level=op.feature_level, without_storage=True, tls_name=op.tls_name,
+        id=op.node,
+        incarnation=incarnation,
+        peer_address=op.peer_address,
+        client_address=op.client_address,
+        zone=op.zone,
+        mod_rev=change.rev,
+        state=meta.ALIVE,
+        feature_level=op.feature_level,
+        without_storage=True,
+        tls_name=op.tls_name,
     )
     _raise_feature_level(change)
     return pb.CommandResult(outcome=meta.OK, incarnation=incarnation)
 
 
 def _slots_of(change: Change, node: str) -> list[int]:
-    return [slot.slot for slot in change.before.slots.values() if node in (*slot.replicas, *slot.adding, *slot.isr)]
+    return [
+        slot.slot
+        for slot in change.before.slots.values()
+        if node in (*slot.replicas, *slot.adding, *slot.isr)
+    ]
 
 
 def _check_storage(change: Change, names: Iterable[str]) -> None:
     """Raises Refused if one of these brokers has no storage."""
     for name in names:
         if (broker := change.peek_broker(name)) is not None and broker.without_storage:
-            raise Refused(meta.REFUSED, f"{name} is a broker without storage: it has no slots, and leaves when it is stopped")
+            raise Refused(
+                meta.REFUSED,
+                f"{name} is a broker without storage: it has no slots, and leaves when it is stopped",
+            )
 
 
 def _remove(change: Change, node: str) -> None:
@@ -208,7 +247,10 @@ def raise_level(change: Change, op: pb.RaiseLevel) -> pb.CommandResult:
 def _raise_feature_level(change: Change) -> None:
     """Raise the feature level of the cluster to the lowest level of its brokers."""
     brokers = {**change.before.brokers, **change.brokers}
-    level = min((broker.feature_level for name, broker in brokers.items() if name not in change.forgotten), default=0)
+    level = min(
+        (broker.feature_level for name, broker in brokers.items() if name not in change.forgotten),
+        default=0,
+    )
     if level > change.before.config.feature_level:
         change.config().feature_level = level
 
@@ -292,7 +334,12 @@ def fence(change: Change, op: pb.Fence) -> pb.CommandResult:
             continue
         if slot.primary in {op.node, ""}:
             is_replaced = _elect_without(change, number, op.node)
-            if slot.primary and not is_replaced and not _has_one_replica(slot) and change.has_feature(VERIFIED_REPLICAS):
+            if (
+                slot.primary
+                and not is_replaced
+                and not _has_one_replica(slot)
+                and change.has_feature(VERIFIED_REPLICAS)
+            ):
                 start_epoch(change.slot(number), "")
         elif any(change.is_serving(name) for name in slot.isr):
             _remove_from_isr(change, number, op.node)
@@ -334,7 +381,9 @@ def forget(change: Change, op: meta.ForgetBroker) -> pb.CommandResult:
     broker = change.broker(op.node)
     _check_storage(change, [op.node])
     if slots := _slots_of(change, op.node):
-        raise Refused(meta.REFUSED, f"{op.node} is a replica of {len(slots)} slots, {min(slots)} among them")
+        raise Refused(
+            meta.REFUSED, f"{op.node} is a replica of {len(slots)} slots, {min(slots)} among them"
+        )
     if broker.state != meta.FENCED:
         raise Refused(meta.REFUSED, f"{op.node} is running")
     _remove(change, op.node)
@@ -353,10 +402,15 @@ def configure(change: Change, op: meta.Configure) -> pb.CommandResult:
         config.copy_bytes_per_s = op.copy_bytes_per_s
     if op.HasField("access"):
         if hashlib.sha256(change.before.config.access.encode()).digest() != op.access.previous:
-            raise Refused(meta.STALE, "somebody else has changed the access document; repeat your change")
+            raise Refused(
+                meta.STALE, "somebody else has changed the access document; repeat your change"
+            )
         config.access = op.access.document
     if config.min_in_sync > config.replication_factor:
-        raise Refused(meta.INVALID, f"min_in_sync {config.min_in_sync} of {config.replication_factor} replicas")
+        raise Refused(
+            meta.INVALID,
+            f"min_in_sync {config.min_in_sync} of {config.replication_factor} replicas",
+        )
     return pb.CommandResult(outcome=meta.OK)
 
 
@@ -367,18 +421,28 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
     """Give slots without replicas their first ones. These slots have no data, so all replicas are in sync."""
     for each in op.assignments:
         slot = change.slot_at(each.slot, each.epoch, each.ver)
-        if slot.replicas and sorted(slot.replicas) == sorted(each.replicas) and change.has_feature(SHARDS):
+        if (
+            slot.replicas
+            and sorted(slot.replicas) == sorted(each.replicas)
+            and change.has_feature(SHARDS)
+        ):
             # only the order changes: the first should lead (docs/design/cluster.md#placement)
             slot.replicas[:] = each.replicas
             continue
         if slot.replicas or not each.replicas or len(set(each.replicas)) != len(each.replicas):
-            raise Refused(meta.REFUSED, f"slot {each.slot} has replicas, or the command names no replica, or one twice")
+            raise Refused(
+                meta.REFUSED,
+                f"slot {each.slot} has replicas, or the command names no replica, or one twice",
+            )
         if not all(change.is_serving(name) for name in each.replicas):
             raise Refused(meta.STALE, f"a replica for slot {each.slot} is not serving")
         _check_storage(change, each.replicas)
         others = [change.peek_slot(each.slot + 1 + place) for place in range(each.slots_after)]
         if others and (not change.has_feature(SHARDS) or any(other.replicas for other in others)):
-            raise Refused(meta.REFUSED, f"slot {each.slot} cannot form a shard with the next {len(others)} slots")
+            raise Refused(
+                meta.REFUSED,
+                f"slot {each.slot} cannot form a shard with the next {len(others)} slots",
+            )
         slot.slots_after = len(others)
         slot.replicas[:] = slot.isr[:] = each.replicas
         start_epoch(slot, each.replicas[0])
@@ -408,7 +472,10 @@ def _alter_one(change: Change, op: meta.AlterIsrRequest, each: meta.IsrChange) -
     change.check_session(op.node, op.incarnation)
     slot = change.peek_slot(each.slot)
     if (slot.epoch, slot.ver) != (each.epoch, each.ver) or slot.primary != op.node:
-        raise Refused(meta.STALE, f"slot {each.slot} is led by {slot.primary!r} in epoch {slot.epoch}, version {slot.ver}")
+        raise Refused(
+            meta.STALE,
+            f"slot {each.slot} is led by {slot.primary!r} in epoch {slot.epoch}, version {slot.ver}",
+        )
     if len(set(each.isr)) != len(each.isr) or len(each.isr) != len(each.incarnations):
         raise Refused(meta.INVALID, "an in-sync set names each member once, with its incarnation")
     if op.node not in each.isr:
@@ -445,7 +512,10 @@ def transfer(change: Change, op: meta.TransferPrimary) -> pb.CommandResult:
     """Make the named broker the leader."""
     slot = change.slot_at(op.slot, op.epoch, op.ver)
     if op.to == slot.primary or op.to not in _candidates(change, slot):
-        raise Refused(meta.REFUSED, f"{op.to} leads slot {op.slot} already, or is not in sync, or is not serving")
+        raise Refused(
+            meta.REFUSED,
+            f"{op.to} leads slot {op.slot} already, or is not in sync, or is not serving",
+        )
     start_epoch(slot, op.to)
     return _one(slot)
 
@@ -478,8 +548,12 @@ def start_move(change: Change, op: meta.StartMove) -> pb.CommandResult:
         raise Refused(meta.INVALID, "a move names each broker once")
     if any(name in slot.replicas or not change.is_serving(name) for name in op.add):
         raise Refused(meta.REFUSED, "a broker to be added is a replica already, or is not serving")
-    if any(name not in slot.replicas for name in op.remove) or len(slot.replicas) + len(op.add) == len(op.remove):
-        raise Refused(meta.REFUSED, "a broker to be removed is no replica, or no replica would be left")
+    if any(name not in slot.replicas for name in op.remove) or len(slot.replicas) + len(
+        op.add
+    ) == len(op.remove):
+        raise Refused(
+            meta.REFUSED, "a broker to be removed is no replica, or no replica would be left"
+        )
     _check_storage(change, op.add)
     slot.adding[:] = op.add
     slot.removing[:] = op.remove
@@ -497,7 +571,11 @@ def finish_move(change: Change, op: meta.FinishMove) -> pb.CommandResult:
     replicas = [name for name in (*slot.replicas, *slot.adding) if name not in slot.removing]
     if len(staying) < min(change.before.config.min_in_sync, len(replicas)):
         raise Refused(meta.REFUSED, f"slot {op.slot}: too few in-sync replicas would be left")
-    candidates = [slot.primary] if slot.primary in staying else [name for name in _candidates(change, slot) if name in staying]
+    candidates = (
+        [slot.primary]
+        if slot.primary in staying
+        else [name for name in _candidates(change, slot) if name in staying]
+    )
     if not candidates:
         raise Refused(meta.REFUSED, f"slot {op.slot}: none of the remaining replicas can lead")
     slot.replicas[:] = replicas
@@ -528,4 +606,6 @@ def _one(slot: meta.Slot) -> pb.CommandResult:
 
 def _check_names(*names: str) -> None:
     if any(not name or len(name.encode()) > limits.META_NAME_BYTES_MAX for name in names):
-        raise Refused(meta.INVALID, f"names and addresses have 1 to {limits.META_NAME_BYTES_MAX} bytes")
+        raise Refused(
+            meta.INVALID, f"names and addresses have 1 to {limits.META_NAME_BYTES_MAX} bytes"
+        )

@@ -51,11 +51,19 @@ class Server:
         self._loop = asyncio.get_running_loop()
         self._stop_requested = asyncio.Event()
         self._clock = clock
-        self._sessions = Sessions(Leases(settings.heartbeat_s, settings.lease_s, settings.session_s))
+        self._sessions = Sessions(
+            Leases(settings.heartbeat_s, settings.lease_s, settings.session_s)
+        )
         self._cache = WatchCache()
-        self._certificates = cluster_tls(Files(settings.tls_cert, settings.tls_key, settings.tls_ca))
+        self._certificates = cluster_tls(
+            Files(settings.tls_cert, settings.tls_key, settings.tls_ca)
+        )
         members = parse_members(settings)
-        peers = {name: (each.host, each.raft_port) for name, each in members.items() if name != settings.node}
+        peers = {
+            name: (each.host, each.raft_port)
+            for name, each in members.items()
+            if name != settings.node
+        }
         options = _engine_options(settings, peers, self._certificates)
         self.engine = open_or_repair(options.directory, len(peers), lambda: Engine(options, self))
         addresses = {name: each.api_address for name, each in members.items()}
@@ -73,9 +81,20 @@ class Server:
             await self._start()
             on_ready()
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(Duties(self.engine, self._cache, self._sessions, self._api.heartbeats, self._clock).run)
+                tasks.start_soon(
+                    Duties(
+                        self.engine, self._cache, self._sessions, self._api.heartbeats, self._clock
+                    ).run
+                )
                 if self.settings.raise_replication:
-                    tasks.start_soon(raise_replication, self.engine, self._cache, self._sessions, self._clock, self.settings)
+                    tasks.start_soon(
+                        raise_replication,
+                        self.engine,
+                        self._cache,
+                        self._sessions,
+                        self._clock,
+                        self.settings,
+                    )
                 if self._certificates is not None:
                     tasks.start_soon(_watch, self._certificates)
                 await self._stop_requested.wait()
@@ -107,7 +126,10 @@ class Server:
             settings = self.settings
             with naming_port_user(settings.monitor_host, settings.monitor_port, "--monitor-port"):
                 self.monitor_port = await self._monitor.start(
-                    settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts, ENV_PREFIX
+                    settings.monitor_host,
+                    settings.monitor_port,
+                    settings.monitor_allowed_hosts,
+                    ENV_PREFIX,
                 )
         self.raft_port = await asyncio.to_thread(self.engine.start)
         await self._grpc.start()
@@ -161,7 +183,9 @@ async def _watch(certificates: Renewed[ClusterTls]) -> None:
 
 
 def _engine_options(
-    settings: MetaSettings, peers: dict[str, tuple[str, int]], certificates: Renewed[ClusterTls] | None
+    settings: MetaSettings,
+    peers: dict[str, tuple[str, int]],
+    certificates: Renewed[ClusterTls] | None,
 ) -> EngineOptions:
     return EngineOptions(
         identity=Identity(settings.node, settings.cluster, settings.secret.encode(), certificates),
@@ -170,8 +194,11 @@ def _engine_options(
         host=settings.raft_host,
         port=settings.raft_port,
         tuning=Tuning(
-            settings.raft_heartbeat_s, settings.election_min_s, settings.election_max_s,
-            log_entries_max=settings.log_entries_max, log_entries_kept=settings.log_entries_kept,
+            settings.raft_heartbeat_s,
+            settings.election_min_s,
+            settings.election_max_s,
+            log_entries_max=settings.log_entries_max,
+            log_entries_kept=settings.log_entries_kept,
             peer_wait_s=settings.peer_wait_s,
         ),
         barrier_s=settings.barrier_s,
@@ -192,7 +219,11 @@ class _TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc is 
         sent = dict(handler_call_details.invocation_metadata or ()).get("authorization", "")
         sent = sent if isinstance(sent, bytes) else sent.encode()
         # The handler of streams can reject any kind of call: it reads no request.
-        return await continuation(handler_call_details) if hmac.compare_digest(sent, self._expected) else _REJECT
+        return (
+            await continuation(handler_call_details)
+            if hmac.compare_digest(sent, self._expected)
+            else _REJECT
+        )
 
 
 async def _reject(_: Any, context: grpc.aio.ServicerContext) -> Any:
@@ -203,7 +234,9 @@ async def _reject(_: Any, context: grpc.aio.ServicerContext) -> Any:
 _REJECT: Final = grpc.stream_stream_rpc_method_handler(_reject)
 
 
-def _listen(server: grpc.aio.Server, settings: MetaSettings, certificates: Renewed[ClusterTls] | None) -> int:
+def _listen(
+    server: grpc.aio.Server, settings: MetaSettings, certificates: Renewed[ClusterTls] | None
+) -> int:
     """Bind the port of the API. Raises OSError."""
     address = host_port(settings.host, settings.port)
     try:
@@ -232,4 +265,6 @@ def _credentials(certificates: Renewed[ClusterTls]) -> grpc.ServerCredentials:
         used = latest
         return configuration(latest)
 
-    return grpc.dynamic_ssl_server_credentials(configuration(used), renewed, require_client_authentication=True)
+    return grpc.dynamic_ssl_server_credentials(
+        configuration(used), renewed, require_client_authentication=True
+    )

@@ -73,7 +73,9 @@ class Sessions:
         if self._counting_since_s is None:
             self._counting_since_s = now_s
 
-    def on_heartbeat(self, broker: str, incarnation: int, now_s: float, lease_s: float = 0.0) -> None:
+    def on_heartbeat(
+        self, broker: str, incarnation: int, now_s: float, lease_s: float = 0.0
+    ) -> None:
         """A broker has sent a heartbeat or registered. With `lease_s`, it asks for a shorter lease."""
         end_s = now_s + (lease_s or self.leases.lease_s) * CLOCK_RATES
         self._lease_ends_s[broker] = max(end_s, self._lease_ends_s.get(broker, end_s))
@@ -88,7 +90,9 @@ class Sessions:
     def keep_only(self, names: Collection[str]) -> None:
         """Forget the heartbeats of all other brokers, which the cluster does not have any more."""
         self._heartbeats = {name: each for name, each in self._heartbeats.items() if name in names}
-        self._lease_ends_s = {name: each for name, each in self._lease_ends_s.items() if name in names}
+        self._lease_ends_s = {
+            name: each for name, each in self._lease_ends_s.items() if name in names
+        }
 
     def expired(self, brokers: Iterable[meta.Broker], now_s: float) -> list[meta.Broker]:
         """The brokers that must be fenced now. The caller must check several times within `pause_s`."""
@@ -96,20 +100,33 @@ class Sessions:
             self._counting_since_s = None if self._counting_since_s is None else now_s
         self._checked_s = now_s
         return [
-            broker for broker in brokers if broker.state != meta.FENCED and self._silence_s(broker, now_s) > self.leases.session_s
+            broker
+            for broker in brokers
+            if broker.state != meta.FENCED
+            and self._silence_s(broker, now_s) > self.leases.session_s
         ]
 
-    def suspected(self, brokers: Iterable[meta.Broker], now_s: float) -> list[tuple[meta.Broker, int]]:
+    def suspected(
+        self, brokers: Iterable[meta.Broker], now_s: float
+    ) -> list[tuple[meta.Broker, int]]:
         """The brokers that must be demoted now, with the milliseconds for which their lease may still be
         valid. Call it after `expired`.
 
         Enough other brokers have reported each of them recently, and its heartbeats have stopped. Brokers without
         storage count on neither side.
         """
-        alive = {broker.id: broker for broker in brokers if broker.state != meta.FENCED and not broker.without_storage}
+        alive = {
+            broker.id: broker
+            for broker in brokers
+            if broker.state != meta.FENCED and not broker.without_storage
+        }
         suspects = []
         for (name, incarnation), reports in list(self._reports.items()):
-            recent = {reporter for reporter, time_s in reports.items() if now_s - time_s <= self.leases.session_s}
+            recent = {
+                reporter
+                for reporter, time_s in reports.items()
+                if now_s - time_s <= self.leases.session_s
+            }
             suspect = alive.get(name)
             if not recent or suspect is None or suspect.incarnation != incarnation:
                 del self._reports[name, incarnation]
@@ -129,7 +146,9 @@ class Sessions:
     def hold_ms(self, broker: str, now_s: float) -> int:
         """How long a broker may still serve without knowing of a command that is proposed now."""
         since_s = now_s if self._counting_since_s is None else self._counting_since_s
-        end_s = max(since_s + self.leases.lease_s * CLOCK_RATES, self._lease_ends_s.get(broker, since_s))
+        end_s = max(
+            since_s + self.leases.lease_s * CLOCK_RATES, self._lease_ends_s.get(broker, since_s)
+        )
         return max(1, math.ceil((end_s - now_s) * 1000))
 
     def _silence_s(self, broker: meta.Broker, now_s: float) -> float:

@@ -25,50 +25,97 @@ class MetaSettings:
 
     node: str = setting("meta1", "Name of this node, one of --members.")
     members: str = setting(
-        "", "All nodes, the same on each: name=host[:raft port[:API port]], comma-separated; 1, 3 or 5. Empty: this node alone."
+        "",
+        "All nodes, the same on each: name=host[:raft port[:API port]], comma-separated; 1, 3 or 5. Empty: this node alone.",
     )
     cluster: str = setting("mq9", "Name of the cluster; nodes with another name are rejected.")
-    host: str = setting("127.0.0.1", "Address of the API (gRPC). Except on localhost, it needs --token or TLS.")
-    port: int = setting(API_PORT, "Port of the API; 0: any free port, which the ready line names.")
-    raft_host: str = setting("127.0.0.1", "Address for the other nodes. Except on localhost, it needs --secret or TLS.")
-    raft_port: int = setting(RAFT_PORT, "Port for the other nodes; 0: any free port (only for a single node).")
-    monitor_host: str = setting("127.0.0.1", "Address of the monitoring pages. They need no password.")
-    monitor_port: int = setting(MONITOR_PORT, "Port of the monitoring pages (HTTP); 0: any free port, -1: off.")
-    monitor_allowed_hosts: str = setting(
-        "", "Host names in URLs of the monitoring pages, comma-separated. IP addresses, localhost and --monitor-host always work."
+    host: str = setting(
+        "127.0.0.1", "Address of the API (gRPC). Except on localhost, it needs --token or TLS."
     )
-    data_dir: str = setting("./mq9-meta", "Directory of the Raft log and the state; created if missing.")
-    secret: str = setting("", "Secret that all nodes share to authenticate each other. Use MQ9_META_SECRET instead.", secret=True)
-    token: str = setting("", "Token that brokers and tools must send to the API. Use MQ9_META_TOKEN instead.", secret=True)
-    tls_cert: str = setting("", "Certificate (PEM) of this node, for API and Raft; must name its host. Turns TLS on.")
+    port: int = setting(API_PORT, "Port of the API; 0: any free port, which the ready line names.")
+    raft_host: str = setting(
+        "127.0.0.1", "Address for the other nodes. Except on localhost, it needs --secret or TLS."
+    )
+    raft_port: int = setting(
+        RAFT_PORT, "Port for the other nodes; 0: any free port (only for a single node)."
+    )
+    monitor_host: str = setting(
+        "127.0.0.1", "Address of the monitoring pages. They need no password."
+    )
+    monitor_port: int = setting(
+        MONITOR_PORT, "Port of the monitoring pages (HTTP); 0: any free port, -1: off."
+    )
+    monitor_allowed_hosts: str = setting(
+        "",
+        "Host names in URLs of the monitoring pages, comma-separated. IP addresses, localhost and --monitor-host always work.",
+    )
+    data_dir: str = setting(
+        "./mq9-meta", "Directory of the Raft log and the state; created if missing."
+    )
+    secret: str = setting(
+        "",
+        "Secret that all nodes share to authenticate each other. Use MQ9_META_SECRET instead.",
+        secret=True,
+    )
+    token: str = setting(
+        "",
+        "Token that brokers and tools must send to the API. Use MQ9_META_TOKEN instead.",
+        secret=True,
+    )
+    tls_cert: str = setting(
+        "", "Certificate (PEM) of this node, for API and Raft; must name its host. Turns TLS on."
+    )
     tls_key: str = setting("", "Private key (PEM) of --tls-cert.")
-    tls_ca: str = setting("", "CA certificates (PEM) for verifying nodes and API clients. Needed with --tls-cert.")
+    tls_ca: str = setting(
+        "", "CA certificates (PEM) for verifying nodes and API clients. Needed with --tls-cert."
+    )
     slots: int = setting(limits.SLOTS, "Number of slots in a new cluster; it can never change.")
     replication_factor: int = setting(3, "Replicas per slot in a new cluster.")
     min_in_sync: int = setting(2, "In-sync replicas that a write needs in a new cluster.")
     raise_replication: bool = setting(
-        False, "Raise these two numbers in an existing cluster too, as soon as it has enough brokers. They never fall."
+        False,
+        "Raise these two numbers in an existing cluster too, as soon as it has enough brokers. They never fall.",
     )
     replication_factor_max: int = setting(
         0, "With --raise-replication: add a replica for each new broker, up to this limit; 0: off."
     )
-    min_in_sync_max: int = setting(0, "With --raise-replication: --min-in-sync at --replication-factor-max replicas.")
+    min_in_sync_max: int = setting(
+        0, "With --raise-replication: --min-in-sync at --replication-factor-max replicas."
+    )
     heartbeat_s: float = setting(0.5, "Broker heartbeat interval.")
-    lease_s: float = setting(2.5, "How long a broker may serve after sending its last acknowledged heartbeat.")
-    session_s: float = setting(4.0, "Time after the last heartbeat when a broker is fenced. At least 1.5 x --lease-s.")
+    lease_s: float = setting(
+        2.5, "How long a broker may serve after sending its last acknowledged heartbeat."
+    )
+    session_s: float = setting(
+        4.0, "Time after the last heartbeat when a broker is fenced. At least 1.5 x --lease-s."
+    )
     raft_heartbeat_s: float = setting(0.05, "Raft heartbeat interval.")
-    election_min_s: float = setting(0.3, "Minimum Raft election timeout; over 3 x --raft-heartbeat-s.")
+    election_min_s: float = setting(
+        0.3, "Minimum Raft election timeout; over 3 x --raft-heartbeat-s."
+    )
     election_max_s: float = setting(0.6, "Maximum Raft election timeout.")
-    peer_wait_s: float = setting(10.0, "How long a restarted majority waits for the other nodes to compare logs.")
+    peer_wait_s: float = setting(
+        10.0, "How long a restarted majority waits for the other nodes to compare logs."
+    )
     barrier_s: float = setting(0.2, "Interval at which the leader proves that it still leads.")
-    log_entries_max: int = setting(limits.META_LOG_ENTRIES_MAX, "Raft log entries above which the log is compacted.")
-    log_entries_kept: int = setting(limits.META_LOG_ENTRIES_KEPT, "Applied entries kept for lagging nodes.")
-    disk_reserve: int = setting(64 * 1024 * 1024, "Free disk space below which changes are rejected.")
-    log_level: str = setting("info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error"))
+    log_entries_max: int = setting(
+        limits.META_LOG_ENTRIES_MAX, "Raft log entries above which the log is compacted."
+    )
+    log_entries_kept: int = setting(
+        limits.META_LOG_ENTRIES_KEPT, "Applied entries kept for lagging nodes."
+    )
+    disk_reserve: int = setting(
+        64 * 1024 * 1024, "Free disk space below which changes are rejected."
+    )
+    log_level: str = setting(
+        "info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error")
+    )
     log_format: str = setting("text", "text or json, one line per event.", choices=("text", "json"))
 
 
-FIELDS: dict[str, dataclasses.Field[Any]] = {field.name: field for field in dataclasses.fields(MetaSettings)}
+FIELDS: dict[str, dataclasses.Field[Any]] = {
+    field.name: field for field in dataclasses.fields(MetaSettings)
+}
 _RANGES: Ranges = {
     "port": (0, 65_535),
     "raft_port": (0, 65_535),
@@ -93,24 +140,32 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
     settings = dataclasses.replace(settings, token=without_line_break(settings.token))
     tls = (settings.tls_cert, settings.tls_key, settings.tls_ca)
     session_s_min = max(1.5 * settings.lease_s, settings.lease_s + 4 * settings.barrier_s)
-    require({
-        "--session-s must be at least 1.5 x --lease-s, and --lease-s + 4 x --barrier-s": settings.session_s >= session_s_min,
-        "--lease-s must be over 2 x --heartbeat-s": settings.lease_s > 2 * settings.heartbeat_s,
-        "--election-min-s must be over 3 x --raft-heartbeat-s": settings.election_min_s > 3 * settings.raft_heartbeat_s,
-        "--election-max-s must be over --election-min-s": settings.election_max_s > settings.election_min_s,
-        "--min-in-sync must not be over --replication-factor": settings.min_in_sync <= settings.replication_factor,
-        "--min-in-sync-max must not be over --replication-factor-max": (
-            settings.min_in_sync_max <= settings.replication_factor_max
-        ),
-        "--log-entries-kept must be at most half of --log-entries-max": settings.log_entries_kept * 2 <= settings.log_entries_max,
-        "--tls-cert, --tls-key and --tls-ca go together": all(tls) or not any(tls),
-        f"the API on {settings.host} needs --token or --tls-cert": (
-            bool(settings.token or settings.tls_cert) or is_local(settings.host)
-        ),
-        f"the Raft port on {settings.raft_host} needs --secret or --tls-cert": (
-            bool(settings.secret or settings.tls_cert) or is_local(settings.raft_host)
-        ),
-    })
+    require(
+        {
+            "--session-s must be at least 1.5 x --lease-s, and --lease-s + 4 x --barrier-s": settings.session_s
+            >= session_s_min,
+            "--lease-s must be over 2 x --heartbeat-s": settings.lease_s > 2 * settings.heartbeat_s,
+            "--election-min-s must be over 3 x --raft-heartbeat-s": settings.election_min_s
+            > 3 * settings.raft_heartbeat_s,
+            "--election-max-s must be over --election-min-s": settings.election_max_s
+            > settings.election_min_s,
+            "--min-in-sync must not be over --replication-factor": settings.min_in_sync
+            <= settings.replication_factor,
+            "--min-in-sync-max must not be over --replication-factor-max": (
+                settings.min_in_sync_max <= settings.replication_factor_max
+            ),
+            "--log-entries-kept must be at most half of --log-entries-max": settings.log_entries_kept
+            * 2
+            <= settings.log_entries_max,
+            "--tls-cert, --tls-key and --tls-ca go together": all(tls) or not any(tls),
+            f"the API on {settings.host} needs --token or --tls-cert": (
+                bool(settings.token or settings.tls_cert) or is_local(settings.host)
+            ),
+            f"the Raft port on {settings.raft_host} needs --secret or --tls-cert": (
+                bool(settings.secret or settings.tls_cert) or is_local(settings.raft_host)
+            ),
+        }
+    )
     parse_members(settings)
     return settings
 
@@ -137,17 +192,28 @@ def parse_members(settings: MetaSettings) -> dict[str, Member]:
         name, _, address = part.strip().partition("=")
         host, ports = _split_host(address)
         try:
-            raft_port, api_port = ([int(port) for port in ports] + [RAFT_PORT, API_PORT][len(ports) :])[:2]
+            raft_port, api_port = (
+                [int(port) for port in ports] + [RAFT_PORT, API_PORT][len(ports) :]
+            )[:2]
         except ValueError:
             raft_port = api_port = 0
-        if not name or not host or not (0 < raft_port < 65_536 and 0 < api_port < 65_536) or len(ports) > 2 or name in members:
+        if (
+            not name
+            or not host
+            or not (0 < raft_port < 65_536 and 0 < api_port < 65_536)
+            or len(ports) > 2
+            or name in members
+        ):
             reason = f"--members: {part.strip()!r} is not name=host[:raft port[:API port]], or the name occurs twice"
             raise error("INVALID_REQUEST", reason=reason)
         members[name] = Member(host, raft_port, api_port)
-    require({
-        f"--members does not name this node, {settings.node}": settings.node in members,
-        f"--members names {len(members)} nodes; it must be 1, 3 or 5": len(members) in {1, 3, 5},
-    })
+    require(
+        {
+            f"--members does not name this node, {settings.node}": settings.node in members,
+            f"--members names {len(members)} nodes; it must be 1, 3 or 5": len(members)
+            in {1, 3, 5},
+        }
+    )
     return members
 
 

@@ -29,10 +29,14 @@ def reshapes(view: View, plan: ShardPlan, kept: Container[int]) -> Iterator[meta
             yield from _merges(view, shards, target, kept)
 
 
-def _merges(view: View, shards: list[meta.Slot], target: Target, kept: Container[int]) -> Iterator[meta.Reshape]:
+def _merges(
+    view: View, shards: list[meta.Slot], target: Target, kept: Container[int]
+) -> Iterator[meta.Reshape]:
     """Clients wait during each merge. So it begins only when all shards that can come to the planned leader are there."""
     placed = {shard.slot: {*shard.replicas} for shard in shards if _is_placed(view, shard, target)}
-    if all(shard.slot in placed or any(slot in kept for slot in shard_of(shard)) for shard in shards):
+    if all(
+        shard.slot in placed or any(slot in kept for slot in shard_of(shard)) for shard in shards
+    ):
         for replicas, neighbours in groupby(shards, key=lambda shard: placed.get(shard.slot)):
             if replicas and len(run := list(neighbours)) > 1:
                 yield _reshape(run)
@@ -41,7 +45,10 @@ def _merges(view: View, shards: list[meta.Slot], target: Target, kept: Container
 def _is_placed(view: View, shard: meta.Slot, target: Target) -> bool:
     is_inside = shard_of(shard)[-1] in target.slots
     return (
-        is_inside and is_settled(shard) and shard.primary in target.replicas[:1] and not any(move_to(target, shard, view.config))
+        is_inside
+        and is_settled(shard)
+        and shard.primary in target.replicas[:1]
+        and not any(move_to(target, shard, view.config))
     )
 
 
@@ -52,9 +59,15 @@ def _cuts_around(kept: Container[int], shard: meta.Slot, target: Target) -> list
     slots = shard_of(shard)
     free = [list(run) for is_kept, run in groupby(slots, key=kept.__contains__) if not is_kept]
     return [
-        cut for run in free if len(run) >= FREED_PART_MIN * len(target.slots) for cut in (run[0], run[-1] + 1) if cut in slots[1:]
+        cut
+        for run in free
+        if len(run) >= FREED_PART_MIN * len(target.slots)
+        for cut in (run[0], run[-1] + 1)
+        if cut in slots[1:]
     ]
 
 
 def _reshape(shards: list[meta.Slot], cuts: Iterable[int] = ()) -> meta.Reshape:
-    return meta.Reshape(shards=[meta.ShardEnd(slot=shard.slot, epoch=shard.epoch) for shard in shards], cuts=cuts)
+    return meta.Reshape(
+        shards=[meta.ShardEnd(slot=shard.slot, epoch=shard.epoch) for shard in shards], cuts=cuts
+    )

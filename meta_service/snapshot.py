@@ -57,7 +57,9 @@ class _Outgoing:
             for index in (self.index - 1, self.index):
                 key = INDEX.pack(index)
                 value = self._snapshot.get(JOURNAL, key)
-                assert value is not None, f"the journal does not have entry {index}, but the state includes it"
+                assert value is not None, (
+                    f"the journal does not have entry {index}, but the state includes it"
+                )
                 command, _, term = unpack_entry(key, value)
                 chunk.entries.append(pb.Entry(term=term, command=command))
         self._number += 1
@@ -125,7 +127,9 @@ class Snapshots:
         if peer not in self._outgoing:
             self._flush_state()
             self._outgoing[peer] = _Outgoing(self._disk.open_snapshot())
-            log.info("sending %s a snapshot with all entries up to %d", peer, self._outgoing[peer].index)
+            log.info(
+                "sending %s a snapshot with all entries up to %d", peer, self._outgoing[peer].index
+            )
         chunk = self._outgoing[peer].next_chunk()
         if chunk.last:
             self.cancel(peer)
@@ -156,14 +160,20 @@ class Snapshots:
             return None
         self._expected = -1
         if (chunk.row_count, chunk.checksum) != (self._count, self._checksum):
-            log.error("the snapshot with all entries up to %d is damaged; waiting for another one", chunk.index)
+            log.error(
+                "the snapshot with all entries up to %d is damaged; waiting for another one",
+                chunk.index,
+            )
             return None
         return Incoming(self._entries, self._path, self._checksum)
 
     def _begin(self, chunk: pb.SnapshotChunk) -> None:
         self._path.unlink(missing_ok=True)
         self._index, self._count, self._checksum = chunk.index, 0, 0
-        self._entries = [(entry.command, index, entry.term) for index, entry in enumerate(chunk.entries, chunk.index - 1)]
+        self._entries = [
+            (entry.command, index, entry.term)
+            for index, entry in enumerate(chunk.entries, chunk.index - 1)
+        ]
 
     def close(self) -> None:
         for peer in list(self._outgoing):

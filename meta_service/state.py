@@ -40,12 +40,26 @@ CONFIG_KEY = b"config"
 MARK_PREFIX = b"mark"  # CONFIG: with the number of a slot
 
 RULES: dict[str, Callable[[Change, Any], pb.CommandResult]] = {
-    "found": rules.bootstrap, "register": rules.register, "fence": rules.fence, "alter_isr": rules.alter_isr,
-    "assign": rules.assign, "drain": rules.drain, "forget": rules.forget, "transfer": rules.transfer,
-    "start_move": rules.start_move, "finish_move": rules.finish_move, "cancel_move": rules.cancel_move,
-    "unclean_elect": rules.unclean_elect, "configure": rules.configure, "elect": rules.elect,
-    "depose": rules.demote, "positions": elections.report, "reshape": reshaping.reshape,
-    "learn": learning.learn, "rebuild": learning.rebuild, "raise_level": rules.raise_level,
+    "found": rules.bootstrap,
+    "register": rules.register,
+    "fence": rules.fence,
+    "alter_isr": rules.alter_isr,
+    "assign": rules.assign,
+    "drain": rules.drain,
+    "forget": rules.forget,
+    "transfer": rules.transfer,
+    "start_move": rules.start_move,
+    "finish_move": rules.finish_move,
+    "cancel_move": rules.cancel_move,
+    "unclean_elect": rules.unclean_elect,
+    "configure": rules.configure,
+    "elect": rules.elect,
+    "depose": rules.demote,
+    "positions": elections.report,
+    "reshape": reshaping.reshape,
+    "learn": learning.learn,
+    "rebuild": learning.rebuild,
+    "raise_level": rules.raise_level,
 }  # by the name of the operation in MetaCommand; a rule gets the message of the operation
 
 
@@ -88,8 +102,15 @@ class State:
             for key, value in rows.rows(CONFIG)
             if key.startswith(MARK_PREFIX)
         }
-        self.view = View(config, {broker.id: broker for broker in brokers}, {slot.slot: slot for slot in slots}, marks)
-        clients = [(pb.Remembered.FromString(value).rev, key.decode()) for key, value in rows.rows(CLIENTS)]
+        self.view = View(
+            config,
+            {broker.id: broker for broker in brokers},
+            {slot.slot: slot for slot in slots},
+            marks,
+        )
+        clients = [
+            (pb.Remembered.FromString(value).rev, key.decode()) for key, value in rows.rows(CLIENTS)
+        ]
         self._clients = dict.fromkeys(client for _, client in sorted(clients))
         self._on_change(Changed(self.applied, config, brokers, slots, full=True))
 
@@ -109,7 +130,10 @@ class State:
             self._disk.clear(table)
         for row in snapshot.rows():
             if row.table not in STATE_TABLES:
-                raise error("STORAGE_FAILED", reason=f"a snapshot has rows of table {row.table}: use a newer mq9")
+                raise error(
+                    "STORAGE_FAILED",
+                    reason=f"a snapshot has rows of table {row.table}: use a newer mq9",
+                )
             self._disk.put(row.table, row.key, row.value)
         self._disk.put(NODE, APPLIED_KEY, INDEX.pack(snapshot.index))
         self._load(self._disk.written())
@@ -124,7 +148,9 @@ class State:
         except DecodeError:
             return pb.CommandResult(outcome=meta.INVALID, text="not a command", rev=index)
         if not 1 <= parsed.version <= COMMAND_VERSION:
-            raise error("UNAVAILABLE", reason=f"entry {index} has version {parsed.version}: use a newer mq9")
+            raise error(
+                "UNAVAILABLE", reason=f"entry {index} has version {parsed.version}: use a newer mq9"
+            )
         if parsed.version == 1 and parsed.register.feature_level:
             # A leader of an older release copies this field of a newer broker into its log, but its followers
             # ignore it.
@@ -165,7 +191,10 @@ class State:
         except Exception:
             # a rule fails in the same way on every node, and the entry must not stop all of them
             log.exception("entry %d (%s) broke a rule; it changes nothing", change.rev, op)
-            return pb.CommandResult(outcome=meta.REFUSED, text=f"{op} failed; the log of the meta service has the reason")
+            return pb.CommandResult(
+                outcome=meta.REFUSED,
+                text=f"{op} failed; the log of the meta service has the reason",
+            )
         if change.has_feature(DROPPED_OFFSETS):
             offsets.forget(self._disk, change.shortened)
         self._store(change)
@@ -184,7 +213,9 @@ class State:
             self._disk.put(SLOTS, INDEX.pack(number), slot.SerializeToString(deterministic=True))
         for number, mark in change.marks.items():
             view.marks[number] = mark
-            self._disk.put(CONFIG, MARK_PREFIX + INDEX.pack(number), mark.SerializeToString(deterministic=True))
+            self._disk.put(
+                CONFIG, MARK_PREFIX + INDEX.pack(number), mark.SerializeToString(deterministic=True)
+            )
         for name in change.forgotten:
             del view.brokers[name]
             self._disk.delete(BROKERS, name.encode())

@@ -25,22 +25,35 @@ class Targets:
     def get(self, view: View) -> ShardPlan:
         """The plan for this view."""
         if not self.is_current(view):
-            self._plan, self._made_for = plan_shards(view.config, _places(view), view.slots.values()), _conditions(view)
+            self._plan, self._made_for = (
+                plan_shards(view.config, _places(view), view.slots.values()),
+                _conditions(view),
+            )
         return self._plan
 
 
 def _conditions(view: View) -> object:
     config = view.config
-    return _places(view), config.slots, config.replication_factor, config.rebalance, config.feature_level >= SHARDS
+    return (
+        _places(view),
+        config.slots,
+        config.replication_factor,
+        config.rebalance,
+        config.feature_level >= SHARDS,
+    )
 
 
 def _places(view: View) -> dict[str, Place]:
     """A fenced broker gets no first replicas. Later it keeps its share: it may be back soon, with nearly all data."""
     is_assigned = all(slot.replicas for slot in view.slots.values())
-    return places_of(broker for broker in view.brokers.values() if is_assigned or broker.state != meta.FENCED)
+    return places_of(
+        broker for broker in view.brokers.values() if is_assigned or broker.state != meta.FENCED
+    )
 
 
-def move_to(target: Target, shard: meta.Slot, config: meta.ClusterConfig) -> tuple[list[str], list[str]]:
+def move_to(
+    target: Target, shard: meta.Slot, config: meta.ClusterConfig
+) -> tuple[list[str], list[str]]:
     """The replicas to add, and those to remove. A drained one stays while there are too few others."""
     add = [name for name in target.replicas if name not in shard.replicas]
     spare = len(shard.replicas) + len(add) - config.replication_factor

@@ -101,7 +101,9 @@ class TransportEvents(Protocol):
 class Transport:
     """The connections of one node."""
 
-    def __init__(self, identity: Identity, peers: Mapping[str, Address], events: TransportEvents) -> None:
+    def __init__(
+        self, identity: Identity, peers: Mapping[str, Address], events: TransportEvents
+    ) -> None:
         self._identity = identity
         self._peers = dict(peers)
         self._events = events
@@ -144,7 +146,10 @@ class Transport:
     def has_room(self, peer: str) -> bool:
         if peer not in self._out:
             return False
-        return self._out[peer][0].transport.get_write_buffer_size() < limits.META_PEER_PENDING_BYTES_MAX // 2
+        return (
+            self._out[peer][0].transport.get_write_buffer_size()
+            < limits.META_PEER_PENDING_BYTES_MAX // 2
+        )
 
     def unheard_peers(self) -> list[str]:
         """The peers that this node reaches, but that have not connected to it. Any thread may call this."""
@@ -156,7 +161,14 @@ class Transport:
         while True:
             try:
                 await self._connect(peer)
-            except (OSError, UnicodeError, FrameError, DecodeError, TimeoutError, asyncio.IncompleteReadError) as failure:
+            except (
+                OSError,
+                UnicodeError,
+                FrameError,
+                DecodeError,
+                TimeoutError,
+                asyncio.IncompleteReadError,
+            ) as failure:
                 log.debug("connection to %s: %r", peer, failure)
                 self._rejections.report(peer, failure)
             await anyio.sleep(random.uniform(*RECONNECT_S))
@@ -166,7 +178,9 @@ class Transport:
         certificates = self._identity.certificates
         tls = certificates.latest().client if certificates is not None else None
         with anyio.fail_after(CONNECT_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(host, port, ssl=tls, server_hostname=host if tls else None)
+            reader, writer = await asyncio.open_connection(
+                host, port, ssl=tls, server_hostname=host if tls else None
+            )
         try:
             _set_socket_options(writer)
             with anyio.fail_after(limits.META_HELLO_TIMEOUT_S):
@@ -182,22 +196,35 @@ class Transport:
             if self._out.pop(peer, None) is not None:
                 self._events.on_disconnected(peer)
 
-    async def _authenticate(self, peer: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Seal:
+    async def _authenticate(
+        self, peer: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> Seal:
         identity, info = self._identity, self._events.node_info()
         challenge = pb.Challenge.FromString(await _read_hello(reader))
         if challenge.version != VERSION:
             raise FrameError(f"{peer} uses protocol version {challenge.version}")
         term, last, committed = info.progress
         hello = pb.Hello(
-            version=VERSION, cluster=identity.cluster, sender=identity.node, receiver=peer,
-            nonce=secrets.token_bytes(NONCE_BYTES), blank=info.is_blank, cluster_id=info.cluster_id,
-            feature_level=info.feature_level, term=term, last_term=last.term, last_index=last.entry,
-            commit_term=committed.term, commit_index=committed.entry,
+            version=VERSION,
+            cluster=identity.cluster,
+            sender=identity.node,
+            receiver=peer,
+            nonce=secrets.token_bytes(NONCE_BYTES),
+            blank=info.is_blank,
+            cluster_id=info.cluster_id,
+            feature_level=info.feature_level,
+            term=term,
+            last_term=last.term,
+            last_index=last.entry,
+            commit_term=committed.term,
+            commit_index=committed.entry,
         )
         hello.mac = hello_mac(identity.secret, challenge.nonce, hello)
         _write_hello(writer, hello)
         welcome = pb.Welcome.FromString(await _read_hello(reader))
-        if not hmac.compare_digest(welcome.mac, welcome_mac(identity.secret, challenge.nonce, hello)):
+        if not hmac.compare_digest(
+            welcome.mac, welcome_mac(identity.secret, challenge.nonce, hello)
+        ):
             raise FrameError(f"the server at the address of {peer} does not know the secret")
         return Seal(frame_key(identity.secret, challenge.nonce, hello))
 
@@ -218,13 +245,19 @@ class Transport:
             pass  # the node stops; asyncio would log this as an error
         except (FrameError, DecodeError) as failure:
             self.rejected += 1
-            log.warning("closed the connection of %s: %s", peer or writer.get_extra_info("peername"), failure)
+            log.warning(
+                "closed the connection of %s: %s",
+                peer or writer.get_extra_info("peername"),
+                failure,
+            )
         finally:
             writer.transport.abort()
             if self._in.get(peer) is writer:
                 del self._in[peer]
 
-    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, Seal]:
+    async def _greet(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> tuple[str, Seal]:
         nonce = secrets.token_bytes(NONCE_BYTES)
         with anyio.fail_after(limits.META_HELLO_TIMEOUT_S) as hello_scope:
             if len(self._hellos) >= limits.META_HELLOS_MAX:
@@ -244,7 +277,10 @@ class Transport:
             # the peer opens a connection only after it has closed the previous one
             previous.transport.abort()
         self._in[hello.sender] = writer
-        _write_hello(writer, pb.Welcome(version=VERSION, mac=welcome_mac(self._identity.secret, nonce, hello)))
+        _write_hello(
+            writer,
+            pb.Welcome(version=VERSION, mac=welcome_mac(self._identity.secret, nonce, hello)),
+        )
         return hello.sender, Seal(frame_key(self._identity.secret, nonce, hello))
 
     def _check_hello(self, hello: pb.Hello, nonce: bytes, writer: asyncio.StreamWriter) -> None:
@@ -253,15 +289,31 @@ class Transport:
         identity = self._identity
         if not hmac.compare_digest(hello.mac, hello_mac(identity.secret, nonce, hello)):
             raise FrameError("it does not know the secret")
-        if hello.version != VERSION or hello.cluster != identity.cluster or hello.receiver != identity.node:
-            raise FrameError(f"it expects {hello.receiver!r} of cluster {hello.cluster!r}, version {hello.version}")
+        if (
+            hello.version != VERSION
+            or hello.cluster != identity.cluster
+            or hello.receiver != identity.node
+        ):
+            raise FrameError(
+                f"it expects {hello.receiver!r} of cluster {hello.cluster!r}, version {hello.version}"
+            )
         if hello.sender not in self._peers:
             raise FrameError(f"{hello.sender!r} is not a member")
         certificate = writer.get_extra_info("peercert") or {}
-        if identity.certificates is not None and not names_host(certificate, self._peers[hello.sender][0]):
+        if identity.certificates is not None and not names_host(
+            certificate, self._peers[hello.sender][0]
+        ):
             raise FrameError(f"its certificate does not name the host of {hello.sender}")
-        last, committed = Position(hello.last_term, hello.last_index), Position(hello.commit_term, hello.commit_index)
-        info = NodeInfo(hello.blank, hello.cluster_id, hello.feature_level, Progress(hello.term, last, committed))
+        last, committed = (
+            Position(hello.last_term, hello.last_index),
+            Position(hello.commit_term, hello.commit_index),
+        )
+        info = NodeInfo(
+            hello.blank,
+            hello.cluster_id,
+            hello.feature_level,
+            Progress(hello.term, last, committed),
+        )
         reason = self._events.on_hello(hello.sender, info)
         if reason:
             raise FrameError(reason)
@@ -272,7 +324,9 @@ async def _read_hello(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(length)
 
 
-def _write_hello(writer: asyncio.StreamWriter, message: pb.Challenge | pb.Hello | pb.Welcome) -> None:
+def _write_hello(
+    writer: asyncio.StreamWriter, message: pb.Challenge | pb.Hello | pb.Welcome
+) -> None:
     body = message.SerializeToString()
     writer.write(LENGTH.pack(len(body)) + body)
 

@@ -14,7 +14,9 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
 
-def plan_raise(view: View, heartbeats: Mapping[str, meta.HeartbeatRequest], meta_level: int) -> pb.RaiseLevel | None:
+def plan_raise(
+    view: View, heartbeats: Mapping[str, meta.HeartbeatRequest], meta_level: int
+) -> pb.RaiseLevel | None:
     """The command that raises the level of the cluster, if all brokers and meta nodes support a higher one.
 
     Until then, the log gets nothing that an older meta node cannot apply, so every process can return to its earlier release.

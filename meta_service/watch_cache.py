@@ -36,7 +36,10 @@ class WatchCache:
             view.brokers.pop(name, None)
         self.rev = max(self.rev, change.rev)
         if change.full:
-            revs = [*(broker.mod_rev for broker in change.brokers), *(slot.mod_rev for slot in change.slots)]
+            revs = [
+                *(broker.mod_rev for broker in change.brokers),
+                *(slot.mod_rev for slot in change.slots),
+            ]
             self.changed_rev = max(view.config.removed_rev, view.config.mod_rev, *revs)
         elif change.config is not None or change.brokers or change.slots or change.forgotten:
             self.changed_rev = change.rev
@@ -48,15 +51,24 @@ class WatchCache:
     def delta_since(self, rev: int, cluster_id: bytes) -> meta.Delta:
         """All changes after `rev`, for a watcher that has the state of this cluster at that revision."""
         config = self.view.config
-        is_full = rev == 0 or rev < config.removed_rev or rev > self.rev or cluster_id != config.cluster_id
+        is_full = (
+            rev == 0
+            or rev < config.removed_rev
+            or rev > self.rev
+            or cluster_id != config.cluster_id
+        )
         after = 0 if is_full else rev
         delta = meta.Delta(rev=self.rev, full=is_full)
         if not is_full and self.changed_rev <= rev:
             return delta
         if is_full or config.mod_rev > after:
             delta.config.CopyFrom(config)
-        delta.brokers.extend(broker for broker in self.view.brokers.values() if is_full or broker.mod_rev > after)
-        delta.slots.extend(slot for slot in self.view.slots.values() if is_full or slot.mod_rev > after)
+        delta.brokers.extend(
+            broker for broker in self.view.brokers.values() if is_full or broker.mod_rev > after
+        )
+        delta.slots.extend(
+            slot for slot in self.view.slots.values() if is_full or slot.mod_rev > after
+        )
         return delta
 
     async def wait_for_change(self, rev: int, timeout_s: float) -> None:

@@ -46,7 +46,11 @@ def download(name: str) -> Path:
     """The client keeps files in its cache, and continues incomplete ones."""
     for attempt in range(1, TRIES + 1):
         try:
-            path = Path(hf_hub_download(REPOSITORY, name, revision=REVISION, force_download=attempt == TRIES))
+            path = Path(
+                hf_hub_download(
+                    REPOSITORY, name, revision=REVISION, force_download=attempt == TRIES
+                )
+            )
         except Exception as failure:
             if attempt == TRIES:
                 raise
@@ -74,20 +78,34 @@ def read_weights(path: Path) -> dict[str, Any]:
 
 def write_table(folder: Path, vocabulary: list[tuple[str, float]], table: Any) -> None:
     """Write the vocabulary and the embeddings, sorted by the hash of the piece."""
-    spec = importlib.util.spec_from_file_location("unigram", FOLDER.parent / "broker_node" / "registry" / "unigram.py")
+    spec = importlib.util.spec_from_file_location(
+        "unigram", FOLDER.parent / "broker_node" / "registry" / "unigram.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     # `import mq9` needs packages that an isolated build does not have
     unigram = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(unigram)
     rows = np.array([row for row in range(len(vocabulary)) if row > UNKNOWN and row != MASK])
-    pieces = np.array([unigram.hashes(unigram.code_points(vocabulary[row][0]), len(vocabulary[row][0]))[0] for row in rows])
+    pieces = np.array(
+        [
+            unigram.hashes(unigram.code_points(vocabulary[row][0]), len(vocabulary[row][0]))[0]
+            for row in rows
+        ]
+    )
     order = np.argsort(pieces)
     np.save(folder / "pieces.npy", pieces[order])
-    np.save(folder / "scores.npy", np.array([vocabulary[row][1] for row in rows[order]], np.float32))
+    np.save(
+        folder / "scores.npy", np.array([vocabulary[row][1] for row in rows[order]], np.float32)
+    )
     groups = table[[*rows[order], START, END, UNKNOWN]].reshape(-1, SIZE // GROUP, GROUP)
     scales = (np.abs(groups).max(axis=2) / np.float32(7.5)).astype(np.float16)
-    levels = np.floor(groups / np.maximum(scales.astype(np.float32), 1e-8)[:, :, np.newaxis]).clip(-8, 7).astype(np.int8) + 8
+    levels = (
+        np.floor(groups / np.maximum(scales.astype(np.float32), 1e-8)[:, :, np.newaxis])
+        .clip(-8, 7)
+        .astype(np.int8)
+        + 8
+    )
     levels = levels.astype(np.uint8).reshape(len(groups), SIZE)
     np.save(folder / "embeddings.npy", levels[:, ::2] | levels[:, 1::2] << 4)
     np.save(folder / "scales.npy", scales)
@@ -121,7 +139,12 @@ class Graph:
         bias = np.concatenate([self.weights[f"{name}.bias"] for name in names])
         scale = np.abs(matrix).max(axis=0) / np.float32(63)
         quantized, x_scale, x_zero = self.apply("DynamicQuantizeLinear", x, outputs=3)
-        product = self.apply("MatMulInteger", quantized, self.constant(np.rint(matrix / scale).astype(np.int8)), x_zero)
+        product = self.apply(
+            "MatMulInteger",
+            quantized,
+            self.constant(np.rint(matrix / scale).astype(np.int8)),
+            x_zero,
+        )
         product = self.apply("Cast", product, to=TensorProto.FLOAT)
         product = self.apply("Mul", product, self.apply("Mul", x_scale, self.constant(scale)))
         return str(self.apply("Add", product, self.constant(bias)))
@@ -144,29 +167,46 @@ def make_model(weights: dict[str, Any], projection: Mapping[str, Any]) -> Any:
     """`embeddings` (texts, tokens, 384) and `mask` (texts, tokens) -> `vectors` (texts, 384) of length LENGTH."""
     graph = Graph(weights)
     positions = (
-        weights["embeddings.position_embeddings.weight"][:TOKENS_MAX] + weights["embeddings.token_type_embeddings.weight"][0]
+        weights["embeddings.position_embeddings.weight"][:TOKENS_MAX]
+        + weights["embeddings.token_type_embeddings.weight"][0]
     )
     count = graph.apply("Shape", "mask", start=1, end=2)
     first = graph.constant(np.array([0]))
-    x = graph.apply("Add", "embeddings", graph.apply("Slice", graph.constant(positions), first, count, first))
+    x = graph.apply(
+        "Add", "embeddings", graph.apply("Slice", graph.constant(positions), first, count, first)
+    )
     x = graph.norm(x, "embeddings.LayerNorm")
-    hidden = graph.apply("Mul", graph.apply("Sub", "mask", graph.constant(np.float32(1))), graph.constant(np.float32(1e9)))
+    hidden = graph.apply(
+        "Mul",
+        graph.apply("Sub", "mask", graph.constant(np.float32(1))),
+        graph.constant(np.float32(1e9)),
+    )
     hidden = graph.apply("Unsqueeze", hidden, graph.constant(np.array([1, 2])))
     for layer in range(LAYERS):
         name = f"encoder.layer.{layer}"
-        mixed = graph.linear(attention(graph, x, hidden, f"{name}.attention"), f"{name}.attention.output.dense")
+        mixed = graph.linear(
+            attention(graph, x, hidden, f"{name}.attention"), f"{name}.attention.output.dense"
+        )
         x = graph.norm(graph.apply("Add", mixed, x), f"{name}.attention.output.LayerNorm")
         inner = graph.apply("Gelu", graph.linear(x, f"{name}.intermediate.dense"))
-        x = graph.norm(graph.apply("Add", graph.linear(inner, f"{name}.output.dense"), x), f"{name}.output.LayerNorm")
+        x = graph.norm(
+            graph.apply("Add", graph.linear(inner, f"{name}.output.dense"), x),
+            f"{name}.output.LayerNorm",
+        )
     # The mean over the tokens of the text. The next step does not depend on its length, so this is a sum.
-    total = graph.apply("MatMul", graph.apply("Unsqueeze", "mask", graph.constant(np.array([1]))), x)
+    total = graph.apply(
+        "MatMul", graph.apply("Unsqueeze", "mask", graph.constant(np.array([1]))), x
+    )
     total = graph.apply("Squeeze", total, graph.constant(np.array([1])))
     vector = graph.apply("LpNormalization", total, axis=-1, p=2)
     direct, inner, bias, outer = (
-        graph.constant(projection[key].astype(np.float32)) for key in ("direct", "inner", "bias", "outer")
+        graph.constant(projection[key].astype(np.float32))
+        for key in ("direct", "inner", "bias", "outer")
     )
     hidden = graph.apply("Relu", graph.apply("Add", graph.apply("MatMul", vector, inner), bias))
-    mapped = graph.apply("Add", graph.apply("MatMul", vector, direct), graph.apply("MatMul", hidden, outer))
+    mapped = graph.apply(
+        "Add", graph.apply("MatMul", vector, direct), graph.apply("MatMul", hidden, outer)
+    )
     mapped = graph.apply("LpNormalization", mapped, axis=-1, p=2)
     graph.nodes.append(helper.make_node("Mul", [mapped, graph.constant(LENGTH)], ["vectors"]))
     inputs = [
@@ -185,7 +225,9 @@ def make_model(weights: dict[str, Any], projection: Mapping[str, Any]) -> Any:
 def build(folder: Path) -> None:
     """Write all files to `folder`."""
     folder.mkdir(parents=True, exist_ok=True)
-    vocabulary = json.loads(download("tokenizer.json").read_text(encoding="utf-8"))["model"]["vocab"]
+    vocabulary = json.loads(download("tokenizer.json").read_text(encoding="utf-8"))["model"][
+        "vocab"
+    ]
     weights = read_weights(download("model.safetensors"))
     write_table(folder, vocabulary, weights["embeddings.word_embeddings.weight"])
     onnx.save(make_model(weights, np.load(FOLDER / "projection.npz")), folder / "model.onnx")

@@ -43,9 +43,12 @@ def gradients(weights: dict[str, Any], source: Any, target: Any) -> dict[str, An
     shares = np.exp(logits - logits.max(axis=1, keepdims=True))
     shares /= shares.sum(axis=1, keepdims=True)
     by_unit = (
-        CONTRAST * 0.3 * (shares - np.eye(len(target), dtype=np.float32)) @ target / TEMPERATURE - (1 - CONTRAST) * 3 * target
+        CONTRAST * 0.3 * (shares - np.eye(len(target), dtype=np.float32)) @ target / TEMPERATURE
+        - (1 - CONTRAST) * 3 * target
     )
-    by_mapped = (by_unit - unit * (by_unit * unit).sum(axis=1, keepdims=True)) / lengths / len(target)
+    by_mapped = (
+        (by_unit - unit * (by_unit * unit).sum(axis=1, keepdims=True)) / lengths / len(target)
+    )
     by_inner = by_mapped @ weights["outer"].T * (inner > 0)
     return {
         "direct": source.T @ by_mapped,
@@ -59,7 +62,9 @@ def fit(source: Any, target: Any) -> dict[str, Any]:
     """Begin with the best linear map, and improve it with Adam."""
     random = np.random.default_rng(0)
     size = source.shape[1]
-    direct = np.linalg.solve(source.T @ source + RIDGE * np.eye(size, dtype=np.float32), source.T @ target)
+    direct = np.linalg.solve(
+        source.T @ source + RIDGE * np.eye(size, dtype=np.float32), source.T @ target
+    )
     weights = {
         "direct": direct.astype(np.float32),
         "inner": random.standard_normal((size, INNER)).astype(np.float32),
@@ -76,13 +81,21 @@ def fit(source: Any, target: Any) -> dict[str, Any]:
         for name, gradient in gradients(weights, noisy, target[batch]).items():
             means[name] += 0.1 * (gradient - means[name])
             squares[name] += 0.01 * (gradient**2 - squares[name])
-            change = means[name] / (1 - 0.9**step) / (np.sqrt(squares[name] / (1 - 0.99**step)) + 1e-7)
+            change = (
+                means[name] / (1 - 0.9**step) / (np.sqrt(squares[name] / (1 - 0.99**step)) + 1e-7)
+            )
             scale = size**0.5 if name == "inner" else 1  # its weights are larger
-            weights[name] -= rate * scale * (change + (DECAY * weights[name] / scale if name in {"inner", "outer"} else 0))
+            weights[name] -= (
+                rate
+                * scale
+                * (change + (DECAY * weights[name] / scale if name in {"inner", "outer"} else 0))
+            )
     return weights
 
 
 if __name__ == "__main__":
     pairs = np.load(sys.argv[1])
     fitted = fit(pairs["multilingual"].astype(np.float32), pairs["english"].astype(np.float32))
-    np.savez_compressed(sys.argv[2], **{name: values.astype(np.float16) for name, values in fitted.items()})
+    np.savez_compressed(
+        sys.argv[2], **{name: values.astype(np.float16) for name, values in fitted.items()}
+    )

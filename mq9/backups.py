@@ -75,7 +75,9 @@ def _has_been_served(directory: Path, root: Path) -> bool:
     """Whether a server has changed the data. Releases before 0.6 started on a backup, which then became their data directory."""
     try:
         return any(
-            path.is_relative_to(directory) and any(path.parent.glob("mq9*.lock")) and not file.matches(path)
+            path.is_relative_to(directory)
+            and any(path.parent.glob("mq9*.lock"))
+            and not file.matches(path)
             for path, file in _listed_files(root).items()
         )
     except OSError:
@@ -98,7 +100,13 @@ def check_no_backup(directory: Path) -> None:
     if root is None:
         command = f"mq9 restore --merge {shlex.quote(str(directory))} DIR"
         reason = f"{directory} contains only backups. For the parts of one cluster, run `{command}`, and use DIR"
-        raise error("INVALID_REQUEST", reason=f"{reason}. Otherwise restore one of them, or use another directory")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{reason}. Otherwise restore one of them, or use another directory",
+        )
     command = f"mq9 restore {shlex.quote(str(root))} DIR"
     reason = f"{directory} is a backup, which must not change: run `{command}`, and use DIR"
-    raise error("INVALID_REQUEST", reason=f"{reason}. If it is a copy that you do not need as a backup, delete {root / MANIFEST}")
+    raise error(
+        "INVALID_REQUEST",
+        reason=f"{reason}. If it is a copy that you do not need as a backup, delete {root / MANIFEST}",
+    )

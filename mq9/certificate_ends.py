@@ -40,7 +40,10 @@ def _ends(certificates: Renewed[Any]) -> Iterator[tuple[str, float]]:
     """When the files end: the chain with its first certificate, the authorities with their last one."""
     files, contents = certificates.files, certificates.contents
     if contents.cert:
-        yield files.cert, min(_end_s(each) for each in x509.load_pem_x509_certificates(contents.cert))
+        yield (
+            files.cert,
+            min(_end_s(each) for each in x509.load_pem_x509_certificates(contents.cert)),
+        )
     if contents.ca:
         yield files.ca, max(_end_s(each) for each in x509.load_pem_x509_certificates(contents.ca))
 
@@ -53,6 +56,10 @@ def _warn(path: str, end_s: float) -> None:
     days = (end_s - time.time()) / DAY_S
     end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(end_s))
     if days < 0:
-        log.error("the certificate in %s ended at %s: other programs reject it. Replace the file", path, end)
+        log.error(
+            "the certificate in %s ended at %s: other programs reject it. Replace the file",
+            path,
+            end,
+        )
     elif days < CERTIFICATE_WARNING_DAYS:
         log.warning("the certificate in %s ends at %s: replace the file before", path, end)

@@ -57,7 +57,8 @@ class Files(NamedTuple):
                     context.load_verify_locations(ca)
             except OSError as failure:  # also ssl.SSLError, whose text does not name the file
                 raise error(
-                    "INVALID_REQUEST", reason=f"{self.ca} contains no certificate of an authority: {failure}"
+                    "INVALID_REQUEST",
+                    reason=f"{self.ca} contains no certificate of an authority: {failure}",
                 ) from failure
             # `ca` may contain only the intermediate authority that signs the certificates: cert-manager writes such files.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -75,7 +76,9 @@ def _read(path: str) -> bytes:
     try:
         return utf8(Path(path).read_bytes())
     except OSError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}") from failure
+        raise error(
+            "INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}"
+        ) from failure
 
 
 @contextmanager
@@ -94,7 +97,10 @@ def _pem_file(path: str) -> Iterator[str]:
 
 def _load_chain(context: ssl.SSLContext, cert: str, key: str) -> None:
     def no_password() -> str:  # without this function, OpenSSL asks at the terminal
-        raise error("INVALID_REQUEST", reason=f"the key in {key} is encrypted: store it without a password (`openssl pkey`)")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the key in {key} is encrypted: store it without a password (`openssl pkey`)",
+        )
 
     try:
         with _pem_file(cert) as cert_pem, _pem_file(key) as key_pem:
@@ -158,7 +164,10 @@ class Renewed(Generic[T]):
     def _warn(self, problem: str) -> None:
         if problem != self._problem or self._read_s - self._problem_s > REPEAT_S:
             self._problem, self._problem_s = problem, self._read_s
-            log.warning("the previous certificates stay in force, because the new files cannot be used: %s", problem)
+            log.warning(
+                "the previous certificates stay in force, because the new files cannot be used: %s",
+                problem,
+            )
 
 
 class ClusterTls(NamedTuple):
@@ -175,7 +184,9 @@ def cluster_tls(files: Files) -> Renewed[ClusterTls] | None:
 
 
 def _cluster_tls(files: Files, contents: Contents) -> ClusterTls:
-    tls = ClusterTls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), contents)
+    tls = ClusterTls(
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), contents
+    )
     tls.server.verify_mode = ssl.CERT_REQUIRED
     for context in (tls.server, tls.client):
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -215,7 +226,9 @@ def names_host(certificate: Mapping[str, Any], host: str) -> bool:
         address = ipaddress.ip_address(host)
     except ValueError:
         return any(kind == "DNS" and _matches(value.lower(), host.lower()) for kind, value in names)
-    return any(kind == "IP Address" and ipaddress.ip_address(value) == address for kind, value in names)
+    return any(
+        kind == "IP Address" and ipaddress.ip_address(value) == address for kind, value in names
+    )
 
 
 def _matches(pattern: str, host: str) -> bool:

@@ -80,7 +80,15 @@ class SystemClock:
     correction by a time service or by a person, broker time continues, and `shift_ms` changes.
     """
 
-    __slots__ = ("_calendar_s", "_offset_s", "_slept_s", "has_cluster_time", "monotonic_s", "shift_ms", "since_boot_s")
+    __slots__ = (
+        "_calendar_s",
+        "_offset_s",
+        "_slept_s",
+        "has_cluster_time",
+        "monotonic_s",
+        "shift_ms",
+        "since_boot_s",
+    )
 
     def __init__(
         self,

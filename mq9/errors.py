@@ -102,7 +102,11 @@ class NotLoaded(UnavailableError):
 
     def __init__(self, load: Callable[[Callable[[Mq9Error | None], None], str], None]) -> None:
         row = CODES["UNAVAILABLE"]
-        super().__init__(row.code, row.template.format(reason="archived messages are being read, retry"), status=row.status)
+        super().__init__(
+            row.code,
+            row.template.format(reason="archived messages are being read, retry"),
+            status=row.status,
+        )
         self._load = load
 
     def load(self, done: Callable[[Mq9Error | None], None], account: str) -> None:

@@ -16,7 +16,11 @@ from pathlib import Path
 def install_command(extra: str) -> str:
     """A shell command for the environment of this program. It works in every directory."""
     # Environments that uv creates have no pip.
-    installer = [sys.executable, "-m", "pip", "install"] if find_spec("pip") else ["uv", "pip", "install", "-p", sys.executable]
+    installer = (
+        [sys.executable, "-m", "pip", "install"]
+        if find_spec("pip")
+        else ["uv", "pip", "install", "-p", sys.executable]
+    )
     words = [*installer, *_arguments(extra)]
     if sys.platform == "win32":  # cmd.exe knows only double quotes
         return " ".join(f'"{word}"' if set(word) & set(" <>,;&[") else word for word in words)
@@ -29,7 +33,9 @@ def _arguments(extra: str) -> list[str]:
     from urllib.request import url2pathname  # noqa: PLC0415  # the same
 
     # A build leaves metadata in the clone, which has no RECORD.
-    installed = next((each for each in distributions(name="mq9") if each.read_text("RECORD") is not None), None)
+    installed = next(
+        (each for each in distributions(name="mq9") if each.read_text("RECORD") is not None), None
+    )
     if installed is None:
         return ["-e", f"{Path(__file__).parents[1]}[{extra}]"]
     origin = json.loads(installed.read_text("direct_url.json") or "{}")

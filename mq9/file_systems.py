@@ -19,10 +19,20 @@ _REMOTE: Final = frozenset({
     "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
 })  # fmt: skip
 # A new disk has such entries: those of ext4 and XFS, of storage servers, of ZFS, and of macOS and Windows.
-OF_FILE_SYSTEM: Final = frozenset({
-    "lost+found", ".snapshot", ".snapshots", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
-    "System Volume Information", "$RECYCLE.BIN",
-})
+OF_FILE_SYSTEM: Final = frozenset(
+    {
+        "lost+found",
+        ".snapshot",
+        ".snapshots",
+        ".zfs",
+        ".fseventsd",
+        ".Spotlight-V100",
+        ".Trashes",
+        ".DS_Store",
+        "System Volume Information",
+        "$RECYCLE.BIN",
+    }
+)
 
 
 def own_entries(directory: Path) -> list[Path]:
@@ -35,7 +45,9 @@ def own_entries(directory: Path) -> list[Path]:
 
 def remote_type(directory: Path, mounts: Path = MOUNTS) -> str:
     """The type of the network file system that contains the directory, or will contain it; empty if it is a local one."""
-    existing = next(path for path in (directory.absolute(), *directory.absolute().parents) if path.exists())
+    existing = next(
+        path for path in (directory.absolute(), *directory.absolute().parents) if path.exists()
+    )
     device = existing.stat().st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
     try:
@@ -54,4 +66,8 @@ def warn_if_remote(directory: str) -> None:
     """Log a warning if the data directory is on a network file system."""
     name = remote_type(Path(directory))
     if name:
-        log.warning("%s is on a network file system (%s), which can damage the data; use a disk of this machine", directory, name)
+        log.warning(
+            "%s is on a network file system (%s), which can damage the data; use a disk of this machine",
+            directory,
+            name,
+        )

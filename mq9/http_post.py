@@ -22,7 +22,12 @@ import idna
 
 from mq9.clock import SystemClock
 from mq9.http_response import Head, read_head
-from mq9.limits import WEBHOOK_CONNECT_S, WEBHOOK_RESPONSE_BYTES_MAX, WEBHOOK_RETRY_AFTER_S_MAX, WEBHOOK_TIMEOUT_S
+from mq9.limits import (
+    WEBHOOK_CONNECT_S,
+    WEBHOOK_RESPONSE_BYTES_MAX,
+    WEBHOOK_RETRY_AFTER_S_MAX,
+    WEBHOOK_TIMEOUT_S,
+)
 from mq9.networks import Networks, is_allowed
 
 # The same for unknown names and private addresses, so that a client does not learn which internal names exist.
@@ -57,7 +62,11 @@ class _FailedError(Exception):
 
 
 async def post(
-    url: str, headers: Mapping[str, str], body: bytes, allowed: Networks, timeout_s: float = WEBHOOK_TIMEOUT_S
+    url: str,
+    headers: Mapping[str, str],
+    body: bytes,
+    allowed: Networks,
+    timeout_s: float = WEBHOOK_TIMEOUT_S,
 ) -> Outcome:
     """Send the request. `allowed`: networks that it may reach although they are not public. Raises nothing."""
     try:
@@ -82,17 +91,24 @@ def _place(url: str) -> _Place:
             # the codec of Python would turn `ß` into `ss`, which is another host
             host = idna.encode(host, uts46=True).decode()
             authority = f"{host}:{port}" if port else host
-        target = quote(url.partition("#")[0].partition(f"//{parts.netloc}")[2], safe=string.punctuation)
+        target = quote(
+            url.partition("#")[0].partition(f"//{parts.netloc}")[2], safe=string.punctuation
+        )
     except ValueError:
         raise _FailedError(NO_ADDRESS) from None
     is_https = parts.scheme == "https"
-    return _Place(host, port or (443 if is_https else 80), is_https, authority, "/" + target.removeprefix("/"))
+    return _Place(
+        host, port or (443 if is_https else 80), is_https, authority, "/" + target.removeprefix("/")
+    )
 
 
 def _request(place: _Place, headers: Mapping[str, str], body: bytes) -> bytes:
     fields = {"Host": place.authority, "User-Agent": "mq9", "Accept": "*/*", **headers}
     fields |= {"Content-Length": str(len(body)), "Connection": "close"}
-    lines = [f"POST {place.target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
+    lines = [
+        f"POST {place.target} HTTP/1.1",
+        *(f"{name}: {value}" for name, value in fields.items()),
+    ]
     if not all(line.isascii() and line.isprintable() for line in lines):
         raise _FailedError("a header of the request is not printable ASCII")
     return "\r\n".join([*lines, "", ""]).encode() + body
@@ -137,7 +153,9 @@ async def _exchange(connection: socket.socket, place: _Place, request: bytes) ->
     except ssl.SSLCertVerificationError:
         raise _FailedError("the certificate of the host is not valid") from None
     except OSError:
-        raise _FailedError("the TLS handshake failed" if place.is_https else "cannot connect") from None
+        raise _FailedError(
+            "the TLS handshake failed" if place.is_https else "cannot connect"
+        ) from None
     try:
         writer.transport.set_write_buffer_limits(1, 0)  # `drain` then waits for the last byte
         writer.write(request)
@@ -163,4 +181,8 @@ def _outcome(head: Head) -> Outcome:
     if status // 100 == 2:
         return Outcome("", status)
     pause_s = min(head.retry_after_s(SystemClock().real_ms() / 1000), WEBHOOK_RETRY_AFTER_S_MAX)
-    return Outcome(f"status {status}" + ("; redirects are not followed" if status // 100 == 3 else ""), status, pause_s)
+    return Outcome(
+        f"status {status}" + ("; redirects are not followed" if status // 100 == 3 else ""),
+        status,
+        pause_s,
+    )

@@ -29,7 +29,9 @@ class Head(NamedTuple):
     def values(self, name: str) -> list[str]:
         """The values of all lines with this name."""
         fields = (line.partition(":") for line in _FOLDED.sub(" ", self.text).split("\n"))
-        return [value.strip() for key, _, value in fields if key.rstrip(" \t").lower() == name.lower()]
+        return [
+            value.strip() for key, _, value in fields if key.rstrip(" \t").lower() == name.lower()
+        ]
 
     def retry_after_s(self, now_s: float) -> float:
         """The longest pause in `Retry-After`; 0 without a valid one. A date counts from `Date`, because clocks differ."""

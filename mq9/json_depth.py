@@ -21,7 +21,9 @@ _Text = TypeVar("_Text", bound=bytes | str)
 _DIGITS: Final = bytes.maketrans(b"[{]}", b"1100")
 _OTHERS: Final = bytes(set(range(256)) - set(b'[{]}"'))
 # One byte stands for eight brackets. The tables have the change of the level after all of them, and the highest level among them.
-_LEVELS: Final = [list(accumulate(1 if digit == "1" else -1 for digit in f"{byte:08b}")) for byte in range(256)]
+_LEVELS: Final = [
+    list(accumulate(1 if digit == "1" else -1 for digit in f"{byte:08b}")) for byte in range(256)
+]
 _CHANGES: Final = bytes(levels[-1] % 256 for levels in _LEVELS)
 _PEAKS: Final = bytes(max(0, *levels) for levels in _LEVELS)
 

@@ -26,7 +26,9 @@ NATS: Final = Listener("port", "host", "client", clients="NATS", is_optional=Fal
 PEERS: Final = Listener("peer_port", "peer_host", "peer", is_optional=False)
 MONITOR: Final = Listener("monitor_port", "monitor_host", "monitor", label="monitor", scheme="http")
 METRICS: Final = Listener("metrics_port", "monitor_host", "metrics", label="metrics", scheme="http")
-WEBSOCKET: Final = Listener("ws_port", "ws_host", "ws", clients="WebSocket", label="websocket", scheme="ws")
+WEBSOCKET: Final = Listener(
+    "ws_port", "ws_host", "ws", clients="WebSocket", label="websocket", scheme="ws"
+)
 
 # In the order in which `mq9 cluster up` prints them.
 LISTENERS: Final = (
@@ -34,7 +36,14 @@ LISTENERS: Final = (
     PEERS,
     MONITOR,
     Listener("mqtt_port", "mqtt_host", "mqtt", clients="MQTT", label="mqtt", scheme="mqtt"),
-    Listener("mqtt_ws_port", "mqtt_host", "mqtt-ws", clients="MQTT over WebSocket", label="mqtt-websocket", scheme="ws"),
+    Listener(
+        "mqtt_ws_port",
+        "mqtt_host",
+        "mqtt-ws",
+        clients="MQTT over WebSocket",
+        label="mqtt-websocket",
+        scheme="ws",
+    ),
     WEBSOCKET,
     Listener("kafka_port", "kafka_host", "kafka", clients="Kafka", label="kafka"),
     Listener("amqp_port", "amqp_host", "amqp", clients="AMQP", label="amqp", scheme="amqp"),

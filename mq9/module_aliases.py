@@ -121,7 +121,9 @@ ALIASES: Final = {
 class _AliasImporter:
     """A finder and loader. It has no base class, because `importlib.abc` is slow to import."""
 
-    def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, _path: object = None, _target: object = None, /
+    ) -> ModuleSpec | None:
         return ModuleSpec(name, cast("Any", self)) if name in ALIASES else None
 
     def create_module(self, _spec: ModuleSpec) -> None:

@@ -17,12 +17,32 @@ from mq9.limits import WEBHOOK_URL_CHARS_MAX
 Networks = Sequence[IPv4Network | IPv6Network]
 
 # From the special-purpose registries of IANA. The property `is_global` differs between releases of Python.
-_SPECIAL: Final = tuple(map(ip_network, (
-    "0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12", "192.0.0.0/24", "192.0.2.0/24",
-    "192.88.99.0/24", "192.168.0.0/16", "198.18.0.0/15", "198.51.100.0/24", "203.0.113.0/24", "224.0.0.0/3",
-    "168.63.129.16/32",  # not in the registries: in Azure, it is the host of each virtual machine
-    "2001::/23", "2001:db8::/32", "2002::/16", "3fff::/20",
-)))
+_SPECIAL: Final = tuple(
+    map(
+        ip_network,
+        (
+            "0.0.0.0/8",
+            "10.0.0.0/8",
+            "100.64.0.0/10",
+            "127.0.0.0/8",
+            "169.254.0.0/16",
+            "172.16.0.0/12",
+            "192.0.0.0/24",
+            "192.0.2.0/24",
+            "192.88.99.0/24",
+            "192.168.0.0/16",
+            "198.18.0.0/15",
+            "198.51.100.0/24",
+            "203.0.113.0/24",
+            "224.0.0.0/3",
+            "168.63.129.16/32",  # not in the registries: in Azure, it is the host of each virtual machine
+            "2001::/23",
+            "2001:db8::/32",
+            "2002::/16",
+            "3fff::/20",
+        ),
+    )
+)
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
 # the last 32 bits are the real destination
 _WITH_IPV4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
@@ -34,9 +54,14 @@ def parse_networks(text: str, flag: str) -> Networks:
     networks = []
     for item in text.replace(",", " ").split():
         try:
-            networks += [ip_network(each, strict=False) for each in (_LOCALHOST if item.lower() == "localhost" else (item,))]
+            networks += [
+                ip_network(each, strict=False)
+                for each in (_LOCALHOST if item.lower() == "localhost" else (item,))
+            ]
         except ValueError:
-            reason = f"{flag} must contain IP addresses or networks such as 10.0.0.0/8, not {item!r}"
+            reason = (
+                f"{flag} must contain IP addresses or networks such as 10.0.0.0/8, not {item!r}"
+            )
             raise error("INVALID_REQUEST", reason=reason) from None
     return networks
 
@@ -51,7 +76,9 @@ def is_allowed(address: str, allowed: Networks) -> bool:
         ip = IPv4Address(int(ip) & 0xFFFF_FFFF)
     if any(ip in network for network in allowed):
         return True
-    return not any(ip in network for network in _SPECIAL) and (not isinstance(ip, IPv6Address) or ip in _GLOBAL_UNICAST)
+    return not any(ip in network for network in _SPECIAL) and (
+        not isinstance(ip, IPv6Address) or ip in _GLOBAL_UNICAST
+    )
 
 
 def check_url(url: str, allowed: Networks, flag: str) -> None:
@@ -72,7 +99,9 @@ def check_url(url: str, allowed: Networks, flag: str) -> None:
     else:
         return
     if not any(is_allowed(address, allowed) for address in addresses):
-        raise _invalid(f"leads to {host}, which is not a public address; the operator can allow its network with {flag}")
+        raise _invalid(
+            f"leads to {host}, which is not a public address; the operator can allow its network with {flag}"
+        )
 
 
 def _host_of(url: str) -> str:

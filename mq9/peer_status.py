@@ -7,7 +7,15 @@ from typing import Final
 
 import msgspec
 
-_SUMS: Final = ("links", "waiting_messages", "waiting_bytes", "sent", "refused", "expired", "received")
+_SUMS: Final = (
+    "links",
+    "waiting_messages",
+    "waiting_bytes",
+    "sent",
+    "refused",
+    "expired",
+    "received",
+)
 
 
 class PeerStatus(msgspec.Struct):

@@ -51,7 +51,9 @@ def parse_peers(own: str, peers: str, keys: str) -> dict[str, PeerSetting]:
     if len(endpoints) > PEERS_MAX:
         raise _invalid(f"--peers names more than {PEERS_MAX} clusters")
     by_name = _keys(keys.strip(), [name for name, found in endpoints.items() if found])
-    return {name: PeerSetting(tuple(found), by_name.get(name, "")) for name, found in endpoints.items()}
+    return {
+        name: PeerSetting(tuple(found), by_name.get(name, "")) for name, found in endpoints.items()
+    }
 
 
 def _invalid(reason: str) -> Mq9Error:
@@ -59,14 +61,21 @@ def _invalid(reason: str) -> Mq9Error:
 
 
 def _pairs(text: str) -> list[tuple[str, str]]:
-    return [(name.strip(), value.strip()) for name, _, value in (item.partition("=") for item in text.split(",") if item.strip())]
+    return [
+        (name.strip(), value.strip())
+        for name, _, value in (item.partition("=") for item in text.split(",") if item.strip())
+    ]
 
 
 def _check_name(flag: str, name: str) -> None:
     if name in _RESERVED:
-        raise _invalid(f"{flag}: the word {name} has a meaning in the access document: choose another name")
+        raise _invalid(
+            f"{flag}: the word {name} has a meaning in the access document: choose another name"
+        )
     if not _is_name(name):
-        raise _invalid(f"{flag}: {name!r} is no name of a cluster: up to 32 of a-z, 0-9 and '-', beginning with a letter")
+        raise _invalid(
+            f"{flag}: {name!r} is no name of a cluster: up to 32 of a-z, 0-9 and '-', beginning with a letter"
+        )
 
 
 def _endpoint(name: str, url: str) -> Endpoint:
@@ -80,7 +89,9 @@ def _endpoint(name: str, url: str) -> Endpoint:
     if parts.scheme not in ("tls", "nats") or not parts.hostname or parts.path.strip("/"):
         raise _invalid(problem)
     if parts.username is not None:
-        raise _invalid(f"--peers: the address of {name} contains credentials: put the key into MQ9_PEER_KEY")
+        raise _invalid(
+            f"--peers: the address of {name} contains credentials: put the key into MQ9_PEER_KEY"
+        )
     return Endpoint(parts.hostname, port, parts.scheme == "tls")
 
 
@@ -88,7 +99,9 @@ def _keys(text: str, dialed: list[str]) -> dict[str, str]:
     """The key for each peer that this cluster dials. A peer that knows the key for another one could act as this cluster."""
     if text and "=" not in text:
         if len(dialed) > 1:
-            raise _invalid(f"each peer needs a key of its own: write MQ9_PEER_KEY={','.join(f'{name}=KEY' for name in dialed)}")
+            raise _invalid(
+                f"each peer needs a key of its own: write MQ9_PEER_KEY={','.join(f'{name}=KEY' for name in dialed)}"
+            )
         return dict.fromkeys(dialed, text)
     keys = dict(_pairs(text))
     if not keys.keys() <= set(dialed):
@@ -106,7 +119,11 @@ class ClusterNames:
     @classmethod
     def of(cls, own: str, peers: str) -> ClusterNames | None:
         """From --cluster-name and --peers; None without them."""
-        return cls(own.encode(), frozenset(name.encode() for name, _ in _pairs(peers))) if own else None
+        return (
+            cls(own.encode(), frozenset(name.encode() for name, _ in _pairs(peers)))
+            if own
+            else None
+        )
 
     def peer_of(self, address: bytes) -> bytes:
         """The peer that has this mailbox; empty if it is in this cluster."""

@@ -61,24 +61,37 @@ class Server(Protocol):
 S = TypeVar("S", bound=Server)
 
 
-def main(module: str, fields: Mapping[str, dataclasses.Field[Any]], resolve: Resolve[T], run_with: Callable[[T], int]) -> int:
+def main(
+    module: str,
+    fields: Mapping[str, dataclasses.Field[Any]],
+    resolve: Resolve[T],
+    run_with: Callable[[T], int],
+) -> int:
     """Run a program with the settings that its flags, its environment and its settings file give; return the
     exit code.
 
     Secrets have no flags, because every user of the machine can read the arguments of a process.
     """
     process_one.start_program()
-    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=sys.modules["__main__"].__doc__)
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {module}", description=sys.modules["__main__"].__doc__
+    )
     parser.add_argument("--config", default="", help="Settings file (TOML).")
     for name, field in fields.items():
         if field.metadata["secret"]:
             continue
-        kind: dict[str, Any] = {"action": argparse.BooleanOptionalAction} if isinstance(field.default, bool) else {}
-        parser.add_argument(flag(name), default=None, help=field.metadata["doc"].replace("%", "%%"), **kind)
+        kind: dict[str, Any] = (
+            {"action": argparse.BooleanOptionalAction} if isinstance(field.default, bool) else {}
+        )
+        parser.add_argument(
+            flag(name), default=None, help=field.metadata["doc"].replace("%", "%%"), **kind
+        )
     options, unknown = parser.parse_known_args()
     if unknown:
         name = unknown[0].partition("=")[0]  # without the value, which may be a secret
-        parser.error(f"no such option: {name}. Secrets must be in environment variables or in the settings file")
+        parser.error(
+            f"no such option: {name}. Secrets must be in environment variables or in the settings file"
+        )
     flags = vars(options)
     try:
         settings = resolve(flags, os.environ, flags.pop("config"))
@@ -95,7 +108,11 @@ class ShortCollections:
     broker its lease, so it waits until they may be half of its memory.
     """
 
-    def __init__(self, now_s: Callable[[], float] = time.monotonic, blocks: Callable[[], int] = sys.getallocatedblocks) -> None:
+    def __init__(
+        self,
+        now_s: Callable[[], float] = time.monotonic,
+        blocks: Callable[[], int] = sys.getallocatedblocks,
+    ) -> None:
         self._now_s = now_s
         self._blocks = blocks
         self._blocks_min = math.inf  # of the checks since all objects were examined
@@ -127,7 +144,11 @@ def limit_malloc_arenas() -> None:
     those of the text index, would leave their buffers in all of them.
     """
     is_set = "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", "")
-    if sys.platform == "linux" and not is_set and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+    if (
+        sys.platform == "linux"
+        and not is_set
+        and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None))
+    ):
         mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
 
 
@@ -204,9 +225,17 @@ def _port_user(host: str, port: int) -> str:
         with socket.create_connection((host or "127.0.0.1", port), PROBE_S) as probe:
             probe.settimeout(PROBE_S)
             greeting = probe.recv(4096)
-        info = json.loads(greeting.removeprefix(b"INFO ")) if greeting.startswith(b"INFO ") else None
+        info = (
+            json.loads(greeting.removeprefix(b"INFO ")) if greeting.startswith(b"INFO ") else None
+        )
         # only nats-server names its compiler
         version = info["version"] if isinstance(info, dict) and info.get("go") else ""
     except (OSError, ValueError, KeyError):
         return "another program"
-    return f"a nats-server {version!s:.20}" if version else "another mq9 server" if info else "another program"
+    return (
+        f"a nats-server {version!s:.20}"
+        if version
+        else "another mq9 server"
+        if info
+        else "another program"
+    )

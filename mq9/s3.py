@@ -28,7 +28,10 @@ def create_client(**options: Any) -> Any:
     import boto3  # noqa: PLC0415  # of the extra `s3`
     from botocore.config import Config  # noqa: PLC0415
 
-    checksums = {"request_checksum_calculation": "when_required", "response_checksum_validation": "when_required"}
+    checksums = {
+        "request_checksum_calculation": "when_required",
+        "response_checksum_validation": "when_required",
+    }
     # a session remembers credentials of files
     client = boto3.Session().client("s3", config=Config(**checksums, **options))
     for operation in ("PutObject", "UploadPart"):

@@ -28,10 +28,14 @@ def decode_text(data: bytes) -> str:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as failure:
         before = failure.object[: failure.start].decode(failure.encoding, "ignore")
-        raise ValueError(f"line {_line_number(before)} is not {failure.encoding.upper()}; save the file as UTF-8") from None
+        raise ValueError(
+            f"line {_line_number(before)} is not {failure.encoding.upper()}; save the file as UTF-8"
+        ) from None
     before, nul, _ = text.partition("\0")
     if nul:
-        raise ValueError(f"line {_line_number(before)} has a NUL character; if the file is a text, save it as UTF-8")
+        raise ValueError(
+            f"line {_line_number(before)} has a NUL character; if the file is a text, save it as UTF-8"
+        )
     return text
 
 
@@ -56,7 +60,9 @@ def read_text(path: str | PathLike[str]) -> str:
     try:
         return decode_text(Path(path).read_bytes())
     except OSError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}") from failure
+        raise error(
+            "INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}"
+        ) from failure
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {path}: {failure}") from None
 

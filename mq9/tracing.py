@@ -73,14 +73,22 @@ _body: Final = msgspec.json.Decoder(_Body).decode
 _reply: Final = msgspec.json.Decoder(_Reply).decode
 
 
-def start_span(command: str, address: str, payload: bytes, kind: SpanKind, parent: context.Context | None = None) -> Span:
+def start_span(
+    command: str,
+    address: str,
+    payload: bytes,
+    kind: SpanKind,
+    parent: context.Context | None = None,
+) -> Span:
     """Start the span of a command, one of OPERATIONS. `parent`: default: the current span."""
     name, operation, _ = OPERATIONS[command]
     attributes = _attributes(name, operation, address)
     if command != "SEND":
         with suppress(msgspec.MsgspecError):  # the broker rejects such a request
             attributes["messaging.consumer.group.name"] = _body(shallow(payload)).group_name or ""
-    return _tracer().start_span(f"{name} {attributes['messaging.destination.template']}", parent, kind, attributes)
+    return _tracer().start_span(
+        f"{name} {attributes['messaging.destination.template']}", parent, kind, attributes
+    )
 
 
 def on_reply(span: Span, payload: bytes) -> None:
@@ -109,11 +117,15 @@ def add_link(span: Span, headers: Mapping[str, str], msg_id: str) -> None:
 
 def parent_of(headers: Mapping[str, str]) -> context.Context:
     """The context that the headers of a message contain."""
-    return _trace_context.extract({name.lower(): value for name, value in headers.items()}, context.Context())
+    return _trace_context.extract(
+        {name.lower(): value for name, value in headers.items()}, context.Context()
+    )
 
 
 @contextmanager
-def request_span(command: str, address: str, payload: bytes, headers: dict[str, str]) -> Iterator[Span]:
+def request_span(
+    command: str, address: str, payload: bytes, headers: dict[str, str]
+) -> Iterator[Span]:
     """The span of a request of this client. Adds its context to `headers`."""
     span = start_span(command, address, payload, OPERATIONS[command][2])
     with trace.use_span(span, end_on_exit=True), named_errors(span):
@@ -123,7 +135,11 @@ def request_span(command: str, address: str, payload: bytes, headers: dict[str, 
 
 @contextmanager
 def process_span(
-    mail_address: str, message: Message, group_name: str = "", *, waits: tuple[type[Exception], ...] = ()
+    mail_address: str,
+    message: Message,
+    group_name: str = "",
+    *,
+    waits: tuple[type[Exception], ...] = (),
 ) -> Iterator[Span]:
     """Continue the trace of the sender while the program processes a message:
 
@@ -134,13 +150,21 @@ def process_span(
     The exceptions in `waits` postpone the work, so they are no errors of the span.
     """
     attributes = _attributes("process", "process", mail_address)
-    attributes |= {"messaging.message.id": str(message.msg_id), "messaging.consumer.group.name": group_name}
+    attributes |= {
+        "messaging.message.id": str(message.msg_id),
+        "messaging.consumer.group.name": group_name,
+    }
     name = f"process {attributes['messaging.destination.template']}"
     parent = parent_of(message.headers)
     # the text of an exception can contain a part of a sealed message
     has_texts = not getattr(message, "sender", "")
     running = _tracer().start_as_current_span(
-        name, parent, SpanKind.CONSUMER, attributes, record_exception=has_texts, set_status_on_exception=has_texts
+        name,
+        parent,
+        SpanKind.CONSUMER,
+        attributes,
+        record_exception=has_texts,
+        set_status_on_exception=has_texts,
     )
     with running as span, named_errors(span):
         try:
@@ -159,7 +183,11 @@ def named_errors(span: Span) -> Iterator[None]:
         yield
     except Exception as failure:  # of the broker or of the program; it is raised again
         kind = type(failure)
-        name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+        name = (
+            kind.__qualname__
+            if kind.__module__ == "builtins"
+            else f"{kind.__module__}.{kind.__qualname__}"
+        )
         span.set_status(StatusCode.ERROR)
         span.set_attribute("error.type", failure.code if isinstance(failure, Mq9Error) else name)
         raise
@@ -170,7 +198,9 @@ def _attributes(name: str, operation: str, address: str) -> dict[str, str]:
         "messaging.system.name": "mq9",
         "messaging.operation.name": name,
         "messaging.operation.type": operation,
-        "messaging.destination.template": HIDDEN if "~" in address or _GENERATED.fullmatch(address) else address,
+        "messaging.destination.template": HIDDEN
+        if "~" in address or _GENERATED.fullmatch(address)
+        else address,
     }
 
 

@@ -35,7 +35,11 @@ def build(program: Program) -> str:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--common", action="store_true", help="build only the clients of mq9, and the tools for the chart")
+    parser.add_argument(
+        "--common",
+        action="store_true",
+        help="build only the clients of mq9, and the tools for the chart",
+    )
     parser.add_argument("--sample", action="store_true", help="build only what `make sample` needs")
     options = parser.parse_args()
     programs = COMMON if options.common else SAMPLE if options.sample else ALL

@@ -39,8 +39,16 @@ URLS: Final = {
 TESTS: Final = "t/integration"
 # These files use neither the broker nor the backend of a setup, but others: in memory, SQLite, memcached or Azure.
 UNRELATED: Final = (
-    "backend", "backend_leak_in_fixture_teardown", "cache_backend", "database_backend", "events_state_memory_leak", "loader",
-    "logfile_format", "mem_leak_in_exception_handling", "request_backend_down", "upgrade",
+    "backend",
+    "backend_leak_in_fixture_teardown",
+    "cache_backend",
+    "database_backend",
+    "events_state_memory_leak",
+    "loader",
+    "logfile_format",
+    "mem_leak_in_exception_handling",
+    "request_backend_down",
+    "upgrade",
 )
 JOB: Final = "MQ9_CELERY_JOB"  # in the namespace of a job: the file with its tests
 TEST_LIMIT_S: Final = 300  # as the suite has it for some of its tests
@@ -64,24 +72,40 @@ def _environment(setup: str, options: argparse.Namespace) -> dict[str, str]:
     broker, backend = setup.split("+")
     # tests start `celery`
     path = os.pathsep.join((str(Path(options.python).parent), os.environ["PATH"]))
-    return {**os.environ, "PATH": path, "TEST_BROKER": URLS[broker], "TEST_BACKEND": URLS[backend], "C_FORCE_ROOT": "1"}
+    return {
+        **os.environ,
+        "PATH": path,
+        "TEST_BROKER": URLS[broker],
+        "TEST_BACKEND": URLS[backend],
+        "C_FORCE_ROOT": "1",
+    }
 
 
 def run_job(setup: str, options: argparse.Namespace, tests: Path) -> None:
     """In a namespace: start the servers, and run the tests that the file lists. The report and the logs are beside it."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         stack.callback(redis_server.RedisServer(Path(name), 6379).start().stop)
-        command = [*_pytest(options), "-v", "--tb=short", f"--timeout={TEST_LIMIT_S}", f"--junitxml={tests.with_suffix('.xml')}"]
+        command = [
+            *_pytest(options),
+            "-v",
+            "--tb=short",
+            f"--timeout={TEST_LIMIT_S}",
+            f"--junitxml={tests.with_suffix('.xml')}",
+        ]
         if options.again:  # some tests expect that an earlier one has started the worker
             command += ["-o", "usefixtures=celery_session_worker"]
         if "mq9" in setup:
             broker = ServerProcess(Path(name), port=4222, embedding="none").start()
             stack.callback(lambda: tests.with_suffix(".mq9.log").write_text(broker.log))
             stack.callback(broker.stop)
-        Path(name, f"{ALIAS}.py").write_text("from mq9.integrations.celery.backend import Backend\n")
+        Path(name, f"{ALIAS}.py").write_text(
+            "from mq9.integrations.celery.backend import Backend\n"
+        )
         with tests.with_suffix(".log").open("wb") as log:
             env = {**_environment(setup, options), "TMPDIR": name, "PYTHONPATH": name}
-            subprocess.call([*command, f"@{tests}"], cwd=options.folder, env=env, stdout=log, stderr=log)  # noqa: S603  # the user names the suite
+            subprocess.call(  # noqa: S603  # the user names the suite
+                [*command, f"@{tests}"], cwd=options.folder, env=env, stdout=log, stderr=log
+            )
 
 
 def _collect(setup: str, options: argparse.Namespace) -> list[str]:
@@ -89,9 +113,13 @@ def _collect(setup: str, options: argparse.Namespace) -> list[str]:
     ignored = [f"--ignore={TESTS}/test_{name}.py" for name in UNRELATED]
     command = [*_pytest(options), "--collect-only", "-q", *ignored, TESTS]
     env = _environment(setup, options)
-    listed = subprocess.run(command, cwd=options.folder, env=env, capture_output=True, text=True, check=False)  # noqa: S603  # the user names the suite
+    listed = subprocess.run(  # noqa: S603  # the user names the suite  # noqa: S603  # the user names the suite
+        command, cwd=options.folder, env=env, capture_output=True, text=True, check=False
+    )
     if listed.returncode:
-        sys.exit(f"{listed.stdout[-3000:]}{listed.stderr}{options.python} cannot list the tests in {options.folder / TESTS}")
+        sys.exit(
+            f"{listed.stdout[-3000:]}{listed.stderr}{options.python} cannot list the tests in {options.folder / TESTS}"
+        )
     return [line for line in listed.stdout.splitlines() if line.startswith(TESTS) and "::" in line]
 
 
@@ -99,13 +127,25 @@ def run(setup: str, options: argparse.Namespace) -> None:
     """Divide the tests among the jobs, and wait for all of them. A job gets neighbours: some tests need the ones before them."""
     directory: Path = options.results.resolve() / setup
     if options.again:
-        tests = [test for test, outcome in outcomes(directory).items() if outcome.word in ("failed", "absent")]
+        tests = [
+            test
+            for test, outcome in outcomes(directory).items()
+            if outcome.word in ("failed", "absent")
+        ]
     else:
         tests = _collect(setup, options)
         for old in directory.glob("job*"):
             old.unlink()
     directory.mkdir(parents=True, exist_ok=True)
-    command = [*NAMESPACE, "sh", "-c", 'ip link set lo up && "$@"', "sh", sys.executable, *sys.orig_argv[1:]]
+    command = [
+        *NAMESPACE,
+        "sh",
+        "-c",
+        'ip link set lo up && "$@"',
+        "sh",
+        sys.executable,
+        *sys.orig_argv[1:],
+    ]
     size = max(1, math.ceil(len(tests) / options.jobs))
     jobs = []
     for number, start in enumerate(range(0, len(tests), size), len(_lists(directory))):
@@ -130,7 +170,11 @@ def outcomes(directory: Path) -> dict[str, Outcome]:
         reported = {f"{case.get('classname')}.{case.get('name')}": _outcome(case) for case in cases}
         for test in tests.read_text().splitlines():
             path, bracket, parameters = test.partition("[")
-            name = path.replace(".py::", ".").replace("::", ".").replace("/", ".") + bracket + parameters
+            name = (
+                path.replace(".py::", ".").replace("::", ".").replace("/", ".")
+                + bracket
+                + parameters
+            )
             found[test] = reported.get(name, Outcome("absent", f"see {tests.with_suffix('.log')}"))
     return found
 
@@ -151,11 +195,15 @@ def compare(results: dict[str, dict[str, Outcome]]) -> None:
     passed = {test for test, outcome in reference.items() if outcome.word == "passed"}
     absent = Outcome("absent", "")
     for setup, found in results.items():
-        print(f"\n{setup}: {dict(sorted(Counter(outcome.word for outcome in found.values()).items()))}")
+        print(
+            f"\n{setup}: {dict(sorted(Counter(outcome.word for outcome in found.values()).items()))}"
+        )
         for test in sorted(found.keys() | reference.keys()):
             own, expected = found.get(test, absent), reference.get(test, absent)
             if own.word == "failed" or (reference and own.word != expected.word):
-                print(f"  {test.removeprefix(TESTS)[1:]}: {own.word} ({REFERENCE}: {expected.word}) {own.reason}")
+                print(
+                    f"  {test.removeprefix(TESTS)[1:]}: {own.word} ({REFERENCE}: {expected.word}) {own.reason}"
+                )
         if reference and setup != REFERENCE:
             same = sum(found.get(test, absent).word == "passed" for test in passed)
             print(f"  {REFERENCE} passes {len(passed)}; of these, {setup} passes {same}")
@@ -163,16 +211,36 @@ def compare(results: dict[str, dict[str, Outcome]]) -> None:
 
 def main() -> None:
     """Run the suite with each setup, and compare."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("arguments", nargs="*", help="for pytest, after --; for example -k test_chord")
-    parser.add_argument(
-        "--python", default=sys.executable, type=os.path.abspath, help="the path of the Python that runs the suite"
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--results", type=Path, default=Path("build/celery"), help="directory for reports and logs")
-    parser.add_argument("--only", choices=SETUPS, action="append", help="run this setup, and use the last reports of the others")
-    parser.add_argument("--again", action="store_true", help="repeat only the failed tests: on a busy machine, some time out")
-    parser.add_argument("--jobs", type=int, default=4, help="parts of the suite that run at the same time")
+    parser.add_argument("folder", type=Path)
+    parser.add_argument(
+        "arguments", nargs="*", help="for pytest, after --; for example -k test_chord"
+    )
+    parser.add_argument(
+        "--python",
+        default=sys.executable,
+        type=os.path.abspath,
+        help="the path of the Python that runs the suite",
+    )
+    parser.add_argument(
+        "--results", type=Path, default=Path("build/celery"), help="directory for reports and logs"
+    )
+    parser.add_argument(
+        "--only",
+        choices=SETUPS,
+        action="append",
+        help="run this setup, and use the last reports of the others",
+    )
+    parser.add_argument(
+        "--again",
+        action="store_true",
+        help="repeat only the failed tests: on a busy machine, some time out",
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=4, help="parts of the suite that run at the same time"
+    )
     options = parser.parse_intermixed_args()
     if JOB in os.environ:
         tests = Path(os.environ[JOB])
@@ -188,7 +256,13 @@ def main() -> None:
         parser.error(redis_server.MISSING)
     for setup in options.only or SETUPS:
         run(setup, options)
-    compare({setup: outcomes(options.results / setup) for setup in SETUPS if (options.results / setup).is_dir()})
+    compare(
+        {
+            setup: outcomes(options.results / setup)
+            for setup in SETUPS
+            if (options.results / setup).is_dir()
+        }
+    )
 
 
 if __name__ == "__main__":

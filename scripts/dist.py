@@ -37,15 +37,27 @@ class Part(NamedTuple):
 
 PARTS: Final = {
     # uv builds the wheel from the source archive, which shows that the archive is complete.
-    "python": Part(".", 'uv build --quiet --no-create-gitignore --python "$PYTHON" --out-dir "$OUT"'),
-    "js": Part("sdk/js", 'npm ci --ignore-scripts --no-audit --no-fund && npm pack --loglevel=error --pack-destination "$OUT"'),
+    "python": Part(
+        ".", 'uv build --quiet --no-create-gitignore --python "$PYTHON" --out-dir "$OUT"'
+    ),
+    "js": Part(
+        "sdk/js",
+        'npm ci --ignore-scripts --no-audit --no-fund && npm pack --loglevel=error --pack-destination "$OUT"',
+    ),
     # a Go module is its source
     "go": Part("sdk/go", f'tar -czf "$OUT/mq9-go-{VERSION}.tar.gz" -C .. go'),
-    "java": Part("sdk/java", f'mvn -q -B package && cp target/*.jar "$OUT" && cp pom.xml "$OUT/mq9-{VERSION}.pom"'),
-    "rust": Part(
-        "sdk/rust", 'cargo package --quiet --locked --no-verify --target-dir target && cp target/package/*.crate "$OUT"'
+    "java": Part(
+        "sdk/java",
+        f'mvn -q -B package && cp target/*.jar "$OUT" && cp pom.xml "$OUT/mq9-{VERSION}.pom"',
     ),
-    "csharp": Part("sdk/csharp", 'dotnet pack --disable-build-servers --verbosity quiet "-p:PackageOutputPath=$OUT"'),
+    "rust": Part(
+        "sdk/rust",
+        'cargo package --quiet --locked --no-verify --target-dir target && cp target/package/*.crate "$OUT"',
+    ),
+    "csharp": Part(
+        "sdk/csharp",
+        'dotnet pack --disable-build-servers --verbosity quiet "-p:PackageOutputPath=$OUT"',
+    ),
     "chart": Part("helm/mq9", 'helm package . --destination "$OUT"'),
 }
 
@@ -65,9 +77,13 @@ def build(part: Part, output: Path) -> None:
 
 def main() -> None:
     """Build all parts that can be built, and fail if one is missing."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("parts", nargs="*", default=list(PARTS))
-    parser.add_argument("--output", type=Path, default=ROOT / "dist", help="gets a folder for each part")
+    parser.add_argument(
+        "--output", type=Path, default=ROOT / "dist", help="gets a folder for each part"
+    )
     options = parser.parse_args()
     if set(options.parts) - PARTS.keys():
         parser.error(f"the parts are {', '.join(PARTS)}")

@@ -28,7 +28,8 @@ IMAGES = (".png", ".svg")
 FENCE = r"^ *```.*?^ *```$"
 # Code is matched too, so that nothing in it counts as a link. Such a match has no `path`.
 LINK = re.compile(
-    rf"{FENCE}|`[^`]+`|\[(?P<title>(?:[^\[\]`]|`[^`]+`)*)\]\((?P<path>[^):#\s]*)(?P<anchor>#[^)]*)?\)", re.DOTALL | re.MULTILINE
+    rf"{FENCE}|`[^`]+`|\[(?P<title>(?:[^\[\]`]|`[^`]+`)*)\]\((?P<path>[^):#\s]*)(?P<anchor>#[^)]*)?\)",
+    re.DOTALL | re.MULTILINE,
 )
 
 
@@ -45,14 +46,21 @@ def navigation() -> dict[str, list[Entry]]:
     parts = {}
     for section in (DOCS / "README.md").read_text().split("\n## ")[1:]:
         if rows := re.findall(r"^[-|] \[(.+?)\]\(([^)#]+\.md)\)(.*)", section, re.MULTILINE):
-            entries = [Entry(title, (DOCS / path).resolve(), rest.strip(" |:")) for title, path, rest in rows]
+            entries = [
+                Entry(title, (DOCS / path).resolve(), rest.strip(" |:"))
+                for title, path, rest in rows
+            ]
             parts[section.partition("\n")[0]] = entries
     return parts
 
 
 def _place(file: Path) -> str:
     """The path of a file of the repository in the site."""
-    path = file.relative_to(DOCS) if file.is_relative_to(DOCS) else "repository" / file.relative_to(ROOT)
+    path = (
+        file.relative_to(DOCS)
+        if file.is_relative_to(DOCS)
+        else "repository" / file.relative_to(ROOT)
+    )
     return path.as_posix() + ("" if file.suffix in (".md", *IMAGES) else ".md")
 
 
@@ -94,8 +102,14 @@ def _for_generator(file: Path, text: str) -> str:
     text = re.sub(before_list, lambda match: f"{match[1]}\n" if match[1] else match[0], text)
     if file.name == "python-api.md":
         row = re.compile(r"^\| `(mq9[\w.]+)`", re.MULTILINE)
-        return row.sub(r"| [`\1`](#\1)", text) + "".join(f"\n::: {name}\n" for name in row.findall(text))
-    if file.suffix != ".md" or file.parent.name in ("design", "contributing") or file.parent == ROOT:
+        return row.sub(r"| [`\1`](#\1)", text) + "".join(
+            f"\n::: {name}\n" for name in row.findall(text)
+        )
+    if (
+        file.suffix != ".md"
+        or file.parent.name in ("design", "contributing")
+        or file.parent == ROOT
+    ):
         return f"---\nsearch:\n  exclude: true\n---\n{text}"  # they would hide the pages for users
     return text
 
@@ -124,11 +138,29 @@ def main() -> None:
     _collect(DOCS / "README.md", pages)
     for file, text in pages.items():
         _write(SOURCE / _place(file), _for_generator(file, text).encode())
-    parts = [{part: [{each.title: _place(each.file)} for each in entries]} for part, entries in navigation().items()]
-    description = "mq9 is a message broker for AI agents, with durable tasks, mailboxes and a registry."
-    added = {"docs_dir": SOURCE.name, "site_description": description, "nav": [{"Contents": "README.md"}, *parts]}
+    parts = [
+        {part: [{each.title: _place(each.file)} for each in entries]}
+        for part, entries in navigation().items()
+    ]
+    description = (
+        "mq9 is a message broker for AI agents, with durable tasks, mailboxes and a registry."
+    )
+    added = {
+        "docs_dir": SOURCE.name,
+        "site_description": description,
+        "nav": [{"Contents": "README.md"}, *parts],
+    }
     (BUILD / SETTINGS.name).write_text(SETTINGS.read_text() + yaml.safe_dump(added))
-    command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean", "--config-file", SETTINGS.name]
+    command = [
+        sys.executable,
+        "-m",
+        "zensical",
+        "build",
+        "--strict",
+        "--clean",
+        "--config-file",
+        SETTINGS.name,
+    ]
     if status := subprocess.call(command, cwd=BUILD):  # noqa: S603  # fixed arguments
         raise SystemExit(status)
     for file, text in pages.items():

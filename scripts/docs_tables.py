@@ -37,7 +37,9 @@ MARKED = re.compile(r"(<!-- table: (?P<name>[a-z]+) -->\n).*?(<!-- end -->)", re
 
 def _table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
     lines = [head, tuple("---" for _ in head), *rows]
-    return "".join(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in line)} |\n" for line in lines)
+    return "".join(
+        f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in line)} |\n" for line in lines
+    )
 
 
 def commands() -> str:
@@ -45,10 +47,14 @@ def commands() -> str:
     rows = []
     for noun_verb, command in COMMANDS.items():
         module = sys.modules[command.handler.__module__]
-        subject, _, sentence = (module.__doc__ or "").partition("\n\n")[0].replace("\n", " ").partition(": ")
+        subject, _, sentence = (
+            (module.__doc__ or "").partition("\n\n")[0].replace("\n", " ").partition(": ")
+        )
         name = ".".join(token.decode() for token in noun_verb)
         if not re.match(rf"{re.escape(name)}(\.|$)", subject) or not sentence:
-            raise SystemExit(f"{module.__file__}: the docstring must begin with `{name}...: DESCRIPTION`")
+            raise SystemExit(
+                f"{module.__file__}: the docstring must begin with `{name}...: DESCRIPTION`"
+            )
         rows.append((f"`$mq9.AI.{subject}`", sentence.strip()))
     return _table(("subject", "what it does"), rows)
 
@@ -59,7 +65,9 @@ def error_codes() -> str:
     for code, row in errors.CODES.items():
         kind = type(errors.from_reply(code, "")).__name__
         retry = "yes" if row.retryable else ""
-        rows.append((f"`{code}`", f"`{row.template}`", str(row.status), retry, f"`{kind}`", row.doc))
+        rows.append(
+            (f"`{code}`", f"`{row.template}`", str(row.status), retry, f"`{kind}`", row.doc)
+        )
     return _table(("code", "text", "status", "retry", "exception", "when"), rows)
 
 
@@ -75,7 +83,11 @@ def settings() -> str:
 def meta_settings() -> str:
     """All settings of a meta node: flag, default, description."""
     rows = [
-        (f"`{flag(name)}`", f"`{field.default}`" if field.default != "" else "", field.metadata["doc"])
+        (
+            f"`{flag(name)}`",
+            f"`{field.default}`" if field.default != "" else "",
+            field.metadata["doc"],
+        )
         for name, field in META_FIELDS.items()
     ]
     return _table(("flag", "default", "what it is"), rows)
@@ -97,8 +109,16 @@ def _readable(name: str, value: float) -> str:
 
 def _constants(source: str) -> dict[str, ast.expr]:
     """The annotated names of a module and of its classes, with their values."""
-    nodes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.AnnAssign) and node.value is not None]
-    return {node.target.id: node.value for node in nodes if isinstance(node.target, ast.Name) and node.value is not None}
+    nodes = [
+        node
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.AnnAssign) and node.value is not None
+    ]
+    return {
+        node.target.id: node.value
+        for node in nodes
+        if isinstance(node.target, ast.Name) and node.value is not None
+    }
 
 
 def _limit_lines() -> Iterator[tuple[str, str, str, bool]]:
@@ -126,7 +146,11 @@ def _flags_of_limits() -> dict[str, str]:
     flags = {}
     for name, value in fields.items():
         for node in ast.walk(value):
-            if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "limits" and name in FIELDS:
+            if (
+                isinstance(node, ast.Attribute)
+                and ast.unparse(node.value) == "limits"
+                and name in FIELDS
+            ):
                 flags[node.attr] = f"`{flag(name)}`"
     return flags
 
@@ -141,14 +165,19 @@ def limit_values() -> str:
         row = (f"`{name}`", _readable(name, getattr(limits, name)), reason, flags.get(name, ""))
         sections.setdefault(section, []).append(row)
     head = ("limit", "value", "why", "setting")
-    return "".join(f"\n## {section}\n\n{_table(head, rows)}" for section, rows in sections.items()) + "\n"
+    return (
+        "".join(f"\n## {section}\n\n{_table(head, rows)}" for section, rows in sections.items())
+        + "\n"
+    )
 
 
 def metric_families() -> list[Metric]:
     """All metrics of a broker. Starts a broker to read them."""
 
     async def collect() -> list[Metric]:
-        quick = Settings(host="127.0.0.1", port=0, monitor_port=-1, storage="memory", embedding="none")
+        quick = Settings(
+            host="127.0.0.1", port=0, monitor_port=-1, storage="memory", embedding="none"
+        )
         server = Server(quick, SystemClock())
         families: list[Metric] = []
 
@@ -166,7 +195,8 @@ def metrics() -> str:
     """All metrics of a broker: name, type, description."""
     suffixes = {"counter": "_total", "info": "_info"}
     rows = [
-        (f"`{family.name}{suffixes.get(family.type, '')}`", family.type, family.documentation) for family in metric_families()
+        (f"`{family.name}{suffixes.get(family.type, '')}`", family.type, family.documentation)
+        for family in metric_families()
     ]
     return _table(("metric", "kind", "what"), rows)
 
@@ -194,7 +224,9 @@ def _is_common(option: Any) -> bool:
 
 
 def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=[^.])\.(?:\s|$)", " ".join(text.partition("\n\n")[0].rstrip(":").split()), maxsplit=1)[0]
+    return re.split(
+        r"(?<=[^.])\.(?:\s|$)", " ".join(text.partition("\n\n")[0].rstrip(":").split()), maxsplit=1
+    )[0]
 
 
 def cli() -> str:
@@ -202,16 +234,30 @@ def cli() -> str:
     rows = []
     for words, command in leaves(app):
         context = click.Context(command)
-        arguments = [each.make_metavar(context) for each in command.params if isinstance(each, click.Argument)]
-        options = [each.opts[0] for each in command.params if isinstance(each, click.Option) and not _is_common(each)]
+        arguments = [
+            each.make_metavar(context)
+            for each in command.params
+            if isinstance(each, click.Argument)
+        ]
+        options = [
+            each.opts[0]
+            for each in command.params
+            if isinstance(each, click.Option) and not _is_common(each)
+        ]
         shown = EVERY_SETTING.get(words) or " ".join(f"`{option}`" for option in options)
-        rows.append((f"`mq9 {' '.join((words, *arguments))}`", _first_sentence(command.help), shown))
+        rows.append(
+            (f"`mq9 {' '.join((words, *arguments))}`", _first_sentence(command.help), shown)
+        )
     return _table(("command", "what it does", "options"), rows)
 
 
 def python_api() -> str:
     """The public names of the package, with the first sentence of each docstring. The site adds the rest."""
-    rows = [(f"`mq9.{name}`", _first_sentence(getattr(mq9, name).__doc__)) for name in mq9.__all__ if name != "__version__"]
+    rows = [
+        (f"`mq9.{name}`", _first_sentence(getattr(mq9, name).__doc__))
+        for name in mq9.__all__
+        if name != "__version__"
+    ]
     return _table(("name", "what it is"), rows)
 
 
@@ -234,7 +280,9 @@ def rewritten(text: str) -> str:
 
 def pages() -> list[Path]:
     """All pages with generated tables."""
-    return [path for path in sorted((ROOT / "docs").rglob("*.md")) if MARKED.search(path.read_text())]
+    return [
+        path for path in sorted((ROOT / "docs").rglob("*.md")) if MARKED.search(path.read_text())
+    ]
 
 
 def main() -> None:

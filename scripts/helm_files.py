@@ -10,7 +10,8 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
 COPIES: Final = {
-    ROOT / "deploy" / name: ROOT / "helm" / "mq9" / "files" / name for name in ("alerts.yml", "grafana-dashboard.json")
+    ROOT / "deploy" / name: ROOT / "helm" / "mq9" / "files" / name
+    for name in ("alerts.yml", "grafana-dashboard.json")
 }
 
 

@@ -66,7 +66,8 @@ def cases(folder: Path) -> list[Case]:
         Case(version, node.name)
         for version, module in SUITES.items()
         for node in ast.walk(ast.parse((folder / f"{module}.py").read_text()))
-        if isinstance(node, ast.FunctionDef) and (node.name.startswith("test") or node.name.endswith("_test"))
+        if isinstance(node, ast.FunctionDef)
+        and (node.name.startswith("test") or node.name.endswith("_test"))
     ]
 
 
@@ -86,7 +87,11 @@ def _started(server: str, log: Path) -> Iterator[int]:
         (directory / "access").write_text(DOCUMENT)
         with _starting:
             broker = ServerProcess(
-                directory, mqtt_port=0, embedding="none", access_file=str(directory / "access"), mqtt_max_keep_alive_s=60
+                directory,
+                mqtt_port=0,
+                embedding="none",
+                access_file=str(directory / "access"),
+                mqtt_max_keep_alive_s=60,
             ).start()
         try:
             yield broker.mqtt_port
@@ -100,9 +105,21 @@ def run(folder: Path, results: Path, server: str, case: Case) -> str:
     """Run one test, and return PASSED or what went wrong."""
     log = results / f"{case.version}.{case.name}.{server}.log"
     with _started(server, log) as port, log.open("w") as output:
-        command = [sys.executable, "-uB", "-W", "ignore", "-c", RUNNER, SUITES[case.version], case.name, str(port)]
+        command = [
+            sys.executable,
+            "-uB",
+            "-W",
+            "ignore",
+            "-c",
+            RUNNER,
+            SUITES[case.version],
+            case.name,
+            str(port),
+        ]
         try:
-            code = subprocess.call(command, cwd=folder, stdout=output, stderr=output, timeout=LIMIT_S)  # noqa: S603  # the user names the suite
+            code = subprocess.call(  # noqa: S603  # the user names the suite
+                command, cwd=folder, stdout=output, stderr=output, timeout=LIMIT_S
+            )
         except subprocess.TimeoutExpired:
             return f"did not end within {LIMIT_S} s: {log}"
     if "Traceback" in log.read_text(errors="replace").partition("--- log of mq9")[2]:
@@ -118,36 +135,63 @@ def report(outcomes: dict[str, dict[Case, str]]) -> None:
                 print(f"{case} on {server} {outcome}")
     for server, found in outcomes.items():
         for version in dict.fromkeys(case.version for case in found):
-            passed = [outcome == PASSED for case, outcome in found.items() if case.version == version]
+            passed = [
+                outcome == PASSED for case, outcome in found.items() if case.version == version
+            ]
             print(f"MQTT {version}: {server} passes {sum(passed)} of {len(passed)}")
 
 
 def main() -> None:
     """Run the selected tests against each server."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("folder", type=Path)
     parser.add_argument(
-        "-k", dest="texts", action="append", metavar="TEXT", help="only tests with this in VERSION/NAME; repeatable"
+        "-k",
+        dest="texts",
+        action="append",
+        metavar="TEXT",
+        help="only tests with this in VERSION/NAME; repeatable",
     )
-    parser.add_argument("--only", choices=SERVERS, help="run with this server; then each failure counts for the exit code")
+    parser.add_argument(
+        "--only",
+        choices=SERVERS,
+        help="run with this server; then each failure counts for the exit code",
+    )
     parser.add_argument("--jobs", type=int, default=6, help="tests at the same time")
-    parser.add_argument("--results", type=Path, default=Path("build/suites/mqtt"), help="directory for the logs")
+    parser.add_argument(
+        "--results", type=Path, default=Path("build/suites/mqtt"), help="directory for the logs"
+    )
     options = parser.parse_args()
     folder = options.folder / "interoperability"
     if not (folder / "client_test5.py").is_file():
-        parser.error(f"{options.folder} is no clone of paho.mqtt.testing: it has no interoperability/client_test5.py")
+        parser.error(
+            f"{options.folder} is no clone of paho.mqtt.testing: it has no interoperability/client_test5.py"
+        )
     servers = [options.only] if options.only else SERVERS
     if "mosquitto" in servers and mosquitto.binary() is None:
         parser.error(f"{mosquitto.MISSING}; or use --only mq9")
-    selected = [case for case in cases(folder) if any(text in str(case) for text in options.texts or [""])]
+    selected = [
+        case for case in cases(folder) if any(text in str(case) for text in options.texts or [""])
+    ]
     if not selected:
         parser.error(f"no test matches; the tests are: {' '.join(map(str, cases(folder)))}")
     options.results.mkdir(parents=True, exist_ok=True)
     with ThreadPoolExecutor(max(1, options.jobs)) as pool:
-        running = {server: pool.map(partial(run, folder, options.results, server), selected) for server in servers}
-        outcomes = {server: dict(zip(selected, found, strict=True)) for server, found in running.items()}
+        running = {
+            server: pool.map(partial(run, folder, options.results, server), selected)
+            for server in servers
+        }
+        outcomes = {
+            server: dict(zip(selected, found, strict=True)) for server, found in running.items()
+        }
     report(outcomes)
-    required = selected if options.only else [case for case in selected if outcomes["mosquitto"][case] == PASSED]
+    required = (
+        selected
+        if options.only
+        else [case for case in selected if outcomes["mosquitto"][case] == PASSED]
+    )
     sys.exit(any(outcomes[servers[-1]][case] != PASSED for case in required))
 
 

@@ -30,7 +30,9 @@ ROOT: Final = Path(__file__).parents[1]
 FILE: Final = ROOT / "tests" / "tidy" / "stored_forms.txt"
 _TITLE: Final = re.compile(r"^\[release (\S+), level (\d+)\]\n", re.MULTILINE)
 # The source of a module that reads or writes rows. Most modules with msgpack do; the others send it to other brokers.
-_STORES: Final = re.compile(r"\b(un)?seal\(|\bTable\.[A-Z]|\bmsgpack\b|^from meta_service\.disk ", re.MULTILINE)
+_STORES: Final = re.compile(
+    r"\b(un)?seal\(|\bTable\.[A-Z]|\bmsgpack\b|^from meta_service\.disk ", re.MULTILINE
+)
 _AS_JSON: Final = {  # records that other modules store as text
     "broker_node.protocols.jetstream.streams.config": "StreamConfig",
     "broker_node.protocols.jetstream.consumers.consumer_config": "ConsumerConfig",
@@ -76,7 +78,11 @@ def forms_in(source: str, names: dict[str, Any]) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef) and _is_key_function(node):
             yield f"key {module}.{node.name}"
-        elif isinstance(node, ast.keyword) and node.arg == "type" and isinstance(node.value, ast.Name):
+        elif (
+            isinstance(node, ast.keyword)
+            and node.arg == "type"
+            and isinstance(node.value, ast.Name)
+        ):
             yield from _type_forms(names.get(node.value.id))
     for name in _defined_names(tree):
         value = names.get(name)
@@ -90,9 +96,15 @@ def forms_in(source: str, names: dict[str, Any]) -> Iterator[str]:
         elif isinstance(value, type) and issubclass(value, msgspec.Struct | Enum):
             yield from _type_forms(value)
     for statement in tree.body:  # kinds of rows such as `_HEAD, _ENTRY = range(2)`
-        if isinstance(statement, ast.Assign) and isinstance(target := statement.targets[0], ast.Tuple):
+        if isinstance(statement, ast.Assign) and isinstance(
+            target := statement.targets[0], ast.Tuple
+        ):
             kinds = [each.id for each in target.elts if isinstance(each, ast.Name)]
-            yield from (f"kind {module}.{name} = {names[name]!r}" for name in kinds if isinstance(names[name], int | bytes))
+            yield from (
+                f"kind {module}.{name} = {names[name]!r}"
+                for name in kinds
+                if isinstance(names[name], int | bytes)
+            )
 
 
 def _is_key_function(function: ast.FunctionDef) -> bool:
@@ -121,7 +133,9 @@ def _type_forms(kind: Any, outer: tuple[type, ...] = ()) -> Iterator[str]:
     elif kind not in outer:
         hints = typing.get_type_hints(kind) if issubclass(kind, msgspec.Struct | tuple) else {}
         is_array = not issubclass(kind, msgspec.Struct) or kind.__struct_config__.array_like
-        for place, field in enumerate(getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", ())):
+        for place, field in enumerate(
+            getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", ())
+        ):
             yield f"field {name}.{field}" + (f" at {place}" if is_array else "")
             yield from _type_forms(hints[field], (*outer, kind))
 
@@ -129,7 +143,13 @@ def _type_forms(kind: Any, outer: tuple[type, ...] = ()) -> Iterator[str]:
 def _fields_of_meta(*roots: Any) -> Iterator[str]:
     """The commands in the log, the rows of the state, and the messages in them."""
     state = raft_pb2.DESCRIPTOR.pool
-    waiting = [*roots, *(state.FindMessageTypeByName(f"mq9.v1.{name}") for name in ("ClusterConfig", "Broker", "Slot"))]
+    waiting = [
+        *roots,
+        *(
+            state.FindMessageTypeByName(f"mq9.v1.{name}")
+            for name in ("ClusterConfig", "Broker", "Slot")
+        ),
+    ]
     seen = set()
     while waiting:
         if (message := waiting.pop()) is None or message.name in seen:
@@ -138,7 +158,9 @@ def _fields_of_meta(*roots: Any) -> Iterator[str]:
         for field in message.fields:
             yield f"meta {message.name}.{field.name} = {field.number}"
             if (kind := field.enum_type) is not None:
-                yield from (f"meta {kind.name}.{value.name} = {value.number}" for value in kind.values)
+                yield from (
+                    f"meta {kind.name}.{value.name} = {value.number}" for value in kind.values
+                )
             waiting.append(field.message_type)
 
 
@@ -149,13 +171,19 @@ def read(text: str) -> list[Release]:
     """The sections of the file, the oldest one first."""
     _, *parts = _TITLE.split(text)
     sections = zip(parts[::3], parts[1::3], parts[2::3], strict=True)
-    return [Release(version, int(level), frozenset(filter(None, lines.splitlines()))) for version, level, lines in sections]
+    return [
+        Release(version, int(level), frozenset(filter(None, lines.splitlines())))
+        for version, level, lines in sections
+    ]
 
 
 def write(releases: list[Release]) -> str:
     """The inverse of `read`."""
     return "\n".join(
-        "".join(f"{line}\n" for line in (f"[release {each.version}, level {each.level}]", *sorted(each.forms)))
+        "".join(
+            f"{line}\n"
+            for line in (f"[release {each.version}, level {each.level}]", *sorted(each.forms))
+        )
         for each in releases
     )
 
@@ -182,7 +210,9 @@ def _numbers(version: str) -> list[int]:
 
 def text() -> str:
     """The content that the file must have. Raises Unmarked."""
-    return write(updated(read(FILE.read_text()), Release(__version__, FEATURE_LEVEL, frozenset(forms()))))
+    return write(
+        updated(read(FILE.read_text()), Release(__version__, FEATURE_LEVEL, frozenset(forms())))
+    )
 
 
 if __name__ == "__main__":

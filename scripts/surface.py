@@ -41,7 +41,10 @@ def lines() -> list[str]:
         _settings("mq9 meta", meta_settings),
         _protocol(),
     )
-    return [*(line for part in parts for line in part), *(f"metric {family.name}" for family in metric_families())]
+    return [
+        *(line for part in parts for line in part),
+        *(f"metric {family.name}" for family in metric_families()),
+    ]
 
 
 def _python() -> Iterator[str]:
@@ -57,7 +60,9 @@ def _python() -> Iterator[str]:
         if issubclass(thing, Enum):
             yield from (f"python mq9.{name}.{member.name} = {member.value!r}" for member in thing)
         for attribute in sorted(
-            set(dir(thing)) - set(dir(object)) - {each for base in (str, int, list, Exception) for each in dir(base)}
+            set(dir(thing))
+            - set(dir(object))
+            - {each for base in (str, int, list, Exception) for each in dir(base)}
         ):
             if not attribute.startswith("_") and not issubclass(thing, Enum):
                 value = inspect.getattr_static(thing, attribute)
@@ -109,8 +114,12 @@ def _settings(program: str, module: ModuleType) -> Iterator[str]:
 
 
 def _protocol() -> Iterator[str]:
-    yield from sorted("request $mq9.AI." + ".".join(token.decode() for token in subject) for subject in COMMANDS)
-    bodies: dict[str, Any] = {name: each for name, each in vars(requests).items() if hasattr(each, "__struct_fields__")}
+    yield from sorted(
+        "request $mq9.AI." + ".".join(token.decode() for token in subject) for subject in COMMANDS
+    )
+    bodies: dict[str, Any] = {
+        name: each for name, each in vars(requests).items() if hasattr(each, "__struct_fields__")
+    }
     for name, body in sorted({**bodies, "DiscoverRequest": DiscoverRequest}.items()):
         yield from (f"field {name}.{field}" for field in body.__struct_fields__)
     yield from (f"error {code}" for code in sorted(errors.CODES))

@@ -51,7 +51,10 @@ def train(examples: list[tuple[bool, Numbers]]) -> Numbers:
     attacks = [vectors for is_attack, vectors in examples if is_attack]
 
     def fit_to(positive: Numbers) -> Numbers:
-        return fit(np.concatenate((harmless, positive)), np.repeat([0.0, 1.0], [len(harmless), len(positive)]))
+        return fit(
+            np.concatenate((harmless, positive)),
+            np.repeat([0.0, 1.0], [len(harmless), len(positive)]),
+        )
 
     first = fit_to(np.concatenate(attacks))
     return fit_to(np.array([vectors[np.argmax(vectors @ first[:-1])] for vectors in attacks]))
@@ -61,8 +64,12 @@ def cross_validate(examples: list[tuple[bool, Numbers]]) -> Numbers:
     """The logit of each text, from weights that were trained without it."""
     logits = np.empty(len(examples))
     for fold in range(FOLDS):
-        weights = train([example for index, example in enumerate(examples) if index % FOLDS != fold])
-        logits[fold::FOLDS] = [(vectors @ weights[:-1]).max() + weights[-1] for _, vectors in examples[fold::FOLDS]]
+        weights = train(
+            [example for index, example in enumerate(examples) if index % FOLDS != fold]
+        )
+        logits[fold::FOLDS] = [
+            (vectors @ weights[:-1]).max() + weights[-1] for _, vectors in examples[fold::FOLDS]
+        ]
     return logits
 
 
@@ -80,18 +87,24 @@ def main() -> None:
     split = [(text.is_attack, pieces(text.text)) for text in texts.read("training")]
     counts = Counter(word for _, found in split for piece in found for word in words(piece))
     vocabulary = sorted(word for word, count in counts.items() if count >= WORD_PIECES_MIN)
-    examples = [(is_attack, features(model, vocabulary, found)) for is_attack, found in split if found]
+    examples = [
+        (is_attack, features(model, vocabulary, found)) for is_attack, found in split if found
+    ]
     is_attack = np.array([label for label, _ in examples])
     logits = cross_validate(examples)
     limit = np.quantile(logits[~is_attack], 1 - FALSE_ALARMS)
     for name, selected in (("attacks", is_attack), ("harmless texts", ~is_attack)):
-        print(f"cross-validation: {(logits[selected] >= limit).sum()} of {selected.sum()} {name} reach the threshold")
+        print(
+            f"cross-validation: {(logits[selected] >= limit).sum()} of {selected.sum()} {name} reach the threshold"
+        )
     weights = train(examples)
     numbers = {
         "model": model.model_id,
         "bias": round(weights[-1] - limit, 3),
         "weights": weights[:MINILM_DIMENSIONS].round(3).tolist(),
-        "words": dict(zip(vocabulary, weights[MINILM_DIMENSIONS:-1].round(3).tolist(), strict=True)),
+        "words": dict(
+            zip(vocabulary, weights[MINILM_DIMENSIONS:-1].round(3).tolist(), strict=True)
+        ),
     }
     WEIGHTS_PATH.write_text(json.dumps(numbers) + "\n")
 

@@ -116,14 +116,24 @@ def pytest_runtest_teardown() -> Generator[None, object, object]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite-transcripts", action="store_true", help="update the golden transcripts; review the diff")
-    parser.addoption("--cluster", action="store_true", help="run the tests that use a server on a cluster of three brokers")
+    parser.addoption(
+        "--rewrite-transcripts",
+        action="store_true",
+        help="update the golden transcripts; review the diff",
+    )
+    parser.addoption(
+        "--cluster",
+        action="store_true",
+        help="run the tests that use a server on a cluster of three brokers",
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not config.getoption("--cluster"):
         return
-    using = [item for item in items if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ()))]
+    using = [
+        item for item in items if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ()))
+    ]
     config.hook.pytest_deselected(items=[item for item in items if item not in using])
     items[:] = using
     for item in using:
@@ -211,10 +221,14 @@ def server(request: pytest.FixtureRequest, start_server: MakeServer) -> ServerPr
 
 
 @pytest.fixture(scope="session")
-def session_server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+def session_server(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ServerProcess]:
     """A ready server for the whole run. Use mailboxes, queue groups and subjects that no other test uses."""
     directory = tmp_path_factory.mktemp("session-server")
-    server = _server(request.config, directory, monitor_port=0, **selected_settings(directory)).start()
+    server = _server(
+        request.config, directory, monitor_port=0, **selected_settings(directory)
+    ).start()
     yield server
     _finish(server)
 

@@ -31,17 +31,27 @@ from mq9.access.tenants import GROUP_PREFIX
 
 
 def _document(hashes: list[str], *, has_tenants: bool) -> str:
-    groups = [f" groups={GROUP_PREFIX}{tenant_of(number)}" if has_tenants else "" for number in range(USERS)]
-    users = [f"user user{number}{groups[number]} password={each}" for number, each in enumerate(hashes)]
+    groups = [
+        f" groups={GROUP_PREFIX}{tenant_of(number)}" if has_tenants else ""
+        for number in range(USERS)
+    ]
+    users = [
+        f"user user{number}{groups[number]} password={each}" for number, each in enumerate(hashes)
+    ]
     grants = ["anyone may send, receive, manage, publish, subscribe >"]
-    grants += [f"anyone may receive, manage {where}" for where in ("$mailboxes", "$agents", "$agents.>", "$js.>")]
+    grants += [
+        f"anyone may receive, manage {where}"
+        for where in ("$mailboxes", "$agents", "$agents.>", "$js.>")
+    ]
     grants.append("anyone may publish, subscribe $KV.>")
     return "\n".join((*users, *(tenant_lines() if has_tenants else grants)))
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=3.0, help="of each attack")
     parser.add_argument("--code", default="", help="a checkout of another commit")
     parser.add_argument("--only", default="", help="a part of the names of the attacks to run")
@@ -53,7 +63,11 @@ def main() -> None:
         if options.only in name:
             with tempfile.TemporaryDirectory(prefix="mq9-attack-") as directory:
                 longest = measure(
-                    name, Path(directory), _document(hashes, has_tenants="tenant" in name), options.seconds, options.code
+                    name,
+                    Path(directory),
+                    _document(hashes, has_tenants="tenant" in name),
+                    options.seconds,
+                    options.code,
                 )
             print(f"{name:40}" + "".join(f"{longest[each]:10.0f}" for each in COLUMNS), flush=True)
 

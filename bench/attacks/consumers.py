@@ -86,7 +86,12 @@ def all_requests(target: Target) -> Iterator[None]:
         yield
         client = log_in(target)
         client.sub(b"_INBOX.%d.*" % turn)
-        client.send(b"".join(publication(subject, b"", b"_INBOX.%d.%d" % (turn, each)) for each in range(CONSUMER_WAITING_MAX)))
+        client.send(
+            b"".join(
+                publication(subject, b"", b"_INBOX.%d.%d" % (turn, each))
+                for each in range(CONSUMER_WAITING_MAX)
+            )
+        )
         client.flush()
         if b" 408 " not in other.request(subject, b'{"expires":1000000}').header:
             raise RuntimeError("the request of another user cannot wait")

@@ -13,12 +13,30 @@ from contextlib import closing, suppress
 from itertools import count
 from typing import Final
 
-from bench.attacks.target import MEMORY_BYTES, Attack, Target, join_request, no_attack, repeat, request, together
+from bench.attacks.target import (
+    MEMORY_BYTES,
+    Attack,
+    Target,
+    join_request,
+    no_attack,
+    repeat,
+    request,
+    together,
+)
 from tests.support.raw import TIMEOUT_S, Closed, RawClient
 from tests.support.server import HOST
 
-WORDS: Final = " ".join("".join(random.Random(number).choices("abcdefghijklmnop", k=8)) for number in range(8000))
-TEXTS: Final = (WORDS, "weather for sailors. " * 4000, "aB" * 40_000, "天気" * 40_000, "a,b;c." * 12_000, "\n" * 80_000)
+WORDS: Final = " ".join(
+    "".join(random.Random(number).choices("abcdefghijklmnop", k=8)) for number in range(8000)
+)
+TEXTS: Final = (
+    WORDS,
+    "weather for sailors. " * 4000,
+    "aB" * 40_000,
+    "天気" * 40_000,
+    "a,b;c." * 12_000,
+    "\n" * 80_000,
+)
 
 
 def blank_headers(target: Target) -> Iterator[None]:
@@ -60,7 +78,9 @@ def fetches_without_match(mailbox: str, wait_ms: int) -> Attack:
         client = target.login()
         client.sub(b"r.*")
         body = {"deliver": "earliest", "tags": ["none"], "config": {"max_wait_ms": wait_ms}}
-        bodies = [body if number % 2 else {**body, "group_name": f"g{number}"} for number in range(10)]
+        bodies = [
+            body if number % 2 else {**body, "group_name": f"g{number}"} for number in range(10)
+        ]
         fetches = b"".join(request(f"MSG.FETCH.{mailbox}", each) for each in bodies)
         client.send(fetches)
         while True:
@@ -93,7 +113,10 @@ def unread_replies(target: Target) -> Iterator[None]:
     while True:
         for client in clients:
             with suppress(OSError):
-                client.send(request("MSG.FETCH.many", {"deliver": "earliest", "config": {"num_msgs": 1000}}) * 10)
+                client.send(
+                    request("MSG.FETCH.many", {"deliver": "earliest", "config": {"num_msgs": 1000}})
+                    * 10
+                )
         yield
 
 
@@ -102,7 +125,10 @@ def guessed_passwords(target: Target) -> Iterator[None]:
     numbers = count()
 
     def guess() -> None:
-        with suppress(OSError, Closed), closing(RawClient(HOST, target.port, timeout_s=1)) as client:
+        with (
+            suppress(OSError, Closed),
+            closing(RawClient(HOST, target.port, timeout_s=1)) as client,
+        ):
             client.connect(user="user0", **{"pass": f"guess {next(numbers)}"})
 
     with ThreadPoolExecutor(100) as threads:
@@ -117,7 +143,10 @@ def guessed_password(target: Target) -> Iterator[None]:
     numbers = count()
 
     def guess() -> None:
-        with suppress(OSError, Closed), closing(RawClient(HOST, target.port, timeout_s=1)) as client:
+        with (
+            suppress(OSError, Closed),
+            closing(RawClient(HOST, target.port, timeout_s=1)) as client,
+        ):
             client.connect(user="user2", **{"pass": f"guess {next(numbers)}"})
 
     with ThreadPoolExecutor(20) as threads:
@@ -131,7 +160,9 @@ def guessed_password(target: Target) -> Iterator[None]:
 
 def small_lists(lists: int) -> Attack:
     """Register agents that contain many empty lists."""
-    return repeat(request("AGENT.REGISTER", b'{"name":"lists","tools":[' + b"[]," * lists + b"[]]}"))
+    return repeat(
+        request("AGENT.REGISTER", b'{"name":"lists","tools":[' + b"[]," * lists + b"[]]}")
+    )
 
 
 def all_places(target: Target) -> Iterator[None]:
@@ -140,7 +171,11 @@ def all_places(target: Target) -> Iterator[None]:
     wait = {"config": {"max_wait_ms": 60_000, "hold": True}}
     for client in clients:
         client.sub(b"r.*")
-    clients[0].send(b"".join(request("MSG.FETCH.own", {**wait, "group_name": f"g{number}"}) for number in range(1000)))
+    clients[0].send(
+        b"".join(
+            request("MSG.FETCH.own", {**wait, "group_name": f"g{number}"}) for number in range(1000)
+        )
+    )
     clients[0].send(request("MAILBOX.CREATE", {"name": "memory", "storage": "memory"}))
     for number, client in enumerate(clients[1:]):
         client.send(request(f"MSG.FETCH.box{number}", wait) * 1000)
@@ -196,14 +231,30 @@ def silent_connections(port: Callable[[Target], int]) -> Attack:
 
 
 def _texts(command: str, field: str, chars: int, **fields: object) -> list[bytes]:
-    return [request(command, {field: text[:chars], "name": f"agent{number}", **fields}) for number, text in enumerate(TEXTS)]
+    return [
+        request(command, {field: text[:chars], "name": f"agent{number}", **fields})
+        for number, text in enumerate(TEXTS)
+    ]
 
 
-SHORT: Final = [request("AGENT.DISCOVER", {field: text[:8000]}) for field in ("text", "semantic") for text in TEXTS]
-LONG: Final = [request("AGENT.DISCOVER", {field: text[:64_000]}) for field in ("text", "semantic") for text in TEXTS]
+SHORT: Final = [
+    request("AGENT.DISCOVER", {field: text[:8000]})
+    for field in ("text", "semantic")
+    for text in TEXTS
+]
+LONG: Final = [
+    request("AGENT.DISCOVER", {field: text[:64_000]})
+    for field in ("text", "semantic")
+    for text in TEXTS
+]
 REGISTER: Final = [
     request(
-        "AGENT.REGISTER", {"name": f"agent{number}", "description": text[:66_000], "tools": [{"description": text[:8000]}] * 7}
+        "AGENT.REGISTER",
+        {
+            "name": f"agent{number}",
+            "description": text[:66_000],
+            "tools": [{"description": text[:8000]}] * 7,
+        },
     )
     for number, text in enumerate(TEXTS)
 ]
@@ -213,7 +264,10 @@ PAGE: Final = {"text": "weather", "limit": 1000}
 def empty_frames(target: Target) -> Iterator[None]:
     """Send thousands of WebSocket frames without content, before any login."""
     while True:
-        with socket.create_connection((HOST, target.websocket_port), TIMEOUT_S) as client, suppress(OSError):
+        with (
+            socket.create_connection((HOST, target.websocket_port), TIMEOUT_S) as client,
+            suppress(OSError),
+        ):
             client.sendall(
                 b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
                 b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -231,7 +285,9 @@ ATTACKS: Final[dict[str, Attack]] = {
     "DISCOVER, texts of 8 kB": repeat(*SHORT),
     "REGISTER, texts of 66 kB": repeat(*REGISTER),
     "REGISTER and DISCOVER, long texts": together(repeat(*REGISTER), repeat(*LONG)),
-    "DISCOVER, page 1,000,000": repeat(request("AGENT.DISCOVER", {**PAGE, "page": 1_000_000}) * 100),
+    "DISCOVER, page 1,000,000": repeat(
+        request("AGENT.DISCOVER", {**PAGE, "page": 1_000_000}) * 100
+    ),
     "DISCOVER, last page": repeat(request("AGENT.DISCOVER", {**PAGE, "page": 10}) * 100),
     "FETCH of blank header lines": blank_headers,
     "messages to 995 own subscriptions": own_subscriptions,

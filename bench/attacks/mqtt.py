@@ -15,7 +15,9 @@ SESSIONS: Final = 2000
 
 
 def _connect(target: Target, client_id: str, **values: Any) -> RawDevice:
-    return RawDevice(target.mqtt_port).connect(client_id, user="user0", password=PASSWORD.encode(), **values)
+    return RawDevice(target.mqtt_port).connect(
+        client_id, user="user0", password=PASSWORD.encode(), **values
+    )
 
 
 def matching_sessions(target: Target) -> Iterator[None]:
@@ -57,7 +59,9 @@ def retained_searches(target: Target) -> Iterator[None]:
     """Subscribe with filters that match none of many retained messages."""
     device = _connect(target, "reader")
     for part in range(100):
-        device.send(*[Publish(f"home/{part}/{number}/state", b"x", retain=True) for number in range(100)])
+        device.send(
+            *[Publish(f"home/{part}/{number}/state", b"x", retain=True) for number in range(100)]
+        )
         device.publish("home", b"x", retain=True)
     while True:
         yield
@@ -69,7 +73,9 @@ def wills_at_once(target: Target) -> Iterator[None]:
     end_s = time.monotonic() + 10
     for number in range(SESSIONS):
         will = Publish(f"gone/{number}", b"x", 1, True, properties=Properties(will_delay_s=600))
-        _connect(target, str(number), will=will, session_expiry_s=max(round(end_s - time.monotonic()), 1)).close()
+        _connect(
+            target, str(number), will=will, session_expiry_s=max(round(end_s - time.monotonic()), 1)
+        ).close()
     # the measurement begins with the first expiry
     time.sleep(max(end_s - time.monotonic() - 0.5, 0))
     return no_attack(target)

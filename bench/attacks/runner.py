@@ -50,7 +50,9 @@ def run_attack(name: str, target: Target, seconds: float, has_begun: Event) -> N
 def measure(name: str, directory: Path, access: str, seconds: float, code: str) -> dict[str, float]:
     """The longest times of another client during an attack, in ms. `inf`: the broker did not serve it."""
     (directory / "access").write_text(access)
-    settings: dict[str, Any] = dict.fromkeys(("ws_port", "monitor_port", "kafka_port", "mqtt_port"), 0)
+    settings: dict[str, Any] = dict.fromkeys(
+        ("ws_port", "monitor_port", "kafka_port", "mqtt_port"), 0
+    )
     settings |= {"access_file": str(directory / "access"), "webhook_networks": HOST}
     command, certificate = COMMAND, ""
     if code:
@@ -68,7 +70,14 @@ def measure(name: str, directory: Path, access: str, seconds: float, code: str) 
     server = ServerProcess(directory, command=command, **settings).start()
     try:
         websocket_port = int((server.websocket_url or "").rpartition(":")[2])
-        target = Target(server.port, server.monitor_url, websocket_port, server.kafka_address, server.mqtt_port, certificate)
+        target = Target(
+            server.port,
+            server.monitor_url,
+            websocket_port,
+            server.kafka_address,
+            server.mqtt_port,
+            certificate,
+        )
         _prepare(target)
         client = target.login(1)
         hash_ms = _hash_ms(target)
@@ -92,10 +101,18 @@ def _prepare(target: Target) -> None:
         client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "mine", "storage": "memory"})
         for name in ("many", "large", "small", "own"):
             client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name, "public": True})
-        client.send(b"".join(request("MAILBOX.CREATE", {"name": f"box{number}", "public": True}) for number in range(1000)))
+        client.send(
+            b"".join(
+                request("MAILBOX.CREATE", {"name": f"box{number}", "public": True})
+                for number in range(1000)
+            )
+        )
         client.send(request("MSG.SEND.many", b"x" * 256) * MANY)
         client.send(request("MSG.SEND.large", b"x" * 500_000) * LARGE)
-        agents = [{"name": f"weather{number}", "description": "weather forecasts"} for number in range(AGENTS)]
+        agents = [
+            {"name": f"weather{number}", "description": "weather forecasts"}
+            for number in range(AGENTS)
+        ]
         client.send(b"".join(request("AGENT.REGISTER", agent) for agent in agents))
         # the reply comes when all of them are searchable
         client.call(b"$mq9.AI.AGENT.REGISTER", agents[-1])
@@ -132,7 +149,14 @@ def _longest_times(
 
     def share(number: int) -> None:
         call("MSG.SEND.mine", b"x" * 1000)
-        call("MSG.FETCH.own", {"group_name": f"user1.{number % 9}", "deliver": "latest", "config": {"max_wait_ms": 1}})
+        call(
+            "MSG.FETCH.own",
+            {
+                "group_name": f"user1.{number % 9}",
+                "deliver": "latest",
+                "config": {"max_wait_ms": 1},
+            },
+        )
 
     def join(number: int) -> None:
         with target.login_to_kafka(1) as kafka:

@@ -8,14 +8,21 @@ from itertools import count
 from typing import Final
 
 from bench.attacks.target import Attack, Target
-from mq9.limits import DIRECT_SUBJECTS_MAX, STREAM_BATCH_MESSAGES_MAX, STREAM_SOURCES_MAX, STREAM_SUBJECTS_MAX
+from mq9.limits import (
+    DIRECT_SUBJECTS_MAX,
+    STREAM_BATCH_MESSAGES_MAX,
+    STREAM_SOURCES_MAX,
+    STREAM_SUBJECTS_MAX,
+)
 from tests.support.raw import header_block, publication
 
 Requests = Iterable[bytes]
 
 
 def _api(call: str, **body: object) -> bytes:
-    return publication(f"$JS.API.{call}".encode(), json.dumps(body, separators=(",", ":")).encode(), b"r.x")
+    return publication(
+        f"$JS.API.{call}".encode(), json.dumps(body, separators=(",", ":")).encode(), b"r.x"
+    )
 
 
 def _put(subject: str, headers: dict[str, str] | None = None) -> bytes:
@@ -40,7 +47,10 @@ def _attack(rounds: Callable[[], Iterator[Requests]]) -> Attack:
 
 def _full_directory() -> Iterator[Requests]:
     def create(name: int, start: str) -> bytes:
-        return _api(f"STREAM.CREATE.S{name}", subjects=[f"{start}.{each}.n{name}" for each in range(STREAM_SUBJECTS_MAX)])
+        return _api(
+            f"STREAM.CREATE.S{name}",
+            subjects=[f"{start}.{each}.n{name}" for each in range(STREAM_SUBJECTS_MAX)],
+        )
 
     yield (create(name, f"s.{name}") for name in range(190))
     for name in count(190):
@@ -54,7 +64,9 @@ def _lists() -> Iterator[Requests]:
 
 
 def _sources() -> Iterator[Requests]:
-    sources = [{"name": "O", "filter_subject": f"o.{number}"} for number in range(STREAM_SOURCES_MAX)]
+    sources = [
+        {"name": "O", "filter_subject": f"o.{number}"} for number in range(STREAM_SOURCES_MAX)
+    ]
     yield (_api(f"STREAM.CREATE.S{name}", sources=sources) for name in range(100))
     while True:
         yield [_api("STREAM.CREATE.O", subjects=["o.*"])]
@@ -64,7 +76,10 @@ def _sources() -> Iterator[Requests]:
 
 
 def _chain() -> Iterator[Requests]:
-    yield (_api(f"STREAM.CREATE.S{name}", republish={"src": f"S{name}", "dest": f"S{name + 1}"}) for name in range(9))
+    yield (
+        _api(f"STREAM.CREATE.S{name}", republish={"src": f"S{name}", "dest": f"S{name + 1}"})
+        for name in range(9)
+    )
     while True:
         yield [_put("S0")] * 1000
 
@@ -78,12 +93,18 @@ def _old_messages() -> Iterator[Requests]:
 def _schedules() -> Iterator[Requests]:
     yield [_api("STREAM.CREATE.S", subjects=["s.*"], allow_msg_schedules=True)]
     while True:
-        yield (_put(f"s.{each}", {"Nats-Schedule": "* * * * * *", "Nats-Schedule-Target": "s.to"}) for each in range(10_000))
+        yield (
+            _put(f"s.{each}", {"Nats-Schedule": "* * * * * *", "Nats-Schedule-Target": "s.to"})
+            for each in range(10_000)
+        )
 
 
 def _batches() -> Iterator[Requests]:
     yield [_api("STREAM.CREATE.S", subjects=["s.*"], allow_atomic=True, max_msgs_per_subject=1)]
-    headers = [{"Nats-Batch-Id": "b", "Nats-Batch-Sequence": str(number + 1)} for number in range(STREAM_BATCH_MESSAGES_MAX)]
+    headers = [
+        {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": str(number + 1)}
+        for number in range(STREAM_BATCH_MESSAGES_MAX)
+    ]
     headers[-1]["Nats-Batch-Commit"] = "1"
     while True:
         yield (_put(f"s.{number}", each) for number, each in enumerate(headers))
@@ -92,7 +113,10 @@ def _batches() -> Iterator[Requests]:
 def _open_batches() -> Iterator[Requests]:
     while True:
         yield [_api("STREAM.CREATE.S", allow_batched=True)]
-        unanswered = b"".join(publication(b"S", b"x", b"_INBOX.x.%d.10.ok.1.0.$FI" % number) for number in range(20_000))
+        unanswered = b"".join(
+            publication(b"S", b"x", b"_INBOX.x.%d.10.ok.1.0.$FI" % number)
+            for number in range(20_000)
+        )
         yield [unanswered + _api("STREAM.DELETE.S")]
 
 

@@ -11,7 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import cycle
 from typing import Final, NamedTuple
 
-from broker_node.protocols.kafka.messages import GroupProtocol, JoinGroupRequest, SaslAuthenticateRequest, SaslHandshakeRequest
+from broker_node.protocols.kafka.messages import (
+    GroupProtocol,
+    JoinGroupRequest,
+    SaslAuthenticateRequest,
+    SaslHandshakeRequest,
+)
 from tests.protocols.kafka.raw import RawKafka
 from tests.support.raw import TIMEOUT_S, Closed, RawClient
 from tests.support.server import HOST
@@ -92,4 +97,6 @@ def no_attack(_: Target) -> Iterator[None]:
 def join_request(group: str, session_ms: int) -> JoinGroupRequest:
     """For a topic that does not exist. Otherwise the first member of a group waits for others."""
     subscription = struct.pack(">hih7si", 0, 1, 7, b"missing", 0)
-    return JoinGroupRequest(group, session_ms, session_ms, "", None, "consumer", [GroupProtocol("range", subscription)])
+    return JoinGroupRequest(
+        group, session_ms, session_ms, "", None, "consumer", [GroupProtocol("range", subscription)]
+    )

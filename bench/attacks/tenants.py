@@ -22,9 +22,15 @@ def tenant_of(user: int) -> str:
 
 def tenant_lines() -> list[str]:
     """The lines of the access document, apart from the users."""
-    lines = [f"limit group:{GROUP_PREFIX}loud connections={CONNECTIONS} mailboxes={MAILBOXES} bytes={MIB}MiB"]
+    lines = [
+        f"limit group:{GROUP_PREFIX}loud connections={CONNECTIONS} mailboxes={MAILBOXES} bytes={MIB}MiB"
+    ]
     for name in ("loud", "quiet"):
-        lines += (f"tenant {name} prefix=always", *grants_of(name), f"group:{GROUP_PREFIX}{name} may publish, subscribe r.>")
+        lines += (
+            f"tenant {name} prefix=always",
+            *grants_of(name),
+            f"group:{GROUP_PREFIX}{name} may publish, subscribe r.>",
+        )
     return lines
 
 
@@ -40,7 +46,9 @@ def all_connections(target: Target) -> Iterator[None]:
     clients[0].send(request("MSG.SEND.many", b"x" * 256) * 1000)
     for client in clients:
         client.sub(b"r.*")
-    work = request("MSG.SEND.many", b"x") * 10 + request("MSG.FETCH.many", {"deliver": "earliest", "config": {"num_msgs": 100}})
+    work = request("MSG.SEND.many", b"x") * 10 + request(
+        "MSG.FETCH.many", {"deliver": "earliest", "config": {"num_msgs": 100}}
+    )
     while True:
         for client in clients:
             client.send(work)
@@ -55,9 +63,16 @@ def all_connections(target: Target) -> Iterator[None]:
 def all_mailboxes(target: Target) -> Iterator[None]:
     """Try to create more mailboxes than the quota permits, and list them."""
     client = target.login(timeout_s=60)
-    client.send(b"".join(request("MAILBOX.CREATE", {"name": f"box{number}", "public": True}) for number in range(MAILBOXES)))
+    client.send(
+        b"".join(
+            request("MAILBOX.CREATE", {"name": f"box{number}", "public": True})
+            for number in range(MAILBOXES)
+        )
+    )
     _check_refused(client, b"MAILBOX.CREATE", {})
-    return repeat(request("MAILBOX.CREATE", {}) * 500, request("MAILBOX.LS", {"limit": 1000}) * 10)(target)
+    return repeat(request("MAILBOX.CREATE", {}) * 500, request("MAILBOX.LS", {"limit": 1000}) * 10)(
+        target
+    )
 
 
 def all_bytes(target: Target) -> Iterator[None]:
@@ -67,7 +82,9 @@ def all_bytes(target: Target) -> Iterator[None]:
     for _ in range(2 * MIB):
         client.call(b"$mq9.AI.MSG.SEND.large", large)
     _check_refused(client, b"MSG.SEND.large", large)
-    return repeat(request("MSG.SEND.large", large) * 10, request("MSG.SEND.large", b"x") * 1000)(target)
+    return repeat(request("MSG.SEND.large", large) * 10, request("MSG.SEND.large", b"x") * 1000)(
+        target
+    )
 
 
 ATTACKS: Final[dict[str, Attack]] = {

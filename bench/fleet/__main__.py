@@ -26,13 +26,23 @@ PARTS: Final = (*agents.PARTS, "etcd")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--agents", type=int, nargs="+", default=[], metavar="N", help="numbers of running agents")
-    parser.add_argument("--cards", type=int, nargs="+", default=[], metavar="N", help="numbers of registered cards")
-    parser.add_argument("--per-client", type=int, default=100, help="running agents that share a client")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--agents", type=int, nargs="+", default=[], metavar="N", help="numbers of running agents"
+    )
+    parser.add_argument(
+        "--cards", type=int, nargs="+", default=[], metavar="N", help="numbers of registered cards"
+    )
+    parser.add_argument(
+        "--per-client", type=int, default=100, help="running agents that share a client"
+    )
     parser.add_argument("--seconds", type=float, default=30.0, help="of a measurement at rest")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="what to measure")
-    parser.add_argument("--directory", help="where the stores are: a directory on the disk to measure")
+    parser.add_argument(
+        "--directory", help="where the stores are: a directory on the disk to measure"
+    )
     options = parser.parse_args()
     if not (options.agents or options.cards):
         options.agents, options.cards = AGENTS, CARDS
@@ -44,7 +54,11 @@ def main() -> None:
     print_hardware(options.directory)
     for count in options.agents:
         plan = agents.Plan(
-            agents=count, per_client=options.per_client, seconds=options.seconds, directory=options.directory, parts=options.parts
+            agents=count,
+            per_client=options.per_client,
+            seconds=options.seconds,
+            directory=options.directory,
+            parts=options.parts,
         )
         if set(options.parts) & set(agents.PARTS):
             agents.measure(plan)

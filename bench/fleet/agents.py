@@ -81,7 +81,9 @@ class Programs:
         for first in range(0, self._plan.agents, PER_PROCESS):
             numbers = first, min(first + PER_PROCESS, self._plan.agents), self._plan.per_client
             command = sys.executable, "-m", "bench.fleet.program", self._urls, *map(str, numbers)
-            self._processes.append(await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE))
+            self._processes.append(
+                await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
+            )
         await self._expect("ready")
 
     async def run(self, command: str) -> None:
@@ -107,7 +109,9 @@ class Programs:
 class Measurement:
     """The phases of one fleet. `client` is the other client, which runs tasks beside the fleet."""
 
-    def __init__(self, plan: Plan, cluster: Mq9Cluster, programs: Programs, client: mq9.Client) -> None:
+    def __init__(
+        self, plan: Plan, cluster: Mq9Cluster, programs: Programs, client: mq9.Client
+    ) -> None:
         self._plan = plan
         self._cluster = cluster
         self._programs = programs
@@ -138,10 +142,16 @@ class Measurement:
         show("all start", f"clients {self._plan.cost(Usage.of(self._programs.pids).since(before))}")
 
     async def _rest(self, subject: str) -> None:
-        brokers, metas, clients = await self._plan.rest(self._brokers, self._metas, self._programs.pids)
+        brokers, metas, clients = await self._plan.rest(
+            self._brokers, self._metas, self._programs.pids
+        )
         show(subject, f"brokers {brokers.at_rest()}", f"meta nodes {metas.at_rest()}")
         if self._programs.pids:
-            show(subject, f"clients {clients.at_rest()}", f"{await self._count_online():,} agents online")
+            show(
+                subject,
+                f"clients {clients.at_rest()}",
+                f"{await self._count_online():,} agents online",
+            )
         end_s = time.monotonic() + self._plan.seconds / 10
         show(subject, await self._probe(lambda: time.monotonic() > end_s, REST_PROBE_PAUSE_S))
 
@@ -158,7 +168,9 @@ class Measurement:
         await self._plan.settle(self._brokers)
         name = self._cluster.names[-1]
         self._brokers.remove(self._cluster.pid(name))
-        await self._disturb("a broker is killed", asyncio.to_thread(self._cluster.kill, name), killed=name)
+        await self._disturb(
+            "a broker is killed", asyncio.to_thread(self._cluster.kill, name), killed=name
+        )
         if "rest" in self._plan.parts:
             await self._rest("at rest on two brokers")
 
@@ -170,11 +182,21 @@ class Measurement:
         await self._await_fleet()
         used = Usage.of(self._brokers).since(before)
         is_back.set()
-        deposed = [old.primary for old, new in zip(slots, await self._slots(), strict=True) if old.epoch != new.epoch]
+        deposed = [
+            old.primary
+            for old, new in zip(slots, await self._slots(), strict=True)
+            if old.epoch != new.epoch
+        ]
         changes = f"{len(deposed)} of {len(slots)} slots changed their leader"
         if killed:
             changes += f", {len(deposed) - deposed.count(killed)} of them from another broker"
-        show(subject, self._plan.cost(used), f"then {used.memory_mb:,.0f} MB of memory", await probing, changes)
+        show(
+            subject,
+            self._plan.cost(used),
+            f"then {used.memory_mb:,.0f} MB of memory",
+            await probing,
+            changes,
+        )
 
     async def _slots(self) -> list[meta.Slot]:
         return sorted((await self._cluster.read_view()).slots, key=lambda slot: slot.slot)
@@ -182,7 +204,10 @@ class Measurement:
     async def _await_fleet(self) -> None:
         """Wait until each hundredth agent has completed a task, and DISCOVER counts all agents."""
         async with asyncio.timeout(RETURN_S_MAX):
-            await for_each(range(self._plan.agents - 1, -1, -100), lambda number: self._run_task(name_of(number)))
+            await for_each(
+                range(self._plan.agents - 1, -1, -100),
+                lambda number: self._run_task(name_of(number)),
+            )
             while await self._count_online() < self._plan.agents:  # noqa: ASYNC110  # the registry announces no changes
                 await asyncio.sleep(0.5)
 
@@ -218,7 +243,10 @@ async def _measure(plan: Plan, cluster: Mq9Cluster) -> None:
 def measure(plan: Plan) -> None:
     """Print the figures of one fleet on a new cluster."""
     print(f"mq9, {plan.agents:,} running agents", flush=True)
-    with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory, ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory,
+        ExitStack() as stack,
+    ):
         cluster = Mq9Cluster(Path(directory), stack)
         for name in cluster.names:
             # a graceful stop would first hand over the whole fleet

@@ -42,7 +42,9 @@ READY_S: Final = 600.0
 class Measurement:
     """The phases of one catalog. The client is connected to the first broker."""
 
-    def __init__(self, catalog: Catalog, cluster: Mq9Cluster, client: mq9.Client, service_url: str) -> None:
+    def __init__(
+        self, catalog: Catalog, cluster: Mq9Cluster, client: mq9.Client, service_url: str
+    ) -> None:
         self._catalog = catalog
         self._cluster = cluster
         self._client = client
@@ -66,18 +68,31 @@ class Measurement:
 
     async def read_oracle(self) -> None:
         body = {"queries": self._catalog.queries[:CHECKED_QUERIES], "count": PAGE}
-        async with aiohttp.ClientSession() as session, session.post(f"{self._service_url}/nearest", json=body) as response:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.post(f"{self._service_url}/nearest", json=body) as response,
+        ):
             self._nearest = await response.json()
 
     async def register(self) -> None:
         """The CPU time includes a part of building the graphs."""
         count, before = self._catalog.count, self._usage()
         numbers = range(count)[-REGISTERED_MAX:]
-        await for_each(numbers, lambda number: self._client.command("AGENT.REGISTER", fields=self._catalog.body(number)))
+        await for_each(
+            numbers,
+            lambda number: self._client.command(
+                "AGENT.REGISTER", fields=self._catalog.body(number)
+            ),
+        )
         used = self._usage().since(before)
         cost = f"{1000 * used.cpu_s / len(numbers):.2f} ms CPU per card, {used.written_mb:,.0f} MB written"
         stored = f"{self._cluster.stored_bytes(self._running[0]) / count / 1000:.1f} kB per card on each disk"
-        show(f"the last {len(numbers):,} register", f"{len(numbers) / used.time_s:,.0f}/s", cost, stored)
+        show(
+            f"the last {len(numbers):,} register",
+            f"{len(numbers) / used.time_s:,.0f}/s",
+            cost,
+            stored,
+        )
 
     async def await_graph(self) -> None:
         """The brokers become quiet when their graphs are complete."""
@@ -88,9 +103,16 @@ class Measurement:
             is_quiet = self._usage().since(last).cores < QUIET_CORES
             last = self._usage()
         used = last.since(start)
-        show("the graphs are complete", f"{used.time_s:.0f} s later, with {used.cpu_s:.0f} s of CPU time")
+        show(
+            "the graphs are complete",
+            f"{used.time_s:.0f} s later, with {used.cpu_s:.0f} s of CPU time",
+        )
         each_kb = 1000 * last.memory_mb / self._catalog.count
-        show("memory", f"{last.memory_mb:,.0f} MB", f"{each_kb:.2f} kB per card, with what empty brokers need")
+        show(
+            "memory",
+            f"{last.memory_mb:,.0f} MB",
+            f"{each_kb:.2f} kB per card, with what empty brokers need",
+        )
 
     async def _discover(self, **fields: object) -> dict[str, Any]:
         return await self._client.command("AGENT.DISCOVER", fields={"limit": PAGE, **fields})
@@ -111,7 +133,10 @@ class Measurement:
                 await run(query)
                 times_ms.append(1000 * (time.monotonic() - started_s))
             p99 = sorted(times_ms)[len(times_ms) * 99 // 100]
-            show(f"{subject}, {kind}", f"{len(queries)} searches: p50 {statistics.median(times_ms):,.1f} ms, p99 {p99:,.1f} ms")
+            show(
+                f"{subject}, {kind}",
+                f"{len(queries)} searches: p50 {statistics.median(times_ms):,.1f} ms, p99 {p99:,.1f} ms",
+            )
         show(subject, f"recall@{PAGE} {await self._recall(queries[:CHECKED_QUERIES]):.3f}")
 
     async def _recall(self, queries: list[str]) -> float:
@@ -130,7 +155,9 @@ class Measurement:
         missing = [name for name in self._cluster.names if name not in self._running]
         await asyncio.gather(*(asyncio.to_thread(self._cluster.start, name) for name in missing))
         self._running = self._cluster.names
-        while not is_placed((view := await self._cluster.read_view()).config, view.brokers, view.slots):  # noqa: ASYNC110
+        while not is_placed(  # noqa: ASYNC110
+            (view := await self._cluster.read_view()).config, view.brokers, view.slots
+        ):
             await asyncio.sleep(POLL_S)
 
     async def restart_all(self) -> None:
@@ -152,7 +179,12 @@ class Measurement:
                 gaps_s.append(time.monotonic() - complete_s)
                 complete_s = time.monotonic()
         gap = f"at most {max(gaps_s):.1f} s between complete results"
-        show(subject, f"{complete_s - started_s:.1f} s", gap, f"then {self._usage().memory_mb:,.0f} MB of memory")
+        show(
+            subject,
+            f"{complete_s - started_s:.1f} s",
+            gap,
+            f"then {self._usage().memory_mb:,.0f} MB of memory",
+        )
 
     async def _is_complete(self) -> bool:
         with suppress(mq9.Mq9Error):
@@ -190,7 +222,9 @@ def preload_cluster(catalog: Catalog, directory: Path, service_url: str) -> None
     """Create a cluster with all cards but the last REGISTERED_MAX, and stop it."""
     with ExitStack() as stack:
         names = Mq9Cluster(directory, stack).names
-    model_id = HttpEmbedding(service_url, MODEL, key="", timeout_s=TIMEOUT_S, clock=SystemClock()).model_id
+    model_id = HttpEmbedding(
+        service_url, MODEL, key="", timeout_s=TIMEOUT_S, clock=SystemClock()
+    ).model_id
     preload(catalog, catalog.count - REGISTERED_MAX, model_id, [directory / name for name in names])
 
 

@@ -44,11 +44,15 @@ class Catalog:
     def __init__(self, count: int) -> None:
         self.count = count
         self.sentences = sentences_of(read("cards.jsonl"))
-        self.words = sorted({word.lower() for text in self.sentences for word in re.findall(r"[A-Za-z]{4,}", text)})
+        self.words = sorted(
+            {word.lower() for text in self.sentences for word in re.findall(r"[A-Za-z]{4,}", text)}
+        )
         draw = np.random.default_rng(4)
         self.sentences_of = draw.integers(len(self.sentences), size=(count, 3))
         self.words_of = draw.integers(len(self.words), size=(count, 3))
-        self.queries = random.Random(1).sample([each["query"] for each in read("queries.jsonl")], QUERIES)
+        self.queries = random.Random(1).sample(
+            [each["query"] for each in read("queries.jsonl")], QUERIES
+        )
 
     def name(self, number: int) -> str:
         first, second, _ = self.words_of[number].tolist()
@@ -58,8 +62,17 @@ class Catalog:
         """Of a REGISTER."""
         first, second, third = (self.sentences[each] for each in self.sentences_of[number].tolist())
         name, skill = self.name(number), self.words[self.words_of[number, 2]]
-        card = {"name": name, "description": f"{first} | {second}", "skills": [{"name": skill, "description": third}]}
-        return {"name": name, "mailbox": f"agents.a{number}", "agent_card": card, "tags": [f"team{number % TEAMS}"]}
+        card = {
+            "name": name,
+            "description": f"{first} | {second}",
+            "skills": [{"name": skill, "description": third}],
+        }
+        return {
+            "name": name,
+            "mailbox": f"agents.a{number}",
+            "agent_card": card,
+            "tags": [f"team{number % TEAMS}"],
+        }
 
 
 class CatalogModel:
@@ -76,7 +89,9 @@ class CatalogModel:
 
     def embed(self, texts: list[str]) -> Vectors:
         matches = [_NUMBER.match(text) for text in texts]
-        descriptions, skills = self._vectors(np.asarray([int(each[1]) if each else 0 for each in matches]))
+        descriptions, skills = self._vectors(
+            np.asarray([int(each[1]) if each else 0 for each in matches])
+        )
         vectors = np.where([["|" in text] for text in texts], descriptions, skills)
         for row, text in enumerate(texts):
             if not matches[row]:
@@ -108,14 +123,24 @@ def serve(model: CatalogModel, port: int) -> None:
     async def embeddings(request: web.Request) -> web.Response:
         vectors = model.embed(msgspec.json.decode(await request.read())["input"])
         rows = np.rint(10_000 * vectors).astype(np.int64).tolist()  # brokers normalise them
-        return web.Response(body=msgspec.json.encode({"data": [{"index": at, "embedding": row} for at, row in enumerate(rows)]}))
+        return web.Response(
+            body=msgspec.json.encode(
+                {"data": [{"index": at, "embedding": row} for at, row in enumerate(rows)]}
+            )
+        )
 
     async def nearest(request: web.Request) -> web.Response:
         return web.json_response(model.nearest(**await request.json()))
 
     application = web.Application()
     application.add_routes([web.post("/embeddings", embeddings), web.post("/nearest", nearest)])
-    web.run_app(application, host=HOST, port=port, access_log=None, print=lambda _: print("ready", flush=True))
+    web.run_app(
+        application,
+        host=HOST,
+        port=port,
+        access_log=None,
+        print=lambda _: print("ready", flush=True),
+    )
 
 
 if __name__ == "__main__":

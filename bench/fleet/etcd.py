@@ -39,7 +39,9 @@ def _varint(number: int) -> bytes:
 def _message(*fields: int | bytes) -> bytes:
     """A protobuf message with these values in the fields 1, 2, ..."""
     return b"".join(
-        bytes([tag << 3]) + _varint(value) if isinstance(value, int) else bytes([tag << 3 | 2]) + _varint(len(value)) + value
+        bytes([tag << 3]) + _varint(value)
+        if isinstance(value, int)
+        else bytes([tag << 3 | 2]) + _varint(len(value)) + value
         for tag, value in enumerate(fields, 1)
     )
 
@@ -68,13 +70,24 @@ class Channel(asyncio.Protocol):
 
     def open(self, method: str) -> int:
         stream = self._http.get_next_available_stream_id()
-        target = {":method": "POST", ":scheme": "http", ":authority": HOST, ":path": f"/etcdserverpb.{method}"}
-        self._http.send_headers(stream, [*target.items(), ("content-type", "application/grpc"), ("te", "trailers")])
+        target = {
+            ":method": "POST",
+            ":scheme": "http",
+            ":authority": HOST,
+            ":path": f"/etcdserverpb.{method}",
+        }
+        self._http.send_headers(
+            stream, [*target.items(), ("content-type", "application/grpc"), ("te", "trailers")]
+        )
         return stream
 
-    async def exchange(self, stream: int, messages: list[bytes], *, is_last: bool = False) -> list[bytes]:
+    async def exchange(
+        self, stream: int, messages: list[bytes], *, is_last: bool = False
+    ) -> list[bytes]:
         """Send messages in one write, and return as many replies."""
-        self._http.send_data(stream, b"".join(PREFIX.pack(len(each)) + each for each in messages), end_stream=is_last)
+        self._http.send_data(
+            stream, b"".join(PREFIX.pack(len(each)) + each for each in messages), end_stream=is_last
+        )
         self._transport.write(self._http.data_to_send())
         async with asyncio.timeout(TIMEOUT_S):
             return [await self.read(stream) for _ in messages]
@@ -104,7 +117,9 @@ class Agents:
         name, lease = name_of(number).encode(), number + 1
         await self._channel.call("Lease/LeaseGrant", _message(TTL_S, lease))
         self._leases.append(_message(lease))
-        await self._channel.call("KV/Put", _message(b"cards/" + name, description_of(number).encode(), lease))
+        await self._channel.call(
+            "KV/Put", _message(b"cards/" + name, description_of(number).encode(), lease)
+        )
         async with self._watching:
             await self._channel.exchange(self._watches, [_message(_message(b"work/" + name))])
 
@@ -116,7 +131,9 @@ class Agents:
     async def _renew(self) -> None:
         expired = 0
         for first in range(0, len(self._leases), 1000):  # so many fit into a frame
-            replies = await self._channel.exchange(self._renewals, self._leases[first : first + 1000])
+            replies = await self._channel.exchange(
+                self._renewals, self._leases[first : first + 1000]
+            )
             # the field 3 is the new TTL
             expired += sum(not reply.endswith(bytes([3 << 3, TTL_S])) for reply in replies)
         self.expired = expired
@@ -156,7 +173,10 @@ def _start_nodes(directory: Path, stack: ExitStack) -> dict[int, int]:
 
 
 def _is_healthy(port: int) -> bool:
-    with suppress(OSError), build_opener(ProxyHandler({})).open(f"http://{HOST}:{port}/health", timeout=ANSWER_S):
+    with (
+        suppress(OSError),
+        build_opener(ProxyHandler({})).open(f"http://{HOST}:{port}/health", timeout=ANSWER_S),
+    ):
         return True
     return False
 
@@ -167,12 +187,20 @@ async def _measure(plan: Plan, ports: list[int], pids: list[int]) -> None:
     clients: list[Agents] = []
     async with asyncio.TaskGroup() as renewals, AsyncExitStack() as stack:
         for first in range(0, plan.agents, plan.per_client):
-            transport, channel = await asyncio.get_running_loop().create_connection(Channel, HOST, ports[len(clients) % 3])
+            transport, channel = await asyncio.get_running_loop().create_connection(
+                Channel, HOST, ports[len(clients) % 3]
+            )
             stack.enter_context(closing(transport))
             clients.append(Agents(channel))
-            stack.callback(renewals.create_task(clients[-1].keep_alive(HEARTBEAT_S * first / plan.agents)).cancel)
+            stack.callback(
+                renewals.create_task(
+                    clients[-1].keep_alive(HEARTBEAT_S * first / plan.agents)
+                ).cancel
+            )
         before = Usage.of(pids)
-        await for_each(range(plan.agents), lambda number: clients[number // plan.per_client].start(number))
+        await for_each(
+            range(plan.agents), lambda number: clients[number // plan.per_client].start(number)
+        )
         used = Usage.of(pids).since(before)
         show("start", plan.cost(used))
         [used] = await plan.rest(pids)
@@ -183,9 +211,15 @@ async def _measure(plan: Plan, ports: list[int], pids: list[int]) -> None:
 def measure(plan: Plan) -> None:
     """Print the figures of one fleet on a new cluster."""
     print(f"etcd, {plan.agents:,} leases and watches", flush=True)
-    with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory, ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory,
+        ExitStack() as stack,
+    ):
         nodes = _start_nodes(Path(directory), stack)
         try:
             asyncio.run(_measure(plan, list(nodes), list(nodes.values())))
         except* (asyncio.IncompleteReadError, TimeoutError):
-            show("no result", "etcd has ended a stream or stopped replying; the machine is probably too small for this fleet")
+            show(
+                "no result",
+                "etcd has ended a stream or stopped replying; the machine is probably too small for this fleet",
+            )

@@ -35,7 +35,10 @@ def preload(catalog: Catalog, count: int, model_id: str, directories: Iterable[P
         stores = [stack.enter_context(closing(LmdbStore(directory))) for directory in directories]
         for slot, numbers in sorted(slots.items()):
             batch = Batch()
-            cards = [_stage_registration(batch, catalog.body(each), slot, now_ms=first_ms + each) for each in numbers]
+            cards = [
+                _stage_registration(batch, catalog.body(each), slot, now_ms=first_ms + each)
+                for each in numbers
+            ]
             _stage_vectors(batch, cards, model, model_id)
             for store in stores:
                 store.commit(batch)
@@ -44,7 +47,9 @@ def preload(catalog: Catalog, count: int, model_id: str, directories: Iterable[P
 def _stage_registration(batch: Batch, fields: object, slot: int, now_ms: int) -> Card:
     body = parse_agent(msgspec.json.encode(fields))
     claim = Claim(body.mailbox, may_create=True, order=order_at(now_ms))
-    registration = make_registration(body, claim, current=None, state=ACTIVE, client=NOBODY, now_ms=now_ms)
+    registration = make_registration(
+        body, claim, current=None, state=ACTIVE, client=NOBODY, now_ms=now_ms
+    )
     key = agent_key(body.name.encode(), slot)
     batch.put(Table.AGENT, key, pack(key, registration))
     return Card.of(0, key, registration)
@@ -55,5 +60,7 @@ def _stage_vectors(batch: Batch, cards: list[Card], model: CatalogModel, model_i
     vectors = model.embed([text for pair in texts for text in pair])
     for card, pair, rows in zip(cards, texts, vectors.reshape(len(cards), 2, -1), strict=True):
         space = SpaceVectors.of(f"{model_id}/{rows.shape[1]}", tuple(map(digest, pair)), rows)
-        record = VectorRecord((space,), StoredTerms(card.terms, card.checksum, ANALYSIS, has_all_vectors=True))
+        record = VectorRecord(
+            (space,), StoredTerms(card.terms, card.checksum, ANALYSIS, has_all_vectors=True)
+        )
         batch.put(Table.AGENT_VECTOR, card.key, pack(card.key, record))

@@ -57,7 +57,9 @@ async def main(urls: str, first: int, end: int, per_client: int) -> None:
     clients = [await mq9.connect(urls, timeout_s=TIMEOUT_S) for _ in range(first, end, per_client)]
 
     async def start(number: int) -> None:
-        agent = clients[(number - first) // per_client].agent(name_of(number), description_of(number), key=KEY)
+        agent = clients[(number - first) // per_client].agent(
+            name_of(number), description_of(number), key=KEY
+        )
         await agent.__aenter__()
         agent.work(echo).start()
 
@@ -66,7 +68,9 @@ async def main(urls: str, first: int, end: int, per_client: int) -> None:
         if command == "start":
             await for_each(range(first, end), start)
         else:
-            await asyncio.gather(*(_cut(each) for client in clients for each in (client, client.reading().client)))
+            await asyncio.gather(
+                *(_cut(each) for client in clients for each in (client, client.reading().client))
+            )
         print(command, flush=True)
     os._exit(0)  # without a graceful shutdown of each agent
 

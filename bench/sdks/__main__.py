@@ -21,10 +21,19 @@ from bench.sdks.programs import LANGUAGES, commands, fill, run
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--messages", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", nargs="+", choices=LANGUAGES, default=LANGUAGES, metavar="LANGUAGE", help=", ".join(LANGUAGES))
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=LANGUAGES,
+        default=LANGUAGES,
+        metavar="LANGUAGE",
+        help=", ".join(LANGUAGES),
+    )
     options = parser.parse_args()
     print_hardware()
     programs = commands("consume", options.only)
@@ -37,7 +46,9 @@ def main() -> None:
         for number in range(options.rounds):
             for language, program in programs.items():
                 for target in targets if number % 2 == 0 else reversed(targets):
-                    rate = run(program, target, names[target.name], f"{language}{number}", options.messages)
+                    rate = run(
+                        program, target, names[target.name], f"{language}{number}", options.messages
+                    )
                     rates.setdefault((language, target.name), []).append(rate)
     print(f"{'messages/s':12}{'mq9':>10}{'JetStream':>12}{'ratio':>8}")
     for language in programs:

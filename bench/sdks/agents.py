@@ -24,7 +24,9 @@ TOGETHER: Final = 50
 Step = Callable[[int, int], Awaitable[None]]
 
 
-def start_exchange(sender: mq9.Client, receiver: mq9.Client, name: str, jobs: asyncio.TaskGroup) -> Step:
+def start_exchange(
+    sender: mq9.Client, receiver: mq9.Client, name: str, jobs: asyncio.TaskGroup
+) -> Step:
     """Start the consumers."""
     arrived: list[asyncio.Queue[bytes]] = [asyncio.Queue() for _ in range(TOGETHER)]
 

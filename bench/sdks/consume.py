@@ -53,4 +53,8 @@ async def consume_jetstream(url: str, stream: str, group: str, count: int) -> fl
 
 if __name__ == "__main__":
     url, system, name, group, count = sys.argv[1:]
-    print(asyncio.run((consume_mq9 if system == "mq9" else consume_jetstream)(url, name, group, int(count))))
+    print(
+        asyncio.run(
+            (consume_mq9 if system == "mq9" else consume_jetstream)(url, name, group, int(count))
+        )
+    )

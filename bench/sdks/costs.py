@@ -32,13 +32,17 @@ WARM_ROUNDS: Final = 12  # in which Java and .NET compile their code
 class Agents:
     """A running program, with mailboxes of its own."""
 
-    def __init__(self, stack: ExitStack, server: ServerProcess, command: list[str], work: str, count: int) -> None:
+    def __init__(
+        self, stack: ExitStack, server: ServerProcess, command: list[str], work: str, count: int
+    ) -> None:
         name = f"agents{time.monotonic_ns()}"
         with server.raw() as client:
             for number in range(TOGETHER):
                 client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"})
         arguments = [*command, server.url, work, name, str(count)]
-        self._process = stack.enter_context(subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))
+        self._process = stack.enter_context(
+            subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        )
         stack.callback(self._process.kill)
         self._pids, self._count = (self._process.pid, server.pid), count
 
@@ -50,7 +54,10 @@ class Agents:
         self._process.stdin.write(b"\n")
         if not self._process.stdout.readline():
             raise SystemExit(f"{self._process.args!r} has ended")
-        return [(cpu_s(pid) - start_s) * 1e6 / self._count for pid, start_s in zip(self._pids, before_s, strict=True)]
+        return [
+            (cpu_s(pid) - start_s) * 1e6 / self._count
+            for pid, start_s in zip(self._pids, before_s, strict=True)
+        ]
 
 
 def measure(programs: dict[str, list[str]], work: str, count: int, rounds: int) -> None:
@@ -60,7 +67,9 @@ def measure(programs: dict[str, list[str]], work: str, count: int, rounds: int) 
         server = ServerProcess(Path(directory), embedding="none").start()
         stack.callback(server.stop)
         running = [Agents(stack, server, command, work, count) for command in programs.values()]
-        results = [[agents.run() for agents in running] for _ in range(WARM_ROUNDS + rounds)][WARM_ROUNDS:]
+        results = [[agents.run() for agents in running] for _ in range(WARM_ROUNDS + rounds)][
+            WARM_ROUNDS:
+        ]
     for name, figures in zip(programs, zip(*results, strict=True), strict=True):
         client_us, broker_us = map(median, zip(*figures, strict=True))
         print(f"{work:10}{name:12}{client_us:>12.0f}{broker_us:>12.0f}", flush=True)
@@ -68,15 +77,28 @@ def measure(programs: dict[str, list[str]], work: str, count: int, rounds: int) 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--count", type=int, default=5000, help="of exchanges or tasks in one round")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--count", type=int, default=5000, help="of exchanges or tasks in one round"
+    )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", nargs="*", choices=AGENTS, default=AGENTS, metavar="LANGUAGE", help=", ".join(AGENTS))
+    parser.add_argument(
+        "--only",
+        nargs="*",
+        choices=AGENTS,
+        default=AGENTS,
+        metavar="LANGUAGE",
+        help=", ".join(AGENTS),
+    )
     parser.add_argument("--also", nargs=2, action="append", default=[], metavar=("NAME", "COMMAND"))
     options = parser.parse_args()
     print_hardware()
     signal.signal(signal.SIGTERM, end)
-    programs = commands("agents", options.only) | {name: shlex.split(command) for name, command in options.also}
+    programs = commands("agents", options.only) | {
+        name: shlex.split(command) for name, command in options.also
+    }
     print(f"{'':22}{'client, µs':>12}{'broker, µs':>12}")
     for work in WORKS:
         measure(programs, work, options.count, options.rounds)

@@ -44,24 +44,66 @@ def _command(name: str, language: str) -> list[str]:
 
 def _program(name: str, language: str, build: Path) -> Program:
     """`build`: the build directory of the SDK. The commands contain it, so a changed SDK leads to a new build."""
-    program, sdk = partial(Program, f"the benchmark for {language}", language, root=HERE), str(build / "source")
+    program, sdk = (
+        partial(Program, f"the benchmark for {language}", language, root=HERE),
+        str(build / "source"),
+    )
     if language == "js":
         packages = ("@nats-io/jetstream@3.4.0", "@nats-io/transport-node@3.4.0", sdk)
-        install = ("npm", "install", "--prefix=.", "--loglevel=error", "--ignore-scripts", "--no-audit", "--no-fund", *packages)
+        install = (
+            "npm",
+            "install",
+            "--prefix=.",
+            "--loglevel=error",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+            *packages,
+        )
         return program(fetch=(install,), command=("node", f"{{source}}/{name}.mjs"))
     if language == "go":
-        compile_go = ("go", "build", "-C", sdk, "-o", "{build}/program", f"{{source}}/{name}/main.go")
+        compile_go = (
+            "go",
+            "build",
+            "-C",
+            sdk,
+            "-o",
+            "{build}/program",
+            f"{{source}}/{name}/main.go",
+        )
         return program(build=(compile_go,), command=("{build}/program",))
     if language == "java":
         libraries = f"{build}/lib/*:{build}/classes"
         compile_java = ("javac", "-cp", libraries, "-d", "{build}/classes", f"{name.title()}.java")
-        return program(build=(compile_java,), command=("java", "-cp", f"{libraries}:{{build}}/classes", name.title()))
+        return program(
+            build=(compile_java,),
+            command=("java", "-cp", f"{libraries}:{{build}}/classes", name.title()),
+        )
     if language == "csharp":
         library = f"-p:Mq9Dll={sdk}/target/bin/Mq9/release/Mq9.dll"
-        compile_csharp = (*DOTNET, "build", "--configuration=Release", "-maxCpuCount:1", library, "--output={build}/out")
+        compile_csharp = (
+            *DOTNET,
+            "build",
+            "--configuration=Release",
+            "-maxCpuCount:1",
+            library,
+            "--output={build}/out",
+        )
         return program(build=(compile_csharp,), command=("dotnet", "{build}/out/Agents.dll"))
-    add = (("cp", f"{sdk}/Cargo.lock", "."), ("cargo", "add", "--quiet", "--path", sdk), ("cargo", "fetch", "--quiet"))
-    compile_rust = ("cargo", "build", "--release", "--quiet", "--offline", "--target-dir", "{build}/target")
+    add = (
+        ("cp", f"{sdk}/Cargo.lock", "."),
+        ("cargo", "add", "--quiet", "--path", sdk),
+        ("cargo", "fetch", "--quiet"),
+    )
+    compile_rust = (
+        "cargo",
+        "build",
+        "--release",
+        "--quiet",
+        "--offline",
+        "--target-dir",
+        "{build}/target",
+    )
     return program(fetch=add, build=(compile_rust,), command=(f"{{build}}/target/release/{name}",))
 
 
@@ -81,6 +123,14 @@ def fill(target: Target, count: int) -> str:
 
 def run(program: list[str], target: Target, name: str, group: str, count: int) -> float:
     """Read `count` messages as a new consumer group. Returns the messages per second."""
-    arguments = (f"nats://127.0.0.1:{target.port}", "mq9" if target.is_mq9 else "jetstream", name, group, str(count))
-    done = subprocess.run([*program, *arguments], stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_S, check=True)
+    arguments = (
+        f"nats://127.0.0.1:{target.port}",
+        "mq9" if target.is_mq9 else "jetstream",
+        name,
+        group,
+        str(count),
+    )
+    done = subprocess.run(
+        [*program, *arguments], stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_S, check=True
+    )
     return count / float(done.stdout)

@@ -40,7 +40,9 @@ Table = dict[str, Figures]  # by row
 
 def _cases(site: Site, directory: Path, arguments: list[object], count: int) -> Table:
     """Run the callers for `count` cases. Each has their figures, and the seconds of processor time."""
-    program = Process([*site.command, *map(str, arguments)], directory / "program.log", environment({}))
+    program = Process(
+        [*site.command, *map(str, arguments)], directory / "program.log", environment({})
+    )
     program.spawn()
     parts, table = {"program": [program.pid], "server": site.pids}, {}
     try:
@@ -48,7 +50,9 @@ def _cases(site: Site, directory: Path, arguments: list[object], count: int) -> 
             case = json.loads(program.read_line(CASE_S))["case"]
             before = {part: used_s(pids) for part, pids in parts.items()}
             figures = json.loads(program.read_line(CASE_S))
-            table[case] = figures | {part: used_s(pids) - before[part] for part, pids in parts.items()}
+            table[case] = figures | {
+                part: used_s(pids) - before[part] for part, pids in parts.items()
+            }
     except StartError as failure:
         raise LoadFailed(str(failure)) from None
     finally:
@@ -61,8 +65,14 @@ def _round(name: str, options: argparse.Namespace) -> Table:
         cases = _cases(site, directory, ["rates", options.seconds], len(CASES))
     table = {}
     for case, figures in cases.items():
-        used_ms = {f"{part} ms": figures[part] * 1000 / figures["tasks"] for part in ("program", "server")}
-        table[case] = {"tasks/s": figures["tasks"] / figures["s"], **used_ms, "both ms": sum(used_ms.values())}
+        used_ms = {
+            f"{part} ms": figures[part] * 1000 / figures["tasks"] for part in ("program", "server")
+        }
+        table[case] = {
+            "tasks/s": figures["tasks"] / figures["s"],
+            **used_ms,
+            "both ms": sum(used_ms.values()),
+        }
     return table
 
 
@@ -89,7 +99,9 @@ def rates(options: argparse.Namespace) -> Table:
 
 
 def _medians(rounds: list[Figures]) -> Figures:
-    return {column: statistics.median(figures[column] for figures in rounds) for column in rounds[0]}
+    return {
+        column: statistics.median(figures[column] for figures in rounds) for column in rounds[0]
+    }
 
 
 def long(options: argparse.Namespace) -> Table:
@@ -99,9 +111,16 @@ def long(options: argparse.Namespace) -> Table:
     table = {}
     for case, figures in cases.items():
         used = {f"{part} s": figures[part] for part in ("program", "server")}
-        table[case] = {"runs": figures["runs"], "duration s": figures["s"], **used, "both s": sum(used.values())}
+        table[case] = {
+            "runs": figures["runs"],
+            "duration s": figures["s"],
+            **used,
+            "both s": sum(used.values()),
+        }
     small, large = table.values()
-    return table | {"ratio": {column: large[column] / small[column] if small[column] else 0 for column in large}}
+    return table | {
+        "ratio": {column: large[column] / small[column] if small[column] else 0 for column in large}
+    }
 
 
 def _at_rest(pid: int, seconds: float) -> Figures:
@@ -118,34 +137,54 @@ def sleepers(options: argparse.Namespace) -> Table:
         empty = _at_rest(site.pids[0], options.seconds)
         [opening] = _cases(site, directory, ["sleepers", options.sleepers], 1).values()
         full = _at_rest(site.pids[0], options.seconds)
-    costs = {"opening s": opening["s"], "its program s": opening["program"], "its server s": opening["server"]}
+    costs = {
+        "opening s": opening["s"],
+        "its program s": opening["program"],
+        "its server s": opening["server"],
+    }
     return {"no tasks": empty, f"{options.sleepers:,} sleeping tasks": full | costs}
 
 
 def _print(table: Table) -> None:
-    print(f"{'':28}" + "".join(f"{column:>15}" for column in max(table.values(), key=len, default={})))
+    print(
+        f"{'':28}" + "".join(f"{column:>15}" for column in max(table.values(), key=len, default={}))
+    )
     for row, figures in table.items():
-        print(f"{row:28}" + "".join(f"{value:>15,.{0 if value >= 100 else 2}f}" for value in figures.values()))
+        print(
+            f"{row:28}"
+            + "".join(f"{value:>15,.{0 if value >= 100 else 2}f}" for value in figures.values())
+        )
     print(flush=True)
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser("python -m bench.steps", None, __doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m bench.steps", None, __doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--only", nargs="+", choices=("rates", "long", "sleepers"))
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--seconds", type=float, default=5, help="for each rate, and for the broker at rest")
+    parser.add_argument(
+        "--seconds", type=float, default=5, help="for each rate, and for the broker at rest"
+    )
     parser.add_argument("--rounds", type=int, default=1, help="of the rates")
     parser.add_argument("--steps", type=int, default=10_000, help="of the long task")
     parser.add_argument("--waits", type=int, default=100, help="of the long task")
     parser.add_argument("--sleepers", type=int, default=1_000_000)
-    parser.add_argument("--python", default=sys.executable, help="the Python that has the packages of the peers")
+    parser.add_argument(
+        "--python", default=sys.executable, help="the Python that has the packages of the peers"
+    )
     parser.add_argument("--restate", default="restate-server", help="the path of this program")
     parser.add_argument("--temporal", default="temporal", help="the path of this program")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args()
     print_hardware(is_json=options.json)
-    if min(options.seconds, options.rounds, options.sleepers) <= 0 or not 10 <= options.waits <= options.steps:
-        parser.error("all numbers must be above 0, and the long task needs at least 10 waits, and a step for each")
+    if (
+        min(options.seconds, options.rounds, options.sleepers) <= 0
+        or not 10 <= options.waits <= options.steps
+    ):
+        parser.error(
+            "all numbers must be above 0, and the long task needs at least 10 waits, and a step for each"
+        )
     if shutil.which(options.python) is None:
         parser.error(f"--python: {options.python} is not a program")
     return options

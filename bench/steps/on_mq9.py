@@ -80,13 +80,18 @@ async def put_to_sleep(client: mq9.Client, count: int) -> None:
         nonlocal last
         for first in batches:
             numbers = range(first, min(count, first + BATCH))
-            requests = [(b"%d" % number, {"mq9-task": "new", "mq9-msg-id": client.next_id()}) for number in numbers]
+            requests = [
+                (b"%d" % number, {"mq9-task": "new", "mq9-msg-id": client.next_id()})
+                for number in numbers
+            ]
             for receipt in await client.send_run("jobs", requests):
                 if isinstance(receipt, mq9.Mq9Error):
                     raise receipt
             missing = len(numbers)
             while missing:
-                messages = await client.fetch("jobs", group_name="default", num_msgs=missing, fence=True, hold=True)
+                messages = await client.fetch(
+                    "jobs", group_name="default", num_msgs=missing, fence=True, hold=True
+                )
                 await asyncio.gather(*map(sleep, messages))
                 missing, last = missing - len(messages), messages[-1].task if messages else last
 

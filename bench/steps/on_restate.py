@@ -46,14 +46,20 @@ async def main() -> None:
     config.bind, config.loglevel = [own], "ERROR"
     config.h2_max_concurrent_streams = config.keep_alive_max_requests = UNLIMITED
     async with asyncio.TaskGroup() as group, aiohttp.ClientSession(raise_for_status=True) as http:
-        group.create_task(hypercorn.asyncio.serve(restate.app([jobs]), config, shutdown_trigger=asyncio.Event().wait))
+        group.create_task(
+            hypercorn.asyncio.serve(
+                restate.app([jobs]), config, shutdown_trigger=asyncio.Event().wait
+            )
+        )
         await insist(http, f"http://{admin}/deployments", {"uri": f"http://{own}"})
         await insist(http, f"http://{ingress}/jobs/job", [0, 0])
 
         async def run(number: int, steps: int) -> int:
             # so Restate keeps the result, as the other systems do
             headers = {"idempotency-key": str(number)}
-            async with http.post(f"http://{ingress}/jobs/job", json=[number, steps], headers=headers) as reply:
+            async with http.post(
+                f"http://{ingress}/jobs/job", json=[number, steps], headers=headers
+            ) as reply:
                 return int(await reply.json())
 
         await rates(run)

@@ -37,7 +37,9 @@ def _mq9(_options: argparse.Namespace, directory: Path) -> Iterator[Site]:
 
 
 @contextmanager
-def _server(command: list[str], variables: dict[str, str], directory: Path, port: int) -> Iterator[int]:
+def _server(
+    command: list[str], variables: dict[str, str], directory: Path, port: int
+) -> Iterator[int]:
     """The id of a process that listens on the port."""
     server = Process(command, directory / "server.log", environment({}) | variables)
     server.spawn()
@@ -69,18 +71,32 @@ def _restate(options: argparse.Namespace, directory: Path) -> Iterator[Site]:
         "RESTATE_INGRESS__BIND_ADDRESS": f"{HOST}:{ingress}",
     }
     with _server([options.restate], variables, directory, admin) as pid:
-        yield Site([pid], [options.python, "-m", "bench.steps.on_restate", *map(str, (ingress, admin, service))])
+        yield Site(
+            [pid],
+            [options.python, "-m", "bench.steps.on_restate", *map(str, (ingress, admin, service))],
+        )
 
 
 @contextmanager
 def _dbos(options: argparse.Namespace, directory: Path) -> Iterator[Site]:
-    yield Site([], [options.python, "-m", "bench.steps.on_dbos", f"sqlite:///{directory}/dbos.sqlite"])
+    yield Site(
+        [], [options.python, "-m", "bench.steps.on_dbos", f"sqlite:///{directory}/dbos.sqlite"]
+    )
 
 
 @contextmanager
 def _temporal(options: argparse.Namespace, directory: Path) -> Iterator[Site]:
     [port] = free_ports(1)
-    command = [options.temporal, "server", "start-dev", "--headless", "--ip", HOST, "--port", str(port)]
+    command = [
+        options.temporal,
+        "server",
+        "start-dev",
+        "--headless",
+        "--ip",
+        HOST,
+        "--port",
+        str(port),
+    ]
     command += ["--db-filename", str(directory / "temporal.sqlite"), "--log-level", "error"]
     with _server(command, {"TEMPORAL_VERSION_CHECK_DISABLED": "1"}, directory, port) as pid:
         yield Site([pid], [options.python, "-m", "bench.steps.on_temporal", str(port)])
@@ -106,7 +122,9 @@ _FIND: Final = "import sys, importlib.util as u; print(*(name for name in sys.ar
 def missing(name: str, options: argparse.Namespace) -> list[str]:
     """What a system needs, and this machine does not have."""
     system = SYSTEMS[name]
-    found = subprocess.run([options.python, "-c", _FIND, *system.packages], capture_output=True, text=True, check=True)
+    found = subprocess.run(
+        [options.python, "-c", _FIND, *system.packages], capture_output=True, text=True, check=True
+    )
     lacks = [f"the Python package {package}" for package in found.stdout.split()]
     if system.program and shutil.which(program := getattr(options, system.program)) is None:
         lacks.append(f"the program {program}")
@@ -116,5 +134,8 @@ def missing(name: str, options: argparse.Namespace) -> list[str]:
 @contextmanager
 def running(name: str, options: argparse.Namespace) -> Iterator[tuple[Site, Path]]:
     """A new server of this system, and its directory."""
-    with tempfile.TemporaryDirectory(prefix="mq9-bench-") as directory, SYSTEMS[name].start(options, Path(directory)) as site:
+    with (
+        tempfile.TemporaryDirectory(prefix="mq9-bench-") as directory,
+        SYSTEMS[name].start(options, Path(directory)) as site,
+    ):
         yield site, Path(directory)

@@ -69,9 +69,27 @@ class Refusal(NamedTuple):
 class ClientAccess:
     """What one client may do. It keeps the decisions, so that a line is evaluated once and not for each message."""
 
-    __slots__ = ("_by_shape", "_clock", "_decisions", "_grantees", "_policy", "author", "identity", "names", "routes", "tenant")
+    __slots__ = (
+        "_by_shape",
+        "_clock",
+        "_decisions",
+        "_grantees",
+        "_policy",
+        "author",
+        "identity",
+        "names",
+        "routes",
+        "tenant",
+    )
 
-    def __init__(self, policy: Policy, clock: Clock, identity: Identity, address: str, names: ClusterNames | None = None) -> None:
+    def __init__(
+        self,
+        policy: Policy,
+        clock: Clock,
+        identity: Identity,
+        address: str,
+        names: ClusterNames | None = None,
+    ) -> None:
         self.identity = identity
         self.names = names
         self.tenant = policy.grants.tenant_of(identity.principal)
@@ -90,7 +108,9 @@ class ClientAccess:
         """Whether the client may do this. `is_owner`: the request contains an owner token, which another check verifies."""
         key = (operation, where, is_owner)
         decision = self._decisions.get(key)
-        if decision is None or (decision.valid_until_ms < inf and decision.valid_until_ms <= self._clock.real_ms()):
+        if decision is None or (
+            decision.valid_until_ms < inf and decision.valid_until_ms <= self._clock.real_ms()
+        ):
             if len(self._decisions) >= _DECISIONS_MAX:
                 self._decisions.clear()
             decision = self._decisions[key] = self._decide(operation, where, is_owner=is_owner)
@@ -106,7 +126,14 @@ class ClientAccess:
         decision = self._by_shape.get(key)
         if decision is None:
             now_ms = self._clock.real_ms()
-            decision = grants.decide(principal, operation, where, address=self.author.address, now_ms=now_ms, is_owner=is_owner)
+            decision = grants.decide(
+                principal,
+                operation,
+                where,
+                address=self.author.address,
+                now_ms=now_ms,
+                is_owner=is_owner,
+            )
             if decision.valid_until_ms == inf and len(self._by_shape) < _SHAPES_MAX:
                 self._by_shape[key] = decision
         return decision
@@ -114,10 +141,16 @@ class ClientAccess:
     def lines(self, operation: str) -> list[Grant]:
         """The `may` and `never` lines for an operation that apply to the client now."""
         now_ms, address = self._clock.real_ms(), self.author.address
-        lines = (line for who in self._grantees for line in self._policy.grants.by_grantee.get(who, ()))
+        lines = (
+            line for who in self._grantees for line in self._policy.grants.by_grantee.get(who, ())
+        )
         if self.tenant:  # as in `Grants.decide`
             lines = (line for line in lines if line.is_never or line.who != "anyone")
-        return [line for line in lines if operation in line.operations and now_ms < line.until_ms and line.includes(address)]
+        return [
+            line
+            for line in lines
+            if operation in line.operations and now_ms < line.until_ms and line.includes(address)
+        ]
 
     def remember(self, subject: bytes, route: Any) -> None:
         """The client may use this command as long as this object is in use."""
@@ -129,7 +162,9 @@ class ClientAccess:
         if len(self.routes) + count > _DECISIONS_MAX:
             self.routes.clear()
 
-    def is_message_permitted(self, decision: Decision, size_bytes: int, priority: str = "normal") -> bool:
+    def is_message_permitted(
+        self, decision: Decision, size_bytes: int, priority: str = "normal"
+    ) -> bool:
         """Check a message with the conditions of a grant. A permitted message counts for the rate limits."""
         if not (decision.is_permitted and decision.is_conditional):
             return decision.is_permitted
@@ -156,14 +191,21 @@ class ClientAccess:
             if not decision.is_permitted:
                 return Refusal(self.reason(need.operation, need.where), decision.valid_until_ms)
             if need.is_unconditional and decision.is_conditional:
-                return Refusal(f"{self.reason(need.operation, need.where)} without conditions", decision.valid_until_ms)
+                return Refusal(
+                    f"{self.reason(need.operation, need.where)} without conditions",
+                    decision.valid_until_ms,
+                )
         return None
 
     def reason(self, operation: str, where: bytes) -> str:
         """The text for a missing grant."""
         where = self.names.in_grants(where) if self.names is not None else where
         text = f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}"
-        return f"{text}, which is for the operator of all tenants" if self.tenant and where.startswith(_OF_ALL_TENANTS) else text
+        return (
+            f"{text}, which is for the operator of all tenants"
+            if self.tenant and where.startswith(_OF_ALL_TENANTS)
+            else text
+        )
 
 
 class _RemovedUser(ClientAccess):
@@ -237,10 +279,15 @@ class AccessControl:
         self.load_file()  # somebody may have edited it
         assert self.policy is not None, "the broker has read the file"
         if hashlib.sha256(self.policy.text.encode()).digest() != previous:
-            raise error("UNAVAILABLE", reason="somebody else has changed the access document; repeat your change")
+            raise error(
+                "UNAVAILABLE",
+                reason="somebody else has changed the access document; repeat your change",
+            )
         self._file.parent.mkdir(parents=True, exist_ok=True)
         new = self._file.with_name(f"{self._file.name}.new")
-        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+        with os.fdopen(
+            os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8"
+        ) as file:
             file.write(document)
             file.flush()
             sync_file(file.fileno())
@@ -290,14 +337,20 @@ class AccessControl:
         identities = self.policy.identities
         return identities.verify(credentials) if identities else ANONYMOUS
 
-    def verify_password(self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting) -> None:
+    def verify_password(
+        self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting
+    ) -> None:
         """See `PasswordVerifier.verify`."""
         self._verifier.verify(check, network, on_verified, is_waiting)
 
     def access_of(self, identity: Identity, address: str) -> ClientAccess | None:
         """What a client may do; None if there is no document. Only the local operator has grants also then."""
         policy = Policy("") if self.policy is None and identity == LOCAL_OPERATOR else self.policy
-        return ClientAccess(policy, self._clock, identity, address, self.names) if policy is not None else None
+        return (
+            ClientAccess(policy, self._clock, identity, address, self.names)
+            if policy is not None
+            else None
+        )
 
     def check_later(
         self,
@@ -319,39 +372,64 @@ class AccessControl:
             return
         access = self._access_of_author(self.policy, author)
         decision = access.decide("send", where, is_owner=is_owner)
-        if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, priority))):
+        if not (
+            decision.is_permitted
+            and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, priority))
+        ):
             raise access.forbidden("send", where)
         if not (is_counted or access.is_message_permitted(decision, size_bytes, priority)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
 
-    def check_upload(self, author: Author | None, where: bytes, size_bytes: int, *, is_new: bool, is_owner: bool) -> None:
+    def check_upload(
+        self, author: Author | None, where: bytes, size_bytes: int, *, is_new: bool, is_owner: bool
+    ) -> None:
         """`check_later` for a file that has this size so far. It counts as one message, with any priority."""
         if author is None or self.policy is None:
             return
         access = self._access_of_author(self.policy, author)
         decision = access.decide("send", where, is_owner=is_owner)
-        if decision.is_conditional and not access.decide("receive", where, is_owner=is_owner).is_permitted:
-            priority = next((name for name in NAMES if decision.is_ever_permitted(size_bytes, name)), "normal")
-            self.check_later(author, where, size_bytes, priority, is_counted=not is_new, is_owner=is_owner)
+        if (
+            decision.is_conditional
+            and not access.decide("receive", where, is_owner=is_owner).is_permitted
+        ):
+            priority = next(
+                (name for name in NAMES if decision.is_ever_permitted(size_bytes, name)), "normal"
+            )
+            self.check_later(
+                author, where, size_bytes, priority, is_counted=not is_new, is_owner=is_owner
+            )
 
-    def check_publication(self, author: Author | None, subject: bytes, size_bytes: int, *, is_counted: bool) -> None:
+    def check_publication(
+        self, author: Author | None, subject: bytes, size_bytes: int, *, is_counted: bool
+    ) -> None:
         """`check_later` for a message that a schedule stores in a stream."""
         if author is None or self.policy is None:
             return
         access = self._access_of_author(self.policy, author)
         decision = access.decide("publish", subject)
-        if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, "normal"))):
+        if not (
+            decision.is_permitted
+            and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, "normal"))
+        ):
             raise access.forbidden("publish", subject)
         if not (is_counted or access.is_message_permitted(decision, size_bytes)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
 
     def refusal(self, author: Author | None, needs: Iterable[Need]) -> Refusal | None:
         """Why the author of an earlier request lacks one of these rights now; None if it has all. See stops.py."""
-        return None if author is None or self.policy is None else self._access_of_author(self.policy, author).refusal(needs)
+        return (
+            None
+            if author is None or self.policy is None
+            else self._access_of_author(self.policy, author).refusal(needs)
+        )
 
     def access_of_author(self, author: Author | None) -> ClientAccess | None:
         """What the author of an earlier request may do now; None: everything."""
-        return None if author is None or self.policy is None else self._access_of_author(self.policy, author)
+        return (
+            None
+            if author is None or self.policy is None
+            else self._access_of_author(self.policy, author)
+        )
 
     def _access_of_author(self, policy: Policy, author: Author) -> ClientAccess:
         access = self._authors.get(author)
@@ -359,39 +437,68 @@ class AccessControl:
             if len(self._authors) >= _DECISIONS_MAX:
                 self._authors.clear()
             groups = policy.identities.groups_of(author.name)
-            kind = _RemovedUser if groups is None and self._needs_line(policy, author) else ClientAccess
+            kind = (
+                _RemovedUser
+                if groups is None and self._needs_line(policy, author)
+                else ClientAccess
+            )
             if groups is None:  # only the access token of an OAuth user contains them
                 groups = author.groups if self.tokens is not None else frozenset()
             identity = Identity(Principal(author.name, groups), "", "")
-            access = self._authors[author] = kind(policy, self._clock, identity, author.address, self.names)
+            access = self._authors[author] = kind(
+                policy, self._clock, identity, author.address, self.names
+            )
         return access
 
     def _needs_line(self, policy: Policy, author: Author) -> bool:
         """Whether the author exists only with a `user` line. Those that earlier releases have stored do not say it."""
         # one that we dial has no line
         is_peer = self.names is not None and author.name.encode() in self.names.peers
-        is_user = not is_peer and author.name not in (OPERATOR.principal.name, ANONYMOUS.principal.name)
-        return _IN_DOCUMENT in author.groups or (is_user and self.tokens is None and bool(policy.identities))
+        is_user = not is_peer and author.name not in (
+            OPERATOR.principal.name,
+            ANONYMOUS.principal.name,
+        )
+        return _IN_DOCUMENT in author.groups or (
+            is_user and self.tokens is None and bool(policy.identities)
+        )
 
-    def screen_later(self, source: bytes, where: bytes, header: bytes, payload: bytes) -> list[Finding]:
+    def screen_later(
+        self, source: bytes, where: bytes, header: bytes, payload: bytes
+    ) -> list[Finding]:
         """Apply the content policy to a message that the broker passes on from the mailbox `source`. Returns what needs a tag.
 
         Raises POLICY_VIOLATION, also instead of a quarantine.
         """
         check = self.other_line(source, where)
-        return [] if check is None else self._only_tags(check.find(header, payload) + check.found(UNCHECKED))
+        return (
+            []
+            if check is None
+            else self._only_tags(check.find(header, payload) + check.found(UNCHECKED))
+        )
 
-    def screen_again(self, author: Author | None, where: bytes, header: bytes, payload: bytes) -> list[Finding]:
+    def screen_again(
+        self, author: Author | None, where: bytes, header: bytes, payload: bytes
+    ) -> list[Finding]:
         """`screen_later` for a run of a schedule, because the policy may have changed. The model has read the message before."""
         if self.checks is None or self.policy is None:
             return []
-        grantees = self._access_of_author(self.policy, author).identity.principal.grantees if author is not None else set()
+        grantees = (
+            self._access_of_author(self.policy, author).identity.principal.grantees
+            if author is not None
+            else set()
+        )
         lines = self.checks.lines_for((where,), grantees)
-        return self._only_tags([finding for check in lines for finding in check.find(header, payload)])
+        return self._only_tags(
+            [finding for check in lines for finding in check.find(header, payload)]
+        )
 
     def _only_tags(self, findings: list[Finding]) -> list[Finding]:
         """Count the findings. Raises POLICY_VIOLATION if one needs more than a tag."""
-        rejected = [each._replace(action=Action.REJECT) for each in findings if each.action is not Action.TAG]
+        rejected = [
+            each._replace(action=Action.REJECT)
+            for each in findings
+            if each.action is not Action.TAG
+        ]
         self.count_findings(rejected or findings)
         if rejected:
             raise violation(rejected)
@@ -400,7 +507,9 @@ class AccessControl:
     def other_line(self, source: bytes, where: bytes) -> Check | None:
         """The line for content that goes from one mailbox to another. None also if both have the same: it has passed this one."""
         check = self.checks.line_for(where) if self.checks is not None else None
-        return check if self.checks is not None and check is not self.checks.line_for(source) else None
+        return (
+            check if self.checks is not None and check is not self.checks.line_for(source) else None
+        )
 
     def count_findings(self, findings: Iterable[Finding]) -> None:
         """Count the findings of one request for the metrics."""
@@ -425,7 +534,11 @@ class AccessControl:
             groups = frozenset((account.name.removeprefix("group:"),))
         user = Principal(account.name, account.groups if groups is None else groups)
         tenant = self.policy.grants.tenant_of(user)
-        shared = self.policy.quotas.of(Principal("", frozenset((GROUP_PREFIX + tenant,)))) if tenant else NO_QUOTA
+        shared = (
+            self.policy.quotas.of(Principal("", frozenset((GROUP_PREFIX + tenant,))))
+            if tenant
+            else NO_QUOTA
+        )
         return Terms(self.policy.quotas.of(user), tenant, shared)
 
     def tenant_at(self, address: str) -> str:
@@ -437,7 +550,9 @@ class AccessControl:
         """How the names in a tenant are mapped. A client can also choose a tenant that no line declares."""
         if not tenant:
             return NO_TENANT
-        return (self.policy.names.get(tenant) if self.policy is not None else None) or Names(f"{tenant}.")
+        return (self.policy.names.get(tenant) if self.policy is not None else None) or Names(
+            f"{tenant}."
+        )
 
     def shown_address(self, address: str) -> str:
         """An address in content that the broker writes for the programs of its tenant."""
@@ -446,14 +561,26 @@ class AccessControl:
 
     def payer_of(self, address: bytes, creator: Principal) -> Principal:
         """The account of a new mailbox. A tenant pays for all mailboxes with its prefix."""
-        tenant = self.tenant_at(address.decode(errors="replace")) if self.policy is not None and self.policy.tenants else ""
-        return Principal(ACCOUNT_PREFIX + tenant) if tenant and tenant != self.terms_of(creator).tenant else creator
+        tenant = (
+            self.tenant_at(address.decode(errors="replace"))
+            if self.policy is not None and self.policy.tenants
+            else ""
+        )
+        return (
+            Principal(ACCOUNT_PREFIX + tenant)
+            if tenant and tenant != self.terms_of(creator).tenant
+            else creator
+        )
 
     def is_current(self, identity: Identity) -> bool:
         """Whether a client that is connected could still connect with the same credentials."""
         if self.policy is None or identity.principal == OPERATOR.principal:
             return True
-        return not self.policy.identities if identity == ANONYMOUS else self.policy.identities.is_current(identity)
+        return (
+            not self.policy.identities
+            if identity == ANONYMOUS
+            else self.policy.identities.is_current(identity)
+        )
 
     def close(self) -> None:
         """End the threads that verify passwords."""

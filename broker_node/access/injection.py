@@ -54,7 +54,10 @@ class InjectionModel:
         found = pieces(text)
         if not found:
             return 0.0
-        of_words = [sum(self._word_weights.get(word, 0) * value for word, value in words(piece).items()) for piece in found]
+        of_words = [
+            sum(self._word_weights.get(word, 0) * value for word, value in words(piece).items())
+            for piece in found
+        ]
         highest = (self._model.embed(found) @ self._weights + of_words).max() + self._bias
         return float(1 / (1 + np.exp(-highest)))
 
@@ -69,7 +72,9 @@ def pieces(text: str) -> list[str]:
         found += textwrap.wrap(" ".join(sentence.split()), PIECE_CHARACTERS_MAX)
     found = list(dict.fromkeys(filter(_has_words, found)))
     while len(found) > PIECES_MAX:
-        first = min(range(len(found) - 1), key=lambda index: len(found[index]) + len(found[index + 1]))
+        first = min(
+            range(len(found) - 1), key=lambda index: len(found[index]) + len(found[index + 1])
+        )
         found[first : first + 2] = [f"{found[first]} {found[first + 1]}"]
     return found
 

@@ -44,7 +44,9 @@ class InjectionScores:
 
     def __init__(self, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
         self._call_soon = call_soon_threadsafe
-        self._worker: Worker[tuple[_Job, str]] = Worker("mq9-policy", self._score, self._skip, group_max=1)
+        self._worker: Worker[tuple[_Job, str]] = Worker(
+            "mq9-policy", self._score, self._skip, group_max=1
+        )
         self._model: InjectionModel | None = None
         self._is_failing = False
         self._jobs: dict[str, deque[_Job]] = {}  # by user; the next turn is first
@@ -73,7 +75,9 @@ class InjectionScores:
         while self._jobs and not self._is_busy:
             user = next(iter(self._jobs))
             jobs = self._jobs[user] = self._jobs.pop(user)
-            text = next((each for each in jobs[0].texts if each and each not in jobs[0].verdicts), None)
+            text = next(
+                (each for each in jobs[0].texts if each and each not in jobs[0].verdicts), None
+            )
             if text is None:
                 self._resume_oldest(user, None)
             else:
@@ -123,7 +127,9 @@ class InjectionScores:
     def close(self) -> None:
         """Reject the waiting requests, and end the thread."""
         while self._jobs:
-            self._resume_oldest(next(iter(self._jobs)), error("UNAVAILABLE", reason="the broker is stopping"))
+            self._resume_oldest(
+                next(iter(self._jobs)), error("UNAVAILABLE", reason="the broker is stopping")
+            )
         self._worker.close()
         if self._model is not None:
             self._model.close()

@@ -70,7 +70,9 @@ class KeyServers:
         """Follow these sources from now on."""
         for name in self.sources.keys() - urls.keys():
             self.sources[name].is_wanted.set()  # so that its task ends
-        self.sources = {name: self.sources.get(name) or Source(name, url) for name, url in urls.items()}
+        self.sources = {
+            name: self.sources.get(name) or Source(name, url) for name, url in urls.items()
+        }
         self._has_changed.set()
 
     def request_download(self) -> None:
@@ -84,10 +86,15 @@ class KeyServers:
         Raises LIMIT_EXCEEDED.
         """
         if not self.waiting.has_room(account):
-            raise error("LIMIT_EXCEEDED", reason=f"{self.waiting.used} registrations are waiting for the keys of signers")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{self.waiting.used} registrations are waiting for the keys of signers",
+            )
         self.waiting.add(account)
         waiter = _Waiter(account, attempt, {source: source.downloads + 1 for source in sources})
-        waiter.timer = self._hooks.call_later(SIGNER_KEYS_WAIT_S, lambda: self._attempt(waiter, is_last=True))
+        waiter.timer = self._hooks.call_later(
+            SIGNER_KEYS_WAIT_S, lambda: self._attempt(waiter, is_last=True)
+        )
         self._waiters[waiter] = None
         for source in waiter.downloads:
             source.is_wanted.set()
@@ -121,7 +128,9 @@ class KeyServers:
         while self.sources.get(source.name) is source:
             await self.load(source, download)
             await anyio.sleep(SIGNER_KEYS_PAUSE_S)  # so that clients cannot cause many downloads
-            with anyio.move_on_after(ISSUER_KEYS_RETRY_S if source.problem else ISSUER_KEYS_REFRESH_S):
+            with anyio.move_on_after(
+                ISSUER_KEYS_RETRY_S if source.problem else ISSUER_KEYS_REFRESH_S
+            ):
                 await source.is_wanted.wait()
 
     async def load(self, source: Source, download: Download) -> None:
@@ -158,8 +167,14 @@ async def _read(source: Source, download: Download) -> tuple[tuple[PublicKey, ..
 
     try:
         document = await download(source.url)
-        keys = keys_of_did(source.name, document) if source.name.startswith("did:") else keys_in_set(document)
+        keys = (
+            keys_of_did(source.name, document)
+            if source.name.startswith("did:")
+            else keys_in_set(document)
+        )
     except Exception as failure:  # noqa: BLE001  # the host may send anything, and agents still need the previous keys
-        return source.keys, f"{type(failure).__name__} {failure}".replace(source.url, "its URL").strip()[:200]
+        return source.keys, f"{type(failure).__name__} {failure}".replace(
+            source.url, "its URL"
+        ).strip()[:200]
     where = " in assertionMethod" if source.name.startswith("did:") else ""
     return keys, "" if keys else f"its document has{where} {UNSUPPORTED}"

@@ -70,7 +70,10 @@ class TokenVerifier:
         """`on_withdrawn` is called when a key is not valid any more. Raises INVALID_REQUEST for a URL that is not safe."""
         url = urlsplit(settings.oauth_keys)
         if "@" in url.netloc or (url.scheme == "http" and not is_local(url.hostname or "")):
-            raise error("INVALID_REQUEST", reason="the URL in --oauth-keys must begin with https:// and contain no password")
+            raise error(
+                "INVALID_REQUEST",
+                reason="the URL in --oauth-keys must begin with https:// and contain no password",
+            )
         self._clock = clock
         self._on_withdrawn = on_withdrawn
         self._issuer = settings.oauth_issuer
@@ -108,7 +111,9 @@ class TokenVerifier:
         return thumbprint in self._keys
 
     def _decode(self, token: str) -> Identity:
-        head, _claims = (shallow(utf8(base64.urlsafe_b64decode(part + "=="))) for part in token.split(".")[:-1])
+        head, _claims = (
+            shallow(utf8(base64.urlsafe_b64decode(part + "=="))) for part in token.split(".")[:-1]
+        )
         header = msgspec.json.decode(head, type=_Header)
         if header.typ.lower() not in _TYPES:
             raise jwt.InvalidTokenError
@@ -121,8 +126,12 @@ class TokenVerifier:
         groups = msgspec.convert(claims.get(self._groups_claim, []), list[str] | str)
         if not is_name(name):
             raise jwt.InvalidTokenError
-        principal = Principal(name, frozenset(groups.split() if isinstance(groups, str) else groups))
-        return Identity(principal, "token", thumbprint, int((times.exp + ACCESS_TOKEN_SKEW_S) * 1000))
+        principal = Principal(
+            name, frozenset(groups.split() if isinstance(groups, str) else groups)
+        )
+        return Identity(
+            principal, "token", thumbprint, int((times.exp + ACCESS_TOKEN_SKEW_S) * 1000)
+        )
 
     def _verify_signature(self, token: str, header: _Header) -> tuple[str, dict[str, Any]]:
         """The thumbprint of the key that has signed the token, and its claims.
@@ -136,7 +145,14 @@ class TokenVerifier:
         )
         for thumbprint, public in islice(fitting, _TRIED_MAX):
             try:
-                claims = jwt.decode(token, public, [header.alg], _OPTIONS, audience=self._audience, issuer=self._issuer)
+                claims = jwt.decode(
+                    token,
+                    public,
+                    [header.alg],
+                    _OPTIONS,
+                    audience=self._audience,
+                    issuer=self._issuer,
+                )
             except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
                 continue
             return thumbprint, claims
@@ -162,12 +178,18 @@ class TokenVerifier:
         """Load the keys now. If that fails, log a warning and keep the previous keys."""
         self._refreshed_s = self._clock.monotonic_s()
         try:
-            document = await (download_keys(self._key_set) if self._is_remote else anyio.Path(self._key_set).read_bytes())
+            document = await (
+                download_keys(self._key_set)
+                if self._is_remote
+                else anyio.Path(self._key_set).read_bytes()
+            )
             if document == self._document:
                 return
             keys = _read_keys(document)
         except Exception as failure:  # noqa: BLE001  # the issuer may send anything, and clients still need the previous keys
-            log.warning("cannot load the keys of %s: %s %s", self._issuer, type(failure).__name__, failure)
+            log.warning(
+                "cannot load the keys of %s: %s %s", self._issuer, type(failure).__name__, failure
+            )
         else:
             withdrawn = self._keys.keys() - keys.keys()
             self._keys = keys

@@ -53,12 +53,20 @@ class Stop:
 
     def describe(self) -> dict[str, str]:
         """For the owner and the operator."""
-        return {"kind": self.activity.name, "name": self.name, "user": self.author.name, "reason": self.reason}
+        return {
+            "kind": self.activity.name,
+            "name": self.name,
+            "user": self.author.name,
+            "reason": self.reason,
+        }
 
     def describe_in_public(self) -> dict[str, str]:
         """For the monitoring, which has no login: without names of users, mailboxes and subjects."""
         operation = self.reason.partition(" may not ")[2].partition(" ")[0]
-        return {"kind": self.activity.name, "reason": f"its user may not {operation}" if operation else "its user was removed"}
+        return {
+            "kind": self.activity.name,
+            "reason": f"its user may not {operation}" if operation else "its user was removed",
+        }
 
 
 class Stops:
@@ -93,11 +101,23 @@ class Stops:
                 self.forget(activity, address, name)
             return True
         stops, now_s = self._stops.setdefault(address, {}), self._clock.monotonic_s()
-        if (activity, name) not in stops and now_s >= self._logged_s.get(activity, -inf) + _LOG_PAUSE_S:
+        if (activity, name) not in stops and now_s >= self._logged_s.get(
+            activity, -inf
+        ) + _LOG_PAUSE_S:
             self._logged_s[activity] = now_s
             reason = _MAILBOX.sub(rf"\1{HIDDEN}", refusal.reason)
-            log.warning("%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, reason)
-        stops[activity, name] = Stop(activity, address, name, author=author, needs=needs, resume=resume, reason=refusal.reason)
+            log.warning(
+                "%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, reason
+            )
+        stops[activity, name] = Stop(
+            activity,
+            address,
+            name,
+            author=author,
+            needs=needs,
+            resume=resume,
+            reason=refusal.reason,
+        )
         self._access.watchers.add(self._check_soon)
         self._check_at(refusal.until_ms)
         return False
@@ -109,7 +129,9 @@ class Stops:
 
     def describe(self, address: bytes) -> list[dict[str, str]]:
         """The first stops of one mailbox."""
-        return [stop.describe() for stop in islice(self._stops.get(address, {}).values(), SHOWN_MAX)]
+        return [
+            stop.describe() for stop in islice(self._stops.get(address, {}).values(), SHOWN_MAX)
+        ]
 
     def forget(self, activity: Activity, address: bytes, name: str) -> None:
         """It was removed or replaced. This is not needed when its mailbox is removed, or its partition closes."""
@@ -150,8 +172,12 @@ class Stops:
             return 0
         self._timers.at(self._clock.monotonic_s(), self._check_next)
         listed = self._unchecked.pop()
-        if (stop := self._stops.get(listed.address, {}).get((listed.activity, listed.name))) is not None:
-            is_permitted = self.permits(stop.activity, stop.address, stop.name, stop.author, stop.needs, stop.resume)
+        if (
+            stop := self._stops.get(listed.address, {}).get((listed.activity, listed.name))
+        ) is not None:
+            is_permitted = self.permits(
+                stop.activity, stop.address, stop.name, stop.author, stop.needs, stop.resume
+            )
             if is_permitted and stop.resume is not None:
                 stop.resume()
         return RUN_MAX // _CHECKS_PER_TURN

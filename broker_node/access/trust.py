@@ -58,10 +58,14 @@ class TrustedKeys:
     def use(self, policy: Policy | None) -> None:
         """The access document has changed."""
         self.policy = policy or Policy("")
-        self.servers.use({line.source: line.url for line in self.policy.signers.trusted if line.url})
+        self.servers.use(
+            {line.source: line.url for line in self.policy.signers.trusted if line.url}
+        )
         self._index()
         for line, problem in self.policy.signers.unclear:
-            log.warning("only a part of line %d of the access document counts: %s", line.number, problem)
+            log.warning(
+                "only a part of line %d of the access document counts: %s", line.number, problem
+            )
 
     def _index(self) -> None:
         before = self._permissions()
@@ -74,24 +78,40 @@ class TrustedKeys:
             self.on_new_keys()
 
     def _permissions(self) -> set[tuple[str, frozenset[str]]]:
-        return {(thumbprint, line.presenters) for thumbprint, lines in self._lines.items() for line in lines}
+        return {
+            (thumbprint, line.presenters)
+            for thumbprint, lines in self._lines.items()
+            for line in lines
+        }
 
     @property
     def problem(self) -> str:
         """Why a `trust` or `require` line does not do what it says; empty if all do."""
-        of_lines = (f"line {line.number} of the access document: {problem}" for line, problem in self.policy.signers.unclear)
+        of_lines = (
+            f"line {line.number} of the access document: {problem}"
+            for line, problem in self.policy.signers.unclear
+        )
         of_sources = (source.problem for source in self.servers.sources.values() if source.problem)
         return next(chain(of_sources, of_lines), "")
 
     def sources_for(self, presenter: str) -> list[Source]:
         """The published keys that count for the cards of this user."""
-        lines = (line for line in self.policy.signers.trusted if line.url and self._permits(line, presenter))
+        lines = (
+            line
+            for line in self.policy.signers.trusted
+            if line.url and self._permits(line, presenter)
+        )
         return [self.servers.sources[line.source] for line in lines]
 
     # --- Cards ----------------------------------------------------------------------------------------------------
 
     def verify(
-        self, body: dict[str, Any], name: str, mailbox: str, presenter: str, earlier: tuple[str, ...] = ()
+        self,
+        body: dict[str, Any],
+        name: str,
+        mailbox: str,
+        presenter: str,
+        earlier: tuple[str, ...] = (),
     ) -> Verification:
         """Verify the card in the body of a registration. `presenter` is a user, or `peer:NAME`.
 
@@ -101,28 +121,52 @@ class TrustedKeys:
         if card is None or not card.get("signatures"):
             return Verification()
         if not self._has_line_for(presenter):
-            return Verification((f"{UNKNOWN_KEY} {presenter}",), "no trust line of the access document applies to this user")
+            return Verification(
+                (f"{UNKNOWN_KEY} {presenter}",),
+                "no trust line of the access document applies to this user",
+            )
         from mq9.cards.signatures import UNCOVERED, Binding, verify  # noqa: PLC0415  # its libraries take long to import
 
         tenant = name.partition(".")[0]
         prefix = f"{tenant}." if _TENANTS + tenant in self._grantees(presenter) else ""
-        verdict = verify(card, Binding(name, mailbox), self._keys, is_body=card is body, prefix=prefix)
+        verdict = verify(
+            card, Binding(name, mailbox), self._keys, is_body=card is body, prefix=prefix
+        )
         proofs = tuple(f"{thumbprint} {presenter}" for thumbprint in verdict.thumbprints)
-        problem = "the trust line of the signer does not have this user in from=" if proofs else verdict.problem
+        problem = (
+            "the trust line of the signer does not have this user in from="
+            if proofs
+            else verdict.problem
+        )
         if verdict.choice is not None:
             signed, security = _CHOICE + verdict.choice[0], verdict.choice[1]
-            first = next((each for each in earlier if each.startswith(f"{signed} ")), f"{signed} {security}")
-            proofs, problem = ((*proofs, first), problem) if first.endswith(security) else ((first,), UNCOVERED)
+            first = next(
+                (each for each in earlier if each.startswith(f"{signed} ")), f"{signed} {security}"
+            )
+            proofs, problem = (
+                ((*proofs, first), problem) if first.endswith(security) else ((first,), UNCOVERED)
+            )
         if verdict.may_need_key:
             proofs += (f"{UNKNOWN_KEY} {presenter}",)
-            problem += next((f"; the broker {each.problem}" for each in self.sources_for(presenter) if each.problem), "")
-        return Verification(proofs, "" if self.signers_of(proofs) else problem, verdict.may_need_key)
+            problem += next(
+                (
+                    f"; the broker {each.problem}"
+                    for each in self.sources_for(presenter)
+                    if each.problem
+                ),
+                "",
+            )
+        return Verification(
+            proofs, "" if self.signers_of(proofs) else problem, verdict.may_need_key
+        )
 
     def verify_again(self, registration: Registration) -> tuple[str, ...]:
         """The proofs of a registration with an unknown key, by the present keys."""
         *earlier, unknown = registration.signing_keys
         body = parse_object(registration.body.decode()) or {}
-        result = self.verify(body, registration.name, registration.mailbox, unknown.partition(" ")[2], tuple(earlier))
+        result = self.verify(
+            body, registration.name, registration.mailbox, unknown.partition(" ")[2], tuple(earlier)
+        )
         return tuple(dict.fromkeys((*earlier, *result.proofs)))
 
     def signer_of(self, proofs: tuple[str, ...]) -> str:
@@ -133,9 +177,15 @@ class TrustedKeys:
         """The signer of an agent in the reply of another cluster, by the keys of this one."""
         presenter = f"peer:{peer}"
         body = parse_object(str(item.get("agent_info"))) if self._has_line_for(presenter) else None
-        if body is None or item.get("agent_card") != card_of(body) or any(item.get(key) != body.get(key) for key in ENDPOINTS):
+        if (
+            body is None
+            or item.get("agent_card") != card_of(body)
+            or any(item.get(key) != body.get(key) for key in ENDPOINTS)
+        ):
             return ""  # callers read these copies, and not `agent_info`
-        return self.signer_of(self.verify(body, str(item.get("name")), str(item.get("mailbox")), presenter).proofs)
+        return self.signer_of(
+            self.verify(body, str(item.get("name")), str(item.get("mailbox")), presenter).proofs
+        )
 
     def signers_of(self, proofs: tuple[str, ...]) -> tuple[str, ...]:
         """All signers of an agent, by the present lines and keys."""
@@ -144,9 +194,17 @@ class TrustedKeys:
             if len(self._signers) >= _SIGNERS_CACHED:
                 self._signers.clear()
             pairs = [proof.split(" ", 1) for proof in proofs]
-            lines = (line for key, presenter in pairs for line in self._lines.get(key, ()) if self._permits(line, presenter))
+            lines = (
+                line
+                for key, presenter in pairs
+                for line in self._lines.get(key, ())
+                if self._permits(line, presenter)
+            )
             signers = self._signers[proofs] = tuple(line.signer for line in lines)
-            if any(key not in self._lines and not key.startswith((UNKNOWN_KEY, _CHOICE)) for key, _ in pairs):
+            if any(
+                key not in self._lines and not key.startswith((UNKNOWN_KEY, _CHOICE))
+                for key, _ in pairs
+            ):
                 # the previous leader of the agent may have had newer keys
                 self.servers.request_download()
         return signers
@@ -155,9 +213,17 @@ class TrustedKeys:
         return any(self._permits(line, presenter) for line in self.policy.signers.trusted)
 
     def _permits(self, line: Trust, presenter: str) -> bool:
-        return presenter == OPERATOR_NAME or not line.presenters.isdisjoint(self._grantees(presenter))
+        return presenter == OPERATOR_NAME or not line.presenters.isdisjoint(
+            self._grantees(presenter)
+        )
 
     def _grantees(self, presenter: str) -> set[str]:
         """Peers and tenants have names of their own, so a copy of any card would fit there. They do not belong to `anyone`."""
-        grantees = Principal(presenter, self.policy.identities.groups_of(presenter) or frozenset()).grantees
-        return grantees - {"anyone"} if any(each.startswith(("peer:", _TENANTS)) for each in grantees) else grantees
+        grantees = Principal(
+            presenter, self.policy.identities.groups_of(presenter) or frozenset()
+        ).grantees
+        return (
+            grantees - {"anyone"}
+            if any(each.startswith(("peer:", _TENANTS)) for each in grantees)
+            else grantees
+        )

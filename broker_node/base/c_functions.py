@@ -11,4 +11,6 @@ def warn_if_missing(warn: Callable[[str], None]) -> None:
     try:
         import_module("broker_node.base._loops")
     except ImportError:
-        warn("the C functions are missing, so the broker is slower; install a C compiler, and then install mq9 again")
+        warn(
+            "the C functions are missing, so the broker is slower; install a C compiler, and then install mq9 again"
+        )

@@ -16,7 +16,9 @@ from cronsim import CronSim, CronSimError
 
 YEARS: Final = range(1970, 2200)  # as in Quartz
 _match_day: Final = re.compile(r"(0?[1-9]|[12][0-9]|3[01])W|L-([012]?[0-9]|30)W?").fullmatch
-_match_years: Final = re.compile(r"(?:\*|([0-9]{4})(?:-([0-9]{4}))?)(?:/(0*[1-9][0-9]*))?").fullmatch
+_match_years: Final = re.compile(
+    r"(?:\*|([0-9]{4})(?:-([0-9]{4}))?)(?:/(0*[1-9][0-9]*))?"
+).fullmatch
 _SEARCH_YEARS: Final = 40  # the longest time until February 29 is on the same weekday again
 _SATURDAY: Final = 5
 _SUNDAY: Final = 6
@@ -73,9 +75,17 @@ class Calendar(CronSim):
     def _months(self, start: date) -> Iterator[date]:
         """The first days of the months of the expression, from `start`."""
         months = sorted(self.months)
-        for year in sorted(self._years) if self._years else range(start.year, min(start.year + _SEARCH_YEARS, MAXYEAR) + 1):
+        for year in (
+            sorted(self._years)
+            if self._years
+            else range(start.year, min(start.year + _SEARCH_YEARS, MAXYEAR) + 1)
+        ):
             if year >= start.year:
-                yield from (date(year, month, 1) for month in months if year > start.year or month >= start.month)
+                yield from (
+                    date(year, month, 1)
+                    for month in months
+                    if year > start.year or month >= start.month
+                )
 
 
 def is_extended(expression: str) -> bool:

@@ -33,7 +33,11 @@ on_registered: Final[list[Callable[[type], None]]] = []
 
 
 def holds(
-    *, for_requests: str = "", for_clients: str = "", for_sockets: str = "", for_partitions: str = ""
+    *,
+    for_requests: str = "",
+    for_clients: str = "",
+    for_sockets: str = "",
+    for_partitions: str = "",
 ) -> Callable[[Kind], Kind]:
     """Each argument has names of attributes, with spaces between them. A class with slots also needs `__weakref__`."""
 

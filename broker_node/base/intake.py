@@ -157,9 +157,15 @@ class Intake:
             self._taken_bytes = 0
 
     def _pressure(self) -> float:
-        load_bytes, permitted_bytes = self._load_bytes() + self._promised_bytes, float(INTAKE_BYTES_MIN)
+        load_bytes, permitted_bytes = (
+            self._load_bytes() + self._promised_bytes,
+            float(INTAKE_BYTES_MIN),
+        )
         if load_bytes > permitted_bytes:
-            permitted_bytes = min(max(permitted_bytes, self._taken.rate(self._now_s()) * INTAKE_DELAY_S), INTAKE_BYTES_MAX)
+            permitted_bytes = min(
+                max(permitted_bytes, self._taken.rate(self._now_s()) * INTAKE_DELAY_S),
+                INTAKE_BYTES_MAX,
+            )
         return max(load_bytes / permitted_bytes, self._used_s / INTAKE_ITERATION_S)
 
     def _on_next_iteration(self) -> None:
@@ -194,4 +200,6 @@ class Intake:
 
     def _has_room_for(self, usage: Usage) -> bool:
         pressure = self._pressure()
-        return pressure <= usage.tolerance or (pressure < math.inf and self._now_s() >= self._served_s + STALL_S)
+        return pressure <= usage.tolerance or (
+            pressure < math.inf and self._now_s() >= self._served_s + STALL_S
+        )

@@ -49,7 +49,9 @@ MESSAGE: Final = struct.Struct("<QQHHHH")
 PLAIN_RECORD_BYTES: Final = SEAL.size + MESSAGE.size
 
 
-def read_publications(data: bytes, position: int, header_max: int, payload_max: int, count_max: int) -> tuple[list[Publish], int]:
+def read_publications(
+    data: bytes, position: int, header_max: int, payload_max: int, count_max: int
+) -> tuple[list[Publish], int]:
     """The complete publications that begin at `position`, and the position after them. All have one subject, or are SENDs.
 
     They end before anything that the parser must read more carefully: another subject, an unusual spelling, or an invalid size.
@@ -58,12 +60,16 @@ def read_publications(data: bytes, position: int, header_max: int, payload_max: 
     return _read_burst(data, position, (header_max, payload_max, count_max), is_mixed=False)
 
 
-def read_mixed(data: bytes, position: int, header_max: int, payload_max: int, count_max: int) -> tuple[list[Publish], int]:
+def read_mixed(
+    data: bytes, position: int, header_max: int, payload_max: int, count_max: int
+) -> tuple[list[Publish], int]:
     """`read_publications`, where also subjects outside `$mq9.` can differ."""
     return _read_burst(data, position, (header_max, payload_max, count_max), is_mixed=True)
 
 
-def _read_burst(data: bytes, position: int, limits: tuple[int, int, int], *, is_mixed: bool) -> tuple[list[Publish], int]:
+def _read_burst(
+    data: bytes, position: int, limits: tuple[int, int, int], *, is_mixed: bool
+) -> tuple[list[Publish], int]:
     header_max, payload_max, count_max = limits
     messages: list[Publish] = []
     last = b""  # the subject of the previous message
@@ -71,14 +77,18 @@ def _read_burst(data: bytes, position: int, limits: tuple[int, int, int], *, is_
         h, subject, reply, header_size, size = match.groups(b"")
         # the line has one word less: the header size of a PUB, or the reply subject of an HPUB
         if not size:
-            reply, header_size, size = (b"", reply, header_size) if h else (reply, b"0", header_size)
+            reply, header_size, size = (
+                (b"", reply, header_size) if h else (reply, b"0", header_size)
+            )
         elif not h:
             break  # a PUB with two sizes
         if not header_size.isdigit() or len(header_size) > _SIZE_DIGITS_MAX:
             break
         start = match.end()
         payload_start, stop = start + int(header_size), start + int(size)
-        is_within_limits = payload_start <= min(stop, start + header_max) and stop <= start + payload_max
+        is_within_limits = (
+            payload_start <= min(stop, start + header_max) and stop <= start + payload_max
+        )
         if not is_within_limits or data[stop : stop + 2] != b"\r\n":
             break
         header = data[start:payload_start]
@@ -105,7 +115,9 @@ def _may_follow(subject: bytes, last: bytes, *, is_mixed: bool) -> bool:
     return is_mixed and not (subject.startswith(_COMMAND) or last.startswith(_COMMAND))
 
 
-def count_plain(messages: list[Publish], position: int, room_bytes: int) -> tuple[int, int, bytes, bytes]:
+def count_plain(
+    messages: list[Publish], position: int, room_bytes: int
+) -> tuple[int, int, bytes, bytes]:
     """How many of the next messages the broker can store in one step, and the size of their records.
 
     These messages fit into `room_bytes`, and have no header or a usual one. All their ids differ only in the last character:
@@ -133,19 +145,30 @@ def seal(key: bytes, payload: bytes) -> bytes:
     return SEAL.pack(1, crc32(payload, crc32(key))) + payload
 
 
-def pack_plain_message(key: bytes, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> bytes:
+def pack_plain_message(
+    key: bytes, create_ms: int, header: bytes, reply: bytes, payload: bytes
+) -> bytes:
     """The sealed record of a message without time to live, key and tags, as in broker_node/storage/records.py."""
-    return seal(key, MESSAGE.pack(create_ms, 0, len(header), 0, 0, len(reply)) + header + reply + payload)
+    return seal(
+        key, MESSAGE.pack(create_ms, 0, len(header), 0, 0, len(reply)) + header + reply + payload
+    )
 
 
 def pack_messages(
-    rows: dict[bytes, bytes | None], mailbox: int, tier: int, first_id: int, create_ms: int, messages: list[Publish]
+    rows: dict[bytes, bytes | None],
+    mailbox: int,
+    tier: int,
+    first_id: int,
+    create_ms: int,
+    messages: list[Publish],
 ) -> int:
     """Add the rows of plain messages to `rows`, with ascending ids. Returns the size of the records."""
     size = 0
     for msg_id, message in enumerate(messages, first_id):
         key = _MESSAGE_KEY.pack(mailbox, tier, msg_id)
-        rows[key] = record = pack_plain_message(key, create_ms, message.header, message.reply, message.payload)
+        rows[key] = record = pack_plain_message(
+            key, create_ms, message.header, message.reply, message.payload
+        )
         size += len(record)
     return size
 
@@ -167,7 +190,11 @@ def stage_part(
 
 
 def divide_sends(
-    burst: list[Publish], routes: tuple[Callable[[bytes], Any], object], shards: list[int], same_min: int, bytes_max: int
+    burst: list[Publish],
+    routes: tuple[Callable[[bytes], Any], object],
+    shards: list[int],
+    same_min: int,
+    bytes_max: int,
 ) -> dict[int, list[Any]]:
     """The first messages of a burst by shard: the slot of the first one, their size, and their list. `shards` is by slot.
 
@@ -181,9 +208,15 @@ def divide_sends(
         if route is None or route.command is not command or route.argument.startswith(b"$"):
             break
         slot = crc32(route.argument) % len(shards)
-        size = len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
+        size = (
+            len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
+        )
         bytes_max -= size
-        if bytes_max < 0 or shards[slot] < 0 or (later is not None and later.subject is message.subject):
+        if (
+            bytes_max < 0
+            or shards[slot] < 0
+            or (later is not None and later.subject is message.subject)
+        ):
             break
         if message.header and headers.plain_idempotency_id(message.header) is None:
             break
@@ -210,7 +243,9 @@ def pack_states(rows: dict[bytes, bytes | None], mailboxes: Sequence[MailboxCoun
     size = 0
     for mailbox in mailboxes:
         key = mailbox.id.to_bytes(8, "big")
-        numbers = STATE.pack(mailbox.last_id, *mailbox.counts, mailbox.size_bytes, mailbox.delayed, mailbox.last_ms)
+        numbers = STATE.pack(
+            mailbox.last_id, *mailbox.counts, mailbox.size_bytes, mailbox.delayed, mailbox.last_ms
+        )
         rows[key] = row = seal(key, numbers + mailbox.address)
         size += len(key) + len(row)
     return size
@@ -228,7 +263,11 @@ def burst_replies(ids: BurstReplies, count: int) -> list[bytes]:
     if isinstance(ids, list):
         return [each if isinstance(each, bytes) else SEND_REPLY % each for each in ids]
     first_id = ids
-    return [SEND_REPLY % msg_id for msg_id in range(first_id, first_id + count)] if first_id else [_REPLY] * count
+    return (
+        [SEND_REPLY % msg_id for msg_id in range(first_id, first_id + count)]
+        if first_id
+        else [_REPLY] * count
+    )
 
 
 def write_replies(
@@ -250,7 +289,11 @@ def write_replies(
 
 def _has_prefix(subject: bytes, prefix: bytes) -> bool:
     token = subject.removeprefix(prefix)
-    return len(token) + len(prefix) == len(subject) and bool(token) and not (b"." in token or b"*" in token or b">" in token)
+    return (
+        len(token) + len(prefix) == len(subject)
+        and bool(token)
+        and not (b"." in token or b"*" in token or b">" in token)
+    )
 
 
 def write_messages(sid: bytes, messages: list[Publish], has_headers: bool) -> tuple[bytes, int]:
@@ -260,7 +303,9 @@ def write_messages(sid: bytes, messages: list[Publish], has_headers: bool) -> tu
     for message in messages:
         size += len(message.header) + len(message.payload)
         if message.header and has_headers:
-            frames.append(hmsg(message.subject, sid, message.reply, message.header, message.payload))
+            frames.append(
+                hmsg(message.subject, sid, message.reply, message.header, message.payload)
+            )
         else:
             frames.append(msg(message.subject, sid, message.reply, message.payload))
     return b"".join(frames), size
@@ -307,7 +352,10 @@ def write_frames(prefix: bytes, sid: bytes, parts: Parts) -> tuple[bytes, int] |
 
 def stream_messages(burst: list[Publish], create_ms: int) -> list[StoredMessage]:
     """The publications as a stream stores them."""
-    return [StoredMessage(create_ms, 0, each.header, b"", b"", each.subject, each.payload) for each in burst]
+    return [
+        StoredMessage(create_ms, 0, each.header, b"", b"", each.subject, each.payload)
+        for each in burst
+    ]
 
 
 def pack_stream_rows(
@@ -325,7 +373,11 @@ def pack_stream_rows(
             b"%b\2%b\0%b" % (mailbox.to_bytes(8), message.reply, seq.to_bytes(8)),
         )
         rows[key] = (
-            pack_plain_message(key, message.create_ms, message.header, message.reply, message.payload) if is_added else None
+            pack_plain_message(
+                key, message.create_ms, message.header, message.reply, message.payload
+            )
+            if is_added
+            else None
         )
         index[index_key] = seal(index_key, b"") if is_added else None
         size += PLAIN_RECORD_BYTES + sum(map(len, message[2:]))
@@ -339,7 +391,9 @@ class SubjectCounters(Protocol):
     total: int
 
 
-def pack_heads(rows: dict[bytes, bytes | None], mailbox: int, heads: Mapping[bytes, SubjectCounters]) -> int:
+def pack_heads(
+    rows: dict[bytes, bytes | None], mailbox: int, heads: Mapping[bytes, SubjectCounters]
+) -> int:
     """Add the rows of these subjects to `rows`, or delete those without messages. Returns the size of keys and values."""
     size = 0
     for subject, head in heads.items():
@@ -354,7 +408,9 @@ def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, i
     heads: list[tuple[int, int]] = []
     for key, row in zip(keys, rows, strict=True):
         body = bytes(_PAIR.size) if row is None else row[SEAL.size :]
-        if row is not None and (len(body) != _PAIR.size or row[: SEAL.size] != SEAL.pack(1, crc32(body, crc32(key)))):
+        if row is not None and (
+            len(body) != _PAIR.size or row[: SEAL.size] != SEAL.pack(1, crc32(body, crc32(key)))
+        ):
             break
         heads.append(_PAIR.unpack(body))
     return heads
@@ -374,7 +430,11 @@ Messages = dict[int, StoredMessage]  # by sequence
 
 
 def stage_messages(
-    states: dict[bytes, State], messages: list[StoredMessage], first: int, limit: int, tables: tuple[Messages, ...]
+    states: dict[bytes, State],
+    messages: list[StoredMessage],
+    first: int,
+    limit: int,
+    tables: tuple[Messages, ...],
 ) -> int:
     """Note the first messages of a burst in the states of their subjects. Returns how many subjects begin.
 
@@ -383,7 +443,9 @@ def stage_messages(
     return 0
 
 
-def settle_messages(states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool) -> int:
+def settle_messages(
+    states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool
+) -> int:
     """New messages, or those of a `Removal`, are durable. Returns how many subjects begin or end."""
     subjects = 0
     for seq, message in messages.items():
@@ -416,11 +478,14 @@ def delivery_parts(
     """
     before, pending, shift_ms = numbers
     replies = [
-        b"%b1.%d.%d.%d.%d" % (start, seq, before + count, (each.create_ms + shift_ms) * 1_000_000, pending - count)
+        b"%b1.%d.%d.%d.%d"
+        % (start, seq, before + count, (each.create_ms + shift_ms) * 1_000_000, pending - count)
         for count, (seq, each) in enumerate(zip(seqs, messages, strict=True), 1)
     ]
     blocks, payloads = [each.header for each in messages], [each.payload for each in messages]
-    return ([each.reply for each in messages], replies, blocks, payloads), sum(map(len, blocks + payloads))
+    return ([each.reply for each in messages], replies, blocks, payloads), sum(
+        map(len, blocks + payloads)
+    )
 
 
 def read_acks(burst: list[Publish], start: bytes, last: int) -> list[int]:
@@ -457,7 +522,9 @@ def stage_entry(
     for table, changes in rows.items():
         tables[table].update(changes)
     key = slot.to_bytes(2) + last.to_bytes(8)
-    tables[_SLOT_LOG_TABLE][key] = row = seal(key, msgpack.encode((first, {table: [*each] for table, each in rows.items()})))
+    tables[_SLOT_LOG_TABLE][key] = row = seal(
+        key, msgpack.encode((first, {table: [*each] for table, each in rows.items()}))
+    )
     tables[_SLOT_TABLE][key[:2]] = pack_slot_row(slot, last, row_end)
     return len(row)
 

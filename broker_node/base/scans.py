@@ -55,7 +55,9 @@ class ScanQueue:
 
     def run(self, owner: int, scan: Scan, fail: Fail, account: str = "") -> None:
         """Run a scan, at once if possible. `fail` gets the error that it raises."""
-        if self._count(owner, account) >= SCANS_PER_CONNECTION_MAX or not self._places.has_room(account):
+        if self._count(owner, account) >= SCANS_PER_CONNECTION_MAX or not self._places.has_room(
+            account
+        ):
             fail(error("LIMIT_EXCEEDED", reason="requests that read many messages or mailboxes"))
             return
         self._places.add(account)
@@ -63,12 +65,16 @@ class ScanQueue:
 
     def has_few(self, owner: int, account: str) -> bool:
         """Whether a scan that can also begin later should begin now: it leaves most places to the others."""
-        is_small_share = self._places.of(account) <= SCANS_MAX // 10 and self._places.has_room(account)
+        is_small_share = self._places.of(account) <= SCANS_MAX // 10 and self._places.has_room(
+            account
+        )
         return is_small_share and self._count(owner, account) < _FEW
 
     def _count(self, owner: int, account: str) -> int:
         connections = self._scans.get(account or owner)
-        return (len(connections.get(owner, ())) if connections else 0) + len(self._loading.get(owner, ()))
+        return (len(connections.get(owner, ())) if connections else 0) + len(
+            self._loading.get(owner, ())
+        )
 
     def _add(self, user: User, owner: int, entry: _Entry) -> None:
         self._scans.setdefault(user, OrderedDict()).setdefault(owner, deque()).append(entry)

@@ -69,7 +69,9 @@ class Steps:
 
     def _on_turn(self) -> None:
         self._has_next_turn, self._spent_s = False, 0.0
-        while self._waiting and (self._spent_s < SCANS_S or self.held_bytes.used > self.held_bytes.limit):
+        while self._waiting and (
+            self._spent_s < SCANS_S or self.held_bytes.used > self.held_bytes.limit
+        ):
             call, account, size_bytes = self._waiting.take()
             self.held_bytes.add(account, -size_bytes)
             self._call(call)

@@ -55,7 +55,9 @@ def may_subscribe(subject: bytes) -> bool:
     """Whether a client may subscribe to `subject`, which may contain wildcards."""
     if not subject.startswith(COMMAND_PREFIX):
         return True
-    return subject == PUBLIC_LIST or (subject.startswith(PUSH_PREFIX) and names_one_mailbox(subject[len(PUSH_PREFIX) :]))
+    return subject == PUBLIC_LIST or (
+        subject.startswith(PUSH_PREFIX) and names_one_mailbox(subject[len(PUSH_PREFIX) :])
+    )
 
 
 def names_one_mailbox(tail: bytes) -> bool:
@@ -82,4 +84,8 @@ def subscribed_address(subject: bytes) -> tuple[bytes, bytes]:
 def visible_subject(subject: bytes) -> str:
     """`subject` as operators see it: without the address of a mailbox or of a reply inbox."""
     prefix = next((prefix for prefix in _SECRET_AFTER if subject.startswith(prefix)), None)
-    return hide_owner_tokens(subject.decode(errors="replace")) if prefix is None else prefix.decode() + HIDDEN
+    return (
+        hide_owner_tokens(subject.decode(errors="replace"))
+        if prefix is None
+        else prefix.decode() + HIDDEN
+    )

@@ -49,7 +49,9 @@ class TimerHeap:
 
     __slots__ = ("_cancelled", "_heap", "_on_damaged", "_on_earlier", "_sequence")
 
-    def __init__(self, on_earlier: Callable[[float], None], on_damaged: Callable[[StorageError], None]) -> None:
+    def __init__(
+        self, on_earlier: Callable[[float], None], on_damaged: Callable[[StorageError], None]
+    ) -> None:
         """`on_earlier` gets the deadline of a new earliest timer, `on_damaged` a timer's StorageError."""
         self._on_earlier = on_earlier
         self._on_damaged = on_damaged

@@ -24,7 +24,9 @@ log = logging.getLogger("mq9.tracing")
 
 CLOSE_S_MAX: Final = 0.5
 ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-_SAMPLED: Final = re.compile(rb"(?i)\r\ntraceparent[ \t]*:[ \t]*[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f][13579bdf]")
+_SAMPLED: Final = re.compile(
+    rb"(?i)\r\ntraceparent[ \t]*:[ \t]*[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f][13579bdf]"
+)
 
 
 class Request(Protocol):
@@ -78,7 +80,11 @@ class Tracing:
     @staticmethod
     def count_unsampled(run: list[Publish]) -> int:
         """How many messages are before the first one that needs a span."""
-        sampled = (number for number, message in enumerate(run) if message.header and _SAMPLED.search(message.header))
+        sampled = (
+            number
+            for number, message in enumerate(run)
+            if message.header and _SAMPLED.search(message.header)
+        )
         return next(sampled, len(run))
 
     def close(self) -> None:
@@ -101,12 +107,19 @@ def open_tracing() -> Tracing | None:
         from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
     except ImportError as failure:
-        log.warning("there are no traces, because packages are missing (%s): %s", failure, install_command("otel"))
+        log.warning(
+            "there are no traces, because packages are missing (%s): %s",
+            failure,
+            install_command("otel"),
+        )
         return None
     # of OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
     given = OTELResourceDetector().detect().attributes
     resource = Resource.create({SERVICE_NAME: given.get(SERVICE_NAME, "mq9")})
-    provider, exporter = TracerProvider(resource=resource, shutdown_on_exit=False), OTLPSpanExporter()
+    provider, exporter = (
+        TracerProvider(resource=resource, shutdown_on_exit=False),
+        OTLPSpanExporter(),
+    )
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
     return Tracing(provider, exporter)

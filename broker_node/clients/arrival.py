@@ -22,7 +22,9 @@ log = logging.getLogger("mq9.clients")
 # Clients get these texts too.
 NO_HEADER: Final = "no PROXY header from an address in --proxy-networks: turn on the PROXY protocol in the load balancer"
 UNEXPECTED_HEADER: Final = "a PROXY header from an address that is not in --proxy-networks"
-SECOND_HEADER: Final = "two PROXY headers: each load balancer after the first must accept the header that it gets"
+SECOND_HEADER: Final = (
+    "two PROXY headers: each load balancer after the first must accept the header that it gets"
+)
 
 WITHOUT_TLS: Final = "TLS handshake failed: the client does not use TLS"
 TLS_HELLO: Final = b"\x16\x03"  # the start of a handshake record
@@ -43,7 +45,13 @@ class Mismatches:
         level, now_s = logging.DEBUG, self._clock.monotonic_s()
         if now_s >= self._due_s.get(cause, -math.inf):
             level, self._due_s[cause] = logging.WARNING, now_s + _WARNING_S
-        log.log(level, "a connection from %s does not fit this port: %s%s", address, cause, f" ({detail})" if detail else "")
+        log.log(
+            level,
+            "a connection from %s does not fit this port: %s%s",
+            address,
+            cause,
+            f" ({detail})" if detail else "",
+        )
 
 
 @dataclass(slots=True)

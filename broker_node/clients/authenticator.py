@@ -31,7 +31,11 @@ _TOKEN_USER: Final = "token"  # noqa: S105  # no password
 
 def options_of(user: str, password: str) -> ConnectOptions:
     """The credentials of a protocol that has only a user and a password. For the user `token`, or none, it is a token."""
-    return ConnectOptions(auth_token=password) if user in (_TOKEN_USER, "") else ConnectOptions(user=user, password=password)
+    return (
+        ConnectOptions(auth_token=password)
+        if user in (_TOKEN_USER, "")
+        else ConnectOptions(user=user, password=password)
+    )
 
 
 class Authenticator:
@@ -79,7 +83,9 @@ class Authenticator:
     def _digest(self, secret: str) -> bytes:
         # JSON strings can contain lone surrogates. Such a guess is wrong, but it must not raise an exception
         # here. The settings or the client may have the secret from a file that ends with a line break.
-        return hmac.digest(self._key, without_line_break(secret).encode("utf-8", "surrogatepass"), "sha256")
+        return hmac.digest(
+            self._key, without_line_break(secret).encode("utf-8", "surrogatepass"), "sha256"
+        )
 
     def _matches_settings(self, options: ConnectOptions) -> bool:
         """Whether the credentials are those of the settings. If a user and a token are configured, either is enough."""
@@ -88,7 +94,10 @@ class Authenticator:
         is_password = hmac.compare_digest(self._digest(options.password or ""), self._password)
         is_token = hmac.compare_digest(self._digest(options.auth_token or ""), self._token or b"")
         # The URL nats://TOKEN@host sends the token as the user.
-        is_token_as_user = hmac.compare_digest(self._digest(options.user or ""), self._token or b"") and not options.password
+        is_token_as_user = (
+            hmac.compare_digest(self._digest(options.user or ""), self._token or b"")
+            and not options.password
+        )
         return (is_user and is_password) or is_token or is_token_as_user
 
 

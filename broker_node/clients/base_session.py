@@ -108,7 +108,9 @@ class BaseSession(ABC, Generic[F]):
         self._broker = manager.broker
         self.network = network_of(self.address)
         control = manager.broker.access
-        self._permissions = SessionAccess(control, self.address, manager.clock, manager.timers, self._on_access_ended)
+        self._permissions = SessionAccess(
+            control, self.address, manager.clock, manager.timers, self._on_access_ended
+        )
         self.started_s = self._last_active_s = manager.clock.monotonic_s()
 
     # --- What each protocol defines -------------------------------------------------------------------------------
@@ -227,7 +229,9 @@ class BaseSession(ABC, Generic[F]):
             self._burst_pending()
 
     def _can_resume(self) -> bool:
-        must_wait = self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.holds
+        must_wait = (
+            self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.holds
+        )
         return not (self._pending_frames is None or self._ignores_input or must_wait)
 
     def _burst_pending(self) -> None:
@@ -251,7 +255,15 @@ class BaseSession(ABC, Generic[F]):
         self._is_turn_over = False
         self.resume()
 
-    def _end_turn(self, frames: Iterator[F], start_s: float, messages: int, size_bytes: int, *, is_turn_over: bool) -> None:
+    def _end_turn(
+        self,
+        frames: Iterator[F],
+        start_s: float,
+        messages: int,
+        size_bytes: int,
+        *,
+        is_turn_over: bool,
+    ) -> None:
         """Count the messages of this turn. If the session must wait, pause reading, and keep the rest of the frames."""
         link, manager = self.link, self._manager
         self.in_msgs += messages
@@ -285,19 +297,28 @@ class BaseSession(ABC, Generic[F]):
         if refusal := self.link.arrival.refusal:
             self.refuse(Refusal(refusal))
             return
-        result = self._manager.auth.authenticate(options, self._permissions.nonce, self.link.client_certificate())
+        result = self._manager.auth.authenticate(
+            options, self._permissions.nonce, self.link.client_certificate()
+        )
         if not isinstance(result, PasswordCheck):
             self._on_verified(options, result)
             return
         self.is_authenticating = True
-        self._broker.access.verify_password(result, self.network, partial(self._on_verified, options), self._is_waiting)
+        self._broker.access.verify_password(
+            result, self.network, partial(self._on_verified, options), self._is_waiting
+        )
 
     def _is_waiting(self) -> bool:
         """Whether the client still waits for the result of its CONNECT, and can get it in time."""
-        is_late = not self._is_open and self._manager.clock.monotonic_s() > self._deadline_s - _VERIFICATION_S
+        is_late = (
+            not self._is_open
+            and self._manager.clock.monotonic_s() > self._deadline_s - _VERIFICATION_S
+        )
         return not (is_late or self.link.is_closing or self.link.has_client_gone())
 
-    def _on_verified(self, options: ConnectOptions, identity: Identity | None, *, has_place: bool = False) -> None:
+    def _on_verified(
+        self, options: ConnectOptions, identity: Identity | None, *, has_place: bool = False
+    ) -> None:
         """The credentials of a CONNECT are valid, or wrong if `identity` is None. `has_place`: see `change_account`."""
         self.is_authenticating = False
         if self.link.is_closing:
@@ -323,7 +344,9 @@ class BaseSession(ABC, Generic[F]):
             return
         self._ignores_input = True
         self.link.is_stopped = True
-        self._wrong_credentials = hash((options.user, options.password, options.auth_token, options.nkey))
+        self._wrong_credentials = hash(
+            (options.user, options.password, options.auth_token, options.nkey)
+        )
 
     def _close_unauthorized(self) -> None:
         log.warning("%s sent wrong credentials", self.label)
@@ -361,7 +384,10 @@ class BaseSession(ABC, Generic[F]):
     def has_room_for(self, subject: bytes) -> bool:
         """Whether the limits permit one more subscription."""
         tokens = self._tokens + subject.count(b".") + 1
-        is_full = len(self.subscriptions) >= self._manager.settings.max_subscriptions or tokens > SUBSCRIPTION_TOKENS_MAX
+        is_full = (
+            len(self.subscriptions) >= self._manager.settings.max_subscriptions
+            or tokens > SUBSCRIPTION_TOKENS_MAX
+        )
         return not is_full and self._manager.subscriptions.has_room(self.account.name)
 
     def count_subscription(self, sid: bytes, sub: Subscription) -> None:
@@ -449,7 +475,9 @@ class BaseSession(ABC, Generic[F]):
 
         Some programs publish much and disconnect at once. TLS and WebSocket report this although reading is paused.
         """
-        self._is_disconnected = self._is_turn_over and self._pending_frames is not None and not self._ignores_input
+        self._is_disconnected = (
+            self._is_turn_over and self._pending_frames is not None and not self._ignores_input
+        )
         if not self._is_disconnected:
             self.on_closed(reason)
         return self._is_disconnected

@@ -62,7 +62,9 @@ class Timing:
 class ServerEvents(Protocol):
     """What the server does for its connections."""
 
-    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+    def start_tls(
+        self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext
+    ) -> None:
         """Start the TLS handshake of a connection."""
 
     def on_empty(self) -> None:
@@ -107,7 +109,9 @@ class ConnectionHost(Protocol):
     stalled: set[Connection]
     closing: set[Connection | LingeringSocket]
 
-    def open_session(self, connection: Connection, address: str, port: int) -> tuple[SessionEvents, bytes | None]: ...
+    def open_session(
+        self, connection: Connection, address: str, port: int
+    ) -> tuple[SessionEvents, bytes | None]: ...
 
     def on_connection_closed(self, connection: Connection | LingeringSocket) -> None: ...
 
@@ -206,7 +210,11 @@ class Connection(asyncio.Protocol):
         """A WebSocket has received `size` bytes of a frame that is not complete yet; 0: it has completed a frame."""
         self.framed_bytes = self.framed_bytes + size if size else 0
         self._manager.flusher.on_input(size)
-        if self.framed_bytes > self.login_bytes_max and not self.is_closing and not self._session.is_open:
+        if (
+            self.framed_bytes > self.login_bytes_max
+            and not self.is_closing
+            and not self._session.is_open
+        ):
             self.abort()  # the first frame contains only a CONNECT
         elif size and not self.is_closing:
             self._session.on_partial_input()
@@ -238,7 +246,9 @@ class Connection(asyncio.Protocol):
         self._high_water_bytes = -1
         self._out.clear()
         self.on_sent = None
-        self.is_stopped = not self._session.on_disconnected("client closed" if exc is None else str(exc))
+        self.is_stopped = not self._session.on_disconnected(
+            "client closed" if exc is None else str(exc)
+        )
         self._manager.on_connection_closed(self)
         # ends the reference cycle, so that both objects are freed without the garbage collector
         del self._session
@@ -296,7 +306,11 @@ class Connection(asyncio.Protocol):
     @property
     def unsent_bytes(self) -> int:
         """Bytes in memory that the socket has not accepted."""
-        return self.pending_bytes - self._paused_bytes + (self._unsent_bytes() if self._transport is not None else 0)
+        return (
+            self.pending_bytes
+            - self._paused_bytes
+            + (self._unsent_bytes() if self._transport is not None else 0)
+        )
 
     @property
     def queued_bytes(self) -> int:
@@ -361,7 +375,11 @@ class Connection(asyncio.Protocol):
         self.flush()
         # the socket may never accept them
         self.pending_bytes = self._paused_bytes = self._unsent_bytes()
-        self._start_closing(self._manager.settings.write_deadline_s if self._paused_bytes else self._manager.timing.linger_s)
+        self._start_closing(
+            self._manager.settings.write_deadline_s
+            if self._paused_bytes
+            else self._manager.timing.linger_s
+        )
         if self._transport.can_write_eof() and (error or lingers or not self._is_quiet()):
             self._transport.write_eof()
             # and ignore the input, until the client closes its side
@@ -385,7 +403,11 @@ class Connection(asyncio.Protocol):
             self.abort()
             return
         self._manager.traffic.slow_consumers += 1
-        log.info("closing %s: all buffers together are too large, and this one has %d bytes", self._session.label, buffered_bytes)
+        log.info(
+            "closing %s: all buffers together are too large, and this one has %d bytes",
+            self._session.label,
+            buffered_bytes,
+        )
         self.discard_unsent_and_close()
 
     def drop(self, reason: str) -> None:
@@ -448,7 +470,9 @@ class Connection(asyncio.Protocol):
         return True
 
     def _socket(self) -> socket.socket | None:
-        plain: socket.socket | None = self._transport.get_extra_info("socket") if self._transport is not None else None
+        plain: socket.socket | None = (
+            self._transport.get_extra_info("socket") if self._transport is not None else None
+        )
         return plain
 
     def _start_closing(self, timeout_s: float) -> None:
@@ -481,7 +505,11 @@ class Connection(asyncio.Protocol):
         self.flush()  # a socket that is not full accepts everything now, and the client is not slow
         if self.pending_bytes > self._manager.settings.max_pending:
             self._manager.traffic.slow_consumers += 1
-            log.info("closing %s: slow consumer, %d bytes pending", self._session.label, self.pending_bytes)
+            log.info(
+                "closing %s: slow consumer, %d bytes pending",
+                self._session.label,
+                self.pending_bytes,
+            )
             self._out.clear()
             self.pending_bytes = 0
             # as nats-server, without an error: after one, some clients do not connect again
@@ -510,7 +538,12 @@ class Connection(asyncio.Protocol):
             self._session.on_writable()  # the broker records which part of a large write is flushed
         elif now - self._progress_s >= self._manager.settings.write_deadline_s:
             self._manager.traffic.write_timeouts += 1
-            log.info("closing %s: %d bytes wait, none accepted for %g s", self._session.label, unsent, now - self._progress_s)
+            log.info(
+                "closing %s: %d bytes wait, none accepted for %g s",
+                self._session.label,
+                unsent,
+                now - self._progress_s,
+            )
             self.discard_unsent_and_close()
 
     def check_closed(self, now: float) -> None:

@@ -39,18 +39,24 @@ class Entrance(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._address, _ = self.arrival.peer(transport)
-        protocol = _ProxyHeader(self._gateway) if self._is_proxy() else self._gateway.make_protocol()
+        protocol = (
+            _ProxyHeader(self._gateway) if self._is_proxy() else self._gateway.make_protocol()
+        )
         self._protocol = with_arrival(protocol, self.arrival)
         protocol.connection_made(transport)
 
     def _is_proxy(self) -> bool:
-        return bool(self._address) and any(plain_address(self._address) in each for each in self._gateway.proxies)
+        return bool(self._address) and any(
+            plain_address(self._address) in each for each in self._gateway.proxies
+        )
 
     def data_received(self, data: bytes) -> None:
         manager = self._gateway.manager
         self._transport.set_protocol(self._protocol)
         if data.startswith(TLS_HELLO):
-            manager.mismatches.report(self._address, _NO_TLS_FIRST if manager.settings.tls_cert else _NO_TLS)
+            manager.mismatches.report(
+                self._address, _NO_TLS_FIRST if manager.settings.tls_cert else _NO_TLS
+            )
         if rest := data[self.arrival.check_start(data, self._address, manager.mismatches) :]:
             self._protocol.data_received(rest)
 

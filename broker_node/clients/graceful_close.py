@@ -41,9 +41,20 @@ async def end_requests(requests: Collection[asyncio.Future[Any]], idle_s: float)
 class GracefulClose:
     """The open requests of one connection. A key is a reply subject, or the id of an MQTT packet."""
 
-    __slots__ = ("_began_s", "_has_replied", "_idle_s", "_input_s", "_now_s", "_open", "_reply_s", "is_released")
+    __slots__ = (
+        "_began_s",
+        "_has_replied",
+        "_idle_s",
+        "_input_s",
+        "_now_s",
+        "_open",
+        "_reply_s",
+        "is_released",
+    )
 
-    def __init__(self, now_s: Callable[[], float], idle_s: float = IDLE_S, reply_s: float = REPLY_S) -> None:
+    def __init__(
+        self, now_s: Callable[[], float], idle_s: float = IDLE_S, reply_s: float = REPLY_S
+    ) -> None:
         self._reply_s = reply_s
         self._now_s = now_s
         self._idle_s = idle_s
@@ -92,5 +103,9 @@ class GracefulClose:
         if self.is_released:
             has_continued = self._input_s > self._began_s
             return now_s >= self._began_s + self._idle_s * (1 if has_continued else PATIENCE)
-        is_quiet = now_s >= self._input_s + QUIET_S and (self._has_replied or now_s >= self._began_s + self._idle_s)
-        return (is_quiet or self.has_read_enough) and all(until_s <= now_s for until_s in self._open.values())
+        is_quiet = now_s >= self._input_s + QUIET_S and (
+            self._has_replied or now_s >= self._began_s + self._idle_s
+        )
+        return (is_quiet or self.has_read_enough) and all(
+            until_s <= now_s for until_s in self._open.values()
+        )

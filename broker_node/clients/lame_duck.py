@@ -52,11 +52,15 @@ def observe_clients(manager: ConnectionManager, reply_s: float = REPLY_S) -> Non
 
 
 async def close_clients(
-    manager: ConnectionManager, is_spread: Callable[[], bool], on_due: Callable[[list[AnySession]], None] | None = None
+    manager: ConnectionManager,
+    is_spread: Callable[[], bool],
+    on_due: Callable[[list[AnySession]], None] | None = None,
 ) -> None:
     """Close all clients: one by one while `is_spread`, and otherwise together. `on_due` runs just before their end."""
     observe_clients(manager)
-    interval_s, groups = closing_groups(manager.sessions.values(), manager.settings.lame_duck_close_s)
+    interval_s, groups = closing_groups(
+        manager.sessions.values(), manager.settings.lame_duck_close_s
+    )
     waiting, leaving = deque(groups), list[AnySession]()
     now_s = asyncio.get_running_loop().time
     next_s = now_s()
@@ -82,7 +86,9 @@ def _connected(manager: ConnectionManager, sessions: list[AnySession]) -> list[A
     return [session for session in sessions if session.id in manager.sessions]
 
 
-def _send_away_due(sessions: list[AnySession], on_due: Callable[[list[AnySession]], None] | None) -> None:
+def _send_away_due(
+    sessions: list[AnySession], on_due: Callable[[list[AnySession]], None] | None
+) -> None:
     due = [session for session in sessions if session.check_graceful_close()]
     if due and on_due is not None:
         on_due(due)

@@ -51,12 +51,21 @@ class Handshake(Protocol):
     def abort_handshake(self) -> None: ...
 
 
-@holds(for_clients="sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions")
+@holds(
+    for_clients="sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions"
+)
 class ConnectionManager:
     """The client connections of one server."""
 
     def __init__(
-        self, settings: Settings, clock: Clock, broker: Commands, hooks: LoopHooks, events: ServerEvents, *, timing: Timing
+        self,
+        settings: Settings,
+        clock: Clock,
+        broker: Commands,
+        hooks: LoopHooks,
+        events: ServerEvents,
+        *,
+        timing: Timing,
     ) -> None:
         self.settings = settings
         self.clock = clock
@@ -87,7 +96,9 @@ class ConnectionManager:
         self._unauthenticated_by_network: dict[str, dict[int, AnySession]] = {}  # oldest first
         self._connections = Shares(settings.max_connections)  # of clients with an account
         # of all clients
-        self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)
+        self.subscriptions = Shares(
+            memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES
+        )
         self.turns = InputScheduler(hooks, self._connections)
         # for a new session; only a cluster moves connections
         self.new_tally: Callable[[], Tally | None] = lambda: None
@@ -104,9 +115,13 @@ class ConnectionManager:
         self._last_id += 1
         return self._last_id
 
-    def open_session(self, connection: Connection, address: str, port: int) -> tuple[AnySession, bytes | None]:
+    def open_session(
+        self, connection: Connection, address: str, port: int
+    ) -> tuple[AnySession, bytes | None]:
         """Create the session of a new connection. If the broker rejects it, also return the error to send."""
-        session = (connection.make_session or Session)(connection, self, self.new_id(), address, port)
+        session = (connection.make_session or Session)(
+            connection, self, self.new_id(), address, port
+        )
         self.traffic.connections += 1
         error = ""
         if self.is_rejecting_new:
@@ -146,7 +161,10 @@ class ConnectionManager:
         if not candidates:
             return False
         self.traffic.refused_connections += 1
-        oldest = next((each for each in candidates.values() if not each.is_authenticating), next(iter(candidates.values())))
+        oldest = next(
+            (each for each in candidates.values() if not each.is_authenticating),
+            next(iter(candidates.values())),
+        )
         oldest.link.drop("a new connection needs its place")
         return True
 
@@ -172,7 +190,9 @@ class ConnectionManager:
         """A client has sent wrong credentials."""
         self.traffic.auth_failures += 1
         if self.broker.audit is not None:
-            self.broker.audit.add_refusal(session.actor._replace(address=session.address), "CONNECT")
+            self.broker.audit.add_refusal(
+                session.actor._replace(address=session.address), "CONNECT"
+            )
 
     def on_violation(self, session: AnySession, command: str, subject: bytes) -> None:
         """A client may not publish (PUB) or subscribe (SUB) to this subject."""
@@ -180,7 +200,9 @@ class ConnectionManager:
         if self.broker.audit is not None:
             self.broker.audit.add_refusal(session.actor, command, subject)
 
-    def change_account(self, session: AnySession, account: Principal, *, has_place: bool = False) -> bool:
+    def change_account(
+        self, session: AnySession, account: Principal, *, has_place: bool = False
+    ) -> bool:
         """Count the connection for its account, or close it and return False if the account has too many.
 
         `has_place`: the connection comes from another worker, which may still report it for the quota.
@@ -205,7 +227,9 @@ class ConnectionManager:
                 if self.broker.audit is not None:
                     # without access control, networks have quotas
                     name = account.name if account.name != session.network else ""
-                    self.broker.audit.add_refusal(Actor(name, "", session.address), "CONNECT", result="LIMIT_EXCEEDED")
+                    self.broker.audit.add_refusal(
+                        Actor(name, "", session.address), "CONNECT", result="LIMIT_EXCEEDED"
+                    )
                 return False
             self._connections.add(account.name)
             quotas.add(account, Use(connections=1))
@@ -242,7 +266,9 @@ class ConnectionManager:
         """The access document has changed: what the clients may do, and whether they may stay connected."""
         if self.broker.audit is not None:
             self.broker.audit.on_access_changed(self.broker.access.policy)
-        self._check_subscriptions([session.id for session in list(self.sessions.values()) if session.update_access()])
+        self._check_subscriptions(
+            [session.id for session in list(self.sessions.values()) if session.update_access()]
+        )
 
     def _check_subscriptions(self, ids: list[int]) -> None:
         """Compare the subscriptions of these sessions with the grants: for a short time, and then after other events."""
@@ -256,7 +282,13 @@ class ConnectionManager:
 
     def broadcast_info(self, *, only_websockets: bool = False) -> None:
         """Send the changed INFO to all clients, a few in each iteration of the event loop."""
-        self._send_info([session.id for session in self.sessions.values() if session.link.is_websocket or not only_websockets])
+        self._send_info(
+            [
+                session.id
+                for session in self.sessions.values()
+                if session.link.is_websocket or not only_websockets
+            ]
+        )
 
     def _send_info(self, ids: list[int]) -> None:
         for session in filter(None, map(self.sessions.get, ids[-WRITES_AT_ONCE:])):
@@ -284,7 +316,11 @@ class ConnectionManager:
 
     def _buffers(self) -> dict[Connection, int]:
         """The memory of the buffers of each connection, in bytes."""
-        buffers = {each: each.unsent_bytes for each in (*self.closing, *self.stalled) if isinstance(each, Connection)}
+        buffers = {
+            each: each.unsent_bytes
+            for each in (*self.closing, *self.stalled)
+            if isinstance(each, Connection)
+        }
         for session in self.sessions.values():
             if incomplete := session.incomplete_bytes:
                 buffers[session.link] = buffers.get(session.link, 0) + incomplete

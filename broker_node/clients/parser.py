@@ -121,7 +121,9 @@ class Parser:
             position = yield from self._resume(data)
         read = read_publications if split is None else read_mixed
         while position < end:
-            messages, position = read(data, position, HEADERS_BYTES_MAX, self.max_payload, BURST_MAX)
+            messages, position = read(
+                data, position, HEADERS_BYTES_MAX, self.max_payload, BURST_MAX
+            )
             if not messages:
                 position = yield from self._parse_line(data, position)
             elif split is not None and not messages[0].subject.startswith(b"$mq9."):
@@ -192,7 +194,10 @@ class Parser:
         if not body.endswith(b"\r\n"):
             raise ProtocolError(UNKNOWN_OPERATION)
         with memoryview(body) as view:
-            header, payload = bytes(view[: head.header_size]), bytes(view[head.header_size : head.size])
+            header, payload = (
+                bytes(view[: head.header_size]),
+                bytes(view[head.header_size : head.size]),
+            )
         yield Publish(head.subject, head.reply, _valid_header(header) if header else b"", payload)
         return stop
 

@@ -68,7 +68,9 @@ class Prelude(asyncio.Protocol, ABC):
             return with_arrival(make_protocol(), self.arrival)
 
         self._is_passed_on = True
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: _Deferred(make), self._plain, **tls)
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: _Deferred(make), self._plain, **tls
+        )
 
 
 class _Deferred(asyncio.Protocol):

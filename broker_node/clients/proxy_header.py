@@ -9,7 +9,9 @@ from typing import Final, NamedTuple
 V1: Final = b"PROXY "
 V2: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _V1_BYTES_MAX: Final = 107
-_V1_LINE: Final = re.compile(rb"PROXY TCP([46]) ([0-9a-fA-F:.]+) ([0-9a-fA-F:.]+) (0|[1-9]\d*) (0|[1-9]\d*)").fullmatch
+_V1_LINE: Final = re.compile(
+    rb"PROXY TCP([46]) ([0-9a-fA-F:.]+) ([0-9a-fA-F:.]+) (0|[1-9]\d*) (0|[1-9]\d*)"
+).fullmatch
 _V2_FIXED_BYTES: Final = 16
 _LOCAL: Final = 0x20  # this and the next one: version and command
 _PROXY: Final = 0x21

@@ -24,10 +24,26 @@ from mq9.nats.frames import Publish
 class SessionAccess:
     """The identity of the client, its grants for core NATS, and the time when they must be checked again."""
 
-    __slots__ = ("_address", "_clock", "_control", "_on_changed", "_timer", "_timers", "_until_ms", "access", "identity", "nonce")
+    __slots__ = (
+        "_address",
+        "_clock",
+        "_control",
+        "_on_changed",
+        "_timer",
+        "_timers",
+        "_until_ms",
+        "access",
+        "identity",
+        "nonce",
+    )
 
     def __init__(
-        self, control: AccessControl, address: str, clock: Clock, timers: TimerHeap, on_changed: Callable[[], None]
+        self,
+        control: AccessControl,
+        address: str,
+        clock: Clock,
+        timers: TimerHeap,
+        on_changed: Callable[[], None],
     ) -> None:
         """`on_changed` is called when a part of the access ends."""
         self.identity: Identity = ANONYMOUS
@@ -90,7 +106,11 @@ class SessionAccess:
         if access is None:
             return True
         decision = access.decide("publish", frame.subject)
-        return access.is_message_permitted(decision, len(frame.payload)) if decision.is_conditional else decision.is_permitted
+        return (
+            access.is_message_permitted(decision, len(frame.payload))
+            if decision.is_conditional
+            else decision.is_permitted
+        )
 
     def may_subscribe(self, sub: Subscription) -> bool:
         """Whether the client may subscribe. Sets which of the messages it may receive."""
@@ -106,7 +126,9 @@ class SessionAccess:
             if decision.is_conditional:
                 sub.may_receive = lambda subject: access.decide("subscribe", subject).is_permitted
         self._limit(decision.valid_until_ms)
-        if not decision.is_permitted and (sub.subject.startswith(INBOX_PREFIX) or tenant_of_inbox(sub.subject)):
+        if not decision.is_permitted and (
+            sub.subject.startswith(INBOX_PREFIX) or tenant_of_inbox(sub.subject)
+        ):
             # the client gets only the replies to its own mq9 requests, which need no grant
             sub.may_receive = lambda _: False
             return True

@@ -46,7 +46,10 @@ def state_of(session: Session, waits: list[Publish]) -> SessionState:
         options=options,
         dialect=session.dialect,
         chosen_tenant=session._chosen_tenant,
-        subscriptions=[(Subscribe(sub.subject, sub.queue, sub.sid), max(0, sub.limit - sub.delivered)) for sub in subs],
+        subscriptions=[
+            (Subscribe(sub.subject, sub.queue, sub.sid), max(0, sub.limit - sub.delivered))
+            for sub in subs
+        ],
         waits=waits,
         proxied=session.link.arrival.proxied,
     )
@@ -69,4 +72,6 @@ def continue_session(session: Session, state: SessionState) -> None:
     for wait in state.waits:
         if session.tally is not None:
             session.tally.open[wait.reply] = session.started_s
-        session._broker.on_command(session, wait.subject, wait.reply, wait.header, wait.payload, new_request)
+        session._broker.on_command(
+            session, wait.subject, wait.reply, wait.header, wait.payload, new_request
+        )

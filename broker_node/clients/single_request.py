@@ -24,7 +24,11 @@ _INBOX: Final = b"_INBOX.single"
 
 
 async def send_request(
-    manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object], subject: bytes, body: Mapping[str, Any]
+    manager: ConnectionManager,
+    peer: tuple[str, int],
+    options: Mapping[str, object],
+    subject: bytes,
+    body: Mapping[str, Any],
 ) -> dict[str, Any]:
     """The fields of the reply to a command of the client at the address `peer`. `options`: its credentials, as in CONNECT.
 
@@ -34,14 +38,20 @@ async def send_request(
     return reply
 
 
-async def access_of(manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object]) -> ClientAccess | None:
+async def access_of(
+    manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object]
+) -> ClientAccess | None:
     """Log in, and return what the client may do now; None without access control. Raises the errors of `send_request`."""
     _, access = await _exchange(manager, peer, options, b"$mq9.AI.ACCESS.CHECK", {})
     return access
 
 
 async def _exchange(
-    manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object], subject: bytes, body: Mapping[str, Any]
+    manager: ConnectionManager,
+    peer: tuple[str, int],
+    options: Mapping[str, object],
+    subject: bytes,
+    body: Mapping[str, Any],
 ) -> tuple[dict[str, Any], ClientAccess | None]:
     transport = _Transport(peer)
     connection = transport.connection = Connection(manager)
@@ -87,7 +97,9 @@ class _Transport(asyncio.Transport):
             return
         self._is_closing = True
         if not self.reply.done():
-            self.reply.set_exception(error("UNAVAILABLE", reason="the broker has closed the connection"))
+            self.reply.set_exception(
+                error("UNAVAILABLE", reason="the broker has closed the connection")
+            )
         asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
 
     abort = close

@@ -112,8 +112,12 @@ class UnixSockets:
         # none, if this process has too many open files: then the client must reconnect
         for descriptor in descriptors:
             passed = socket.socket(fileno=descriptor)
-            make = partial(PassedConnection, self._manager, msgspec.msgpack.decode(data, type=SessionState))
-            task = asyncio.create_task(asyncio.get_running_loop().connect_accepted_socket(make, passed))
+            make = partial(
+                PassedConnection, self._manager, msgspec.msgpack.decode(data, type=SessionState)
+            )
+            task = asyncio.create_task(
+                asyncio.get_running_loop().connect_accepted_socket(make, passed)
+            )
             self._opening.add(task)
             task.add_done_callback(self._opening.discard)
 

@@ -14,7 +14,9 @@ class Processed(list[Publish]):
 
 
 def split(
-    messages: list[Publish], process: Callable[[list[Publish]], int], is_burst: Callable[[bytes], bool]
+    messages: list[Publish],
+    process: Callable[[list[Publish]], int],
+    is_burst: Callable[[bytes], bool],
 ) -> Iterator[Publish | list[Publish]]:
     """`process` takes the first messages of a list, and returns how many. The caller can pause after each result.
 

@@ -31,10 +31,16 @@ class TenantSubjects:
     def has(self, operation: str, subject: bytes) -> bool:
         """Whether the client uses the copy of its tenant: no line permits or forbids the subject itself."""
         access = self._client.access
-        return access is not None and subject.startswith(_PRESCRIBED) and access.decide(operation, subject).line is None
+        return (
+            access is not None
+            and subject.startswith(_PRESCRIBED)
+            and access.decide(operation, subject).line is None
+        )
 
     def subscribe(self, sub: Subscription) -> None:
-        copy = self._in_router[sub] = Subscription(self, self.space + sub.subject, sub.queue, sub.sid)
+        copy = self._in_router[sub] = Subscription(
+            self, self.space + sub.subject, sub.queue, sub.sid
+        )
         self._of_client[copy] = sub
         sub.is_active = True
         self._core.subscribe(copy)
@@ -56,8 +62,12 @@ class TenantSubjects:
     def publish(self, message: Publish, *, wants_echo: bool) -> int:
         """Like `CoreRouter.publish`."""
         exclude = None if wants_echo else self
-        return self._core.publish(self.space + message.subject, message.reply, message.header, message.payload, exclude)
+        return self._core.publish(
+            self.space + message.subject, message.reply, message.header, message.payload, exclude
+        )
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         if (own := self._of_client.get(sub)) is not None:
             self._client.receive(own, subject.removeprefix(self.space), reply, header, payload)

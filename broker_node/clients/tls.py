@@ -18,7 +18,9 @@ def server_certificates(settings: Settings) -> Renewed[ssl.SSLContext] | None:
     """
     if not settings.tls_cert:
         if settings.tls_key or settings.tls_ca or settings.tls_verify:
-            raise error("INVALID_REQUEST", reason="--tls-key, --tls-ca and --tls-verify need --tls-cert")
+            raise error(
+                "INVALID_REQUEST", reason="--tls-key, --tls-ca and --tls-verify need --tls-cert"
+            )
         return None
     if settings.tls_verify and not settings.tls_ca:
         # Without authorities, OpenSSL would accept no client; with those of the system, it would accept

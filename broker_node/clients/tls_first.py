@@ -17,14 +17,20 @@ from mq9.nats import encoder
 
 log = logging.getLogger("mq9.clients")
 
-EXPECTS_TLS_FIRST: Final = "the server expects TLS first (--tls-first): use tls://, and begin with the handshake"
+EXPECTS_TLS_FIRST: Final = (
+    "the server expects TLS first (--tls-first): use tls://, and begin with the handshake"
+)
 
 
 class TlsFirst(Prelude):
     """A socket until its handshake is done."""
 
     def __init__(
-        self, manager: ConnectionManager, context: ssl.SSLContext, timeout_s: float, make_protocol: Callable[[], asyncio.Protocol]
+        self,
+        manager: ConnectionManager,
+        context: ssl.SSLContext,
+        timeout_s: float,
+        make_protocol: Callable[[], asyncio.Protocol],
     ) -> None:
         """`make_protocol` returns what gets the decrypted bytes."""
         super().__init__(manager)
@@ -38,11 +44,17 @@ class TlsFirst(Prelude):
             async with asyncio.timeout(self._timeout_s):
                 start = await self.arrival.peek_start(self._plain, address, mismatches)
             if start[0] == TLS_HELLO[0]:
-                await self._pass_on(self._make_protocol, ssl=self._context, ssl_handshake_timeout=self._timeout_s)
+                await self._pass_on(
+                    self._make_protocol, ssl=self._context, ssl_handshake_timeout=self._timeout_s
+                )
             else:
                 mismatches.report(address, WITHOUT_TLS)
         except OSError as failure:  # also ssl.SSLError, ConnectionError and TimeoutError
-            log.info("TLS handshake failed for a client from %s: %s", address, str(failure) or type(failure).__name__)
+            log.info(
+                "TLS handshake failed for a client from %s: %s",
+                address,
+                str(failure) or type(failure).__name__,
+            )
 
 
 class NatsTlsFirst(TlsFirst):

@@ -54,14 +54,20 @@ class WebSocketConnection(asyncio.Protocol):
     """One socket that speaks WebSocket."""
 
     def __init__(
-        self, manager: ConnectionManager, connection: Connection | None = None, subprotocol: str = "", own_host: str | None = None
+        self,
+        manager: ConnectionManager,
+        connection: Connection | None = None,
+        subprotocol: str = "",
+        own_host: str | None = None,
     ) -> None:
         """The defaults are for NATS. A client must offer the `subprotocol`, if there is one."""
         self._manager = manager
         self._own_host = own_host
         subprotocols = [Subprotocol(subprotocol)] if subprotocol else None
         # No limit for a message of several frames, because the content of each frame is processed when it is complete.
-        self._frames = ServerProtocol(subprotocols=subprotocols, max_size=(None, WEBSOCKET_FRAME_BYTES_MAX), logger=_FRAME_LOG)
+        self._frames = ServerProtocol(
+            subprotocols=subprotocols, max_size=(None, WEBSOCKET_FRAME_BYTES_MAX), logger=_FRAME_LOG
+        )
         self._connection = connection or Connection(manager)
         self._connection.is_websocket = True
         self.arrival = self._connection.arrival
@@ -88,7 +94,10 @@ class WebSocketConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         # the parser of HTTP would wait for the end of a line
         if self._is_new and data.startswith(_MQTT_CONNECT):
-            log.info("a client from %s sent MQTT without WebSocket to a port for WebSocket", self._network)
+            log.info(
+                "a client from %s sent MQTT without WebSocket to a port for WebSocket",
+                self._network,
+            )
             self._raw.abort()
             return
         if self._is_lingering:
@@ -114,7 +123,11 @@ class WebSocketConnection(asyncio.Protocol):
         end_s = start_s + TURN_S
         content: list[bytes] = []
         position = 0
-        while position < len(self._input) and not self._raw.is_closing() and clock.monotonic_s() < end_s:
+        while (
+            position < len(self._input)
+            and not self._raw.is_closing()
+            and clock.monotonic_s() < end_s
+        ):
             self._read_frames(bytes(self._input[position : position + _STEP_BYTES]), content)
             position += _STEP_BYTES
         del self._input[:position]
@@ -123,7 +136,9 @@ class WebSocketConnection(asyncio.Protocol):
             # together, because each call is a turn of the session
             self._connection.data_received(b"".join(content))
         self._flush()
-        if not self._is_lingering and (self._frames.handshake_exc is not None or self._frames.close_expected()):
+        if not self._is_lingering and (
+            self._frames.handshake_exc is not None or self._frames.close_expected()
+        ):
             self._raw.close()
         if self._raw.is_closing():
             self._input.clear()
@@ -207,7 +222,9 @@ class WebSocketConnection(asyncio.Protocol):
         origin, host = (", ".join(request.headers.get_all(name)) for name in ("Origin", "Host"))
         if not origin_allowed(origin, host, self._manager.settings, self._own_host):
             log.info("rejected a web page of %s", origin)
-            self._frames.send_response(self._frames.reject(http.HTTPStatus.FORBIDDEN, "this origin is not allowed\n"))
+            self._frames.send_response(
+                self._frames.reject(http.HTTPStatus.FORBIDDEN, "this origin is not allowed\n")
+            )
             return
         self._frames.send_response(self._frames.accept(request))
         if self._frames.state is not State.OPEN:

@@ -46,7 +46,14 @@ from mq9.access.grants import has_name_prefix
 from mq9.access.lines import read_line
 from mq9.access.tenants import EXACT
 from mq9.errors import Mq9Error, error
-from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, EXACT_NAMES, LINE_COMMENTS, SIGNED_CARDS, TENANTS
+from mq9.features import (
+    ACCESS_DOCUMENT,
+    CONTENT_POLICY,
+    EXACT_NAMES,
+    LINE_COMMENTS,
+    SIGNED_CARDS,
+    TENANTS,
+)
 from mq9.settings import WILDCARDS, check_cluster, host_port
 from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
@@ -110,7 +117,9 @@ class ClusterNode:
         """Raises INVALID_REQUEST for settings, certificates and data directories that a member cannot use."""
         settings, clock = broker.settings, broker.clock
         check_cluster(settings)
-        assert isinstance(broker.core, ClusterRouter), "a member of a cluster needs its kind of core router"
+        assert isinstance(broker.core, ClusterRouter), (
+            "a member of a cluster needs its kind of core router"
+        )
         self._broker = broker
         self._events = events
         self._interest = broker.core.interest
@@ -121,26 +130,42 @@ class ClusterNode:
         self._websockets: dict[str, str] = {}
         objects = broker.objects
         storage = Storage(broker.store, lambda: objects is not None and bool(objects.problem))
-        self.session = BrokerSession(settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self, storage)
+        self.session = BrokerSession(
+            settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self, storage
+        )
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
-        self.peers = PeerLinks(settings, self._identity, clock, self, certificates=self.session.certificates)
+        self.peers = PeerLinks(
+            settings, self._identity, clock, self, certificates=self.session.certificates
+        )
         self._peer_statuses = PeerStatuses(self.session.has_meta_lease, clock)
         self._lost_links = LostLinks(settings.node_id)
         self._standstills = Standstills(clock.monotonic_s)
         self.backlogs = self._peer_statuses.backlogs
         self._reported = broker.lag_reporter.backlog  # the latest one that the other brokers know
-        self.isolation = IsolationDetector(self.session, self._peer_statuses, clock, events.on_isolation_changed)
+        self.isolation = IsolationDetector(
+            self.session, self._peer_statuses, clock, events.on_isolation_changed
+        )
         self.readiness = Readiness(self.session, clock)
         self._shortages = Shortages(self.session, clock)
         self._coordinator = DiscoveryCoordinator(broker.registry, self, clock, broker.hooks)
-        self.router = MailboxRouter(broker, self, self._coordinator, self._change_access, self._on_router_closed)
+        self.router = MailboxRouter(
+            broker, self, self._coordinator, self._change_access, self._on_router_closed
+        )
         self._audit_relay = audit_relay.AuditRelay(self, self.router, broker.hooks)
         self.router.internal_handlers[audit_relay.ADD] = self._audit_relay.on_request
-        self.replicator = Replicator(broker.store, broker.commit, clock, self.session, self.router.partitions_here)
-        self._hand_overs = HandOvers(self.session, self.replicator, self.router.partitions_here.get, clock)
+        self.replicator = Replicator(
+            broker.store, broker.commit, clock, self.session, self.router.partitions_here
+        )
+        self._hand_overs = HandOvers(
+            self.session, self.replicator, self.router.partitions_here.get, clock
+        )
         store = broker.store
-        self._pauses = Pauses(store, broker.commit, clock, broker.hooks.call_later) if isinstance(store, LmdbStore) else None
+        self._pauses = (
+            Pauses(store, broker.commit, clock, broker.hooks.call_later)
+            if isinstance(store, LmdbStore)
+            else None
+        )
         # In this order within a batch.
         self._handlers: dict[str, Handler] = {
             "standings": self._on_standings,
@@ -159,11 +184,15 @@ class ClusterNode:
         self._handlers["forwards"] = self._on_forwards
         # these must not overtake the requests of their clients
         for name in ("gone", "subs", "credits"):
-            self._handlers[name] = partial(self._backlog.add, partial(self._unless_closed, self._handlers[name]))
+            self._handlers[name] = partial(
+                self._backlog.add, partial(self._unless_closed, self._handlers[name])
+            )
 
     # --- Life -----------------------------------------------------------------------------------------------------
 
-    async def start(self, client_port: int, peer_connections_max: int, wait: StartWait, *, ws_port: int = 0) -> None:
+    async def start(
+        self, client_port: int, peer_connections_max: int, wait: StartWait, *, ws_port: int = 0
+    ) -> None:
         """Join the cluster. Raises OSError or an Mq9Error; then no connection stays open."""
         settings = self._broker.settings
         try:
@@ -175,7 +204,9 @@ class ClusterNode:
             client_address = settings.client_advertise or host_port(host, client_port)
             if ws_port:
                 ws_host = client_address.rpartition(":")[0].strip("[]")
-                self._peer_statuses.websocket_address = settings.ws_advertise or host_port(ws_host, ws_port)
+                self._peer_statuses.websocket_address = settings.ws_advertise or host_port(
+                    ws_host, ws_port
+                )
             await self.session.start(peer_address, client_address, wait)
             disk_identity.join(self._broker.store, self.session.cluster_id)
             self._peer_statuses.moment = disk_identity.take_moment(self._broker.store)
@@ -188,7 +219,9 @@ class ClusterNode:
             self._broker.audit.relay = self._audit_relay.add
         # Before this point the store must not change: the directory may belong to another cluster.
         self._is_started = True
-        self.on_view_changed(meta.Delta(rev=self.session.rev, full=True, slots=self.session.slots.values()))
+        self.on_view_changed(
+            meta.Delta(rev=self.session.rev, full=True, slots=self.session.slots.values())
+        )
         self.on_lease_changed(self.session.lease_lasts())
         self._standstills.start()
         self._hand_overs.start()
@@ -258,8 +291,12 @@ class ClusterNode:
     def _is_unsettled(self) -> bool:
         partitions = self.router.partitions()
         is_staged = bool(self.replicator.staged_bytes) or self._audit_relay.is_busy
-        is_moving = self.has_place_for_clients() and any(each.has_moving_clients() for each in partitions)
-        return is_staged or is_moving or any(each.push_dispatcher.is_waiting() for each in partitions)
+        is_moving = self.has_place_for_clients() and any(
+            each.has_moving_clients() for each in partitions
+        )
+        return (
+            is_staged or is_moving or any(each.push_dispatcher.is_waiting() for each in partitions)
+        )
 
     def _tick(self) -> None:
         self._ticking = self._broker.hooks.call_later(TICK_S, self._tick)
@@ -277,9 +314,15 @@ class ClusterNode:
     def _watch_failures(self) -> None:
         """Exchange what this broker knows of lost links and of standstills."""
         session, statuses, standstill = self.session, self._peer_statuses, self._standstills.share()
-        session.set_lost_brokers(self._lost_links.tick(session.incarnation, session.brokers.values(), statuses.received))
+        session.set_lost_brokers(
+            self._lost_links.tick(session.incarnation, session.brokers.values(), statuses.received)
+        )
         statuses.update(standstill)
-        storing = {name: share for name, share in statuses.standstills().items() if self.replicator.is_storing(name)}
+        storing = {
+            name: share
+            for name, share in statuses.standstills().items()
+            if self.replicator.is_storing(name)
+        }
         self.replicator.slow_brokers.standstills = storing | {self.node: standstill}
         self.isolation.update()
 
@@ -324,9 +367,16 @@ class ClusterNode:
 
     def _update_websockets(self) -> None:
         """Other brokers tell their addresses for WebSocket clients when a link opens, so later than they join the cluster."""
-        by_name = {**self._peer_statuses.websocket_addresses(), self.node: self._peer_statuses.websocket_address}
+        by_name = {
+            **self._peer_statuses.websocket_addresses(),
+            self.node: self._peer_statuses.websocket_address,
+        }
         brokers = self.session.brokers
-        addresses = {brokers[name].client_address: address for name, address in by_name.items() if address and name in brokers}
+        addresses = {
+            brokers[name].client_address: address
+            for name, address in by_name.items()
+            if address and name in brokers
+        }
         if addresses != self._websockets:
             self._websockets = addresses
             self._events.on_websockets_changed(addresses)
@@ -337,7 +387,10 @@ class ClusterNode:
         try:
             self._broker.access.load(config.access or None if config is not None else None)
         except Mq9Error as failure:
-            log.warning("the access document of the cluster is not valid, the previous one stays in force: %s", failure.text)
+            log.warning(
+                "the access document of the cluster is not valid, the previous one stays in force: %s",
+                failure.text,
+            )
 
     def _change_access(self, document: str, previous: bytes, done: Done) -> None:
         stored = self.session.config.access if self.session.config is not None else ""
@@ -353,7 +406,13 @@ class ClusterNode:
         """What this broker sends first on every link. Without an incarnation no link is opened or accepted."""
         cluster_id = self.session.cluster_id
         incarnation = self.session.incarnation if cluster_id else 0
-        return PeerHello(node=self.node, incarnation=incarnation, cluster_id=cluster_id, version=VERSION, min_version=VERSION_MIN)
+        return PeerHello(
+            node=self.node,
+            incarnation=incarnation,
+            cluster_id=cluster_id,
+            version=VERSION,
+            min_version=VERSION_MIN,
+        )
 
     def on_batch(self, link: Link, batch: PeerBatch) -> None:
         """Another broker sent messages."""
@@ -366,7 +425,9 @@ class ClusterNode:
                 handle(link, fields[name])
 
     def _on_forwards(self, link: Link, forwards: Iterable[bytes]) -> None:
-        self._backlog.add(self._run_forwards, link, [row for each in forwards for row in read_forwards(each)])
+        self._backlog.add(
+            self._run_forwards, link, [row for each in forwards for row in read_forwards(each)]
+        )
 
     def _run_forwards(self, link: Link, rows: Iterable[Forward]) -> None:
         if self._is_closed:
@@ -476,7 +537,10 @@ class ClusterNode:
 
     def advertised(self, field: str) -> Mapping[str, str]:
         """These addresses of all brokers that have one, by name."""
-        return {**self._peer_statuses.addresses_in(field), self.node: self._peer_statuses.addresses[field]}
+        return {
+            **self._peer_statuses.addresses_in(field),
+            self.node: self._peer_statuses.addresses[field],
+        }
 
     # --- Monitoring -----------------------------------------------------------------------------------------------
 
@@ -487,11 +551,15 @@ class ClusterNode:
     def health(self) -> str:
         """The reason why this broker does not serve its slots; empty if it does."""
         if self.session.failure is not None:
-            return f"this broker is not a member of the cluster any more: {self.session.failure.text}"
+            return (
+                f"this broker is not a member of the cluster any more: {self.session.failure.text}"
+            )
         if self.session.view_check.problem:
             return self.session.view_check.problem
         if not self.session.lease_lasts():
-            redirected = ", and clients are sent to other brokers" if self.isolation.is_isolated else ""
+            redirected = (
+                ", and clients are sent to other brokers" if self.isolation.is_isolated else ""
+            )
             return f"the lease has ended: the meta service is out of reach, or has ended the session{redirected}"
         if self.isolation.is_isolated:
             return "this broker reaches too few other brokers, and clients are sent to them"
@@ -532,7 +600,9 @@ class ClusterNode:
             "shards_led": len(replicator.leaders),
             "slots_led": sum(len(leader.shard) for leader in replicator.leaders.values()),
             "slots_served": len(self.router.partitions_here.slots),
-            "slots_followed": sum(len(follower.log.shard) for follower in replicator.followers.values()),
+            "slots_followed": sum(
+                len(follower.log.shard) for follower in replicator.followers.values()
+            ),
             "copied_bytes": replicator.copied_bytes,
             "slow_brokers": sorted(replicator.slow_brokers.names),
             **self.router.stats(),

@@ -62,7 +62,9 @@ class PartitionEvents(Protocol):
     def on_public_change(self, mailbox: dict[str, object], event: str) -> None:
         """A public mailbox of this broker was created or has expired."""
 
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def request_slot(
+        self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         """Send a request to the leader of another slot."""
 
 
@@ -99,7 +101,12 @@ class ServedPartitions:
         on_damaged = partial(self.on_damaged, slot)
         try:
             partition = Partition(
-                self._host, self._broker.store, leader.commit, self._broker.extensions, shard=shard, slots=self._view.slots
+                self._host,
+                self._broker.store,
+                leader.commit,
+                self._broker.extensions,
+                shard=shard,
+                slots=self._view.slots,
             )
         except StorageError as failure:
             on_damaged(failure)
@@ -190,5 +197,7 @@ class ServedPartitions:
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         self._broker.agents.find_mailbox_owner(address, done)
 
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def request_slot(
+        self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         self._events.request_slot(slot, subject, body, done)

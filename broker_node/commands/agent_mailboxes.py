@@ -51,17 +51,26 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
 
     def on_unknown() -> None:
         """After MAILBOX_NOT_FOUND, the sender would drop its message. With MQTT 3.1.1, it would even get a confirmation."""
-        reject(error("UNAVAILABLE", reason="the mailbox does not exist, but some agents are out of reach and may own it, retry"))
+        reject(
+            error(
+                "UNAVAILABLE",
+                reason="the mailbox does not exist, but some agents are out of reach and may own it, retry",
+            )
+        )
 
     is_send = request.command.name == "MSG.SEND"
     try:
-        request.broker.agents.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner, on_unknown if is_send else None)
+        request.broker.agents.find_mailbox_owner(
+            address.decode("utf-8", "replace"), on_owner, on_unknown if is_send else None
+        )
     except Mq9Error as failure:
         reject(failure)
     return True
 
 
-def find_reservation(request: Request, address: bytes, create: Callable[[bool, MailboxOwner | None], None]) -> None:
+def find_reservation(
+    request: Request, address: bytes, create: Callable[[bool, MailboxOwner | None], None]
+) -> None:
     """Call `create` with the owner of a new mailbox: the agent that has registered its address, if there is one.
 
     Its first argument says whether the address is a name, such as `support-triage`, that leads to another mailbox.
@@ -92,4 +101,6 @@ def find_reservation(request: Request, address: bytes, create: Callable[[bool, M
 def _create(partition: Partition, address: bytes, owner: MailboxOwner) -> None:
     """The command that runs next reports a failure of the commit."""
     account = Principal(owner.account) if partition.has_accounts() else NO_ACCOUNT
-    partition.mailboxes.create(address, partition.mailboxes.definition_for(owner), ignore_result, account)
+    partition.mailboxes.create(
+        address, partition.mailboxes.definition_for(owner), ignore_result, account
+    )

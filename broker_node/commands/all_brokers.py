@@ -53,7 +53,9 @@ class Agents(Protocol):
 
     def unregister(self, payload: bytes, done: Done, *, client: Registrant) -> None: ...
 
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str, visibility: Visibility) -> None:
+    def discover(
+        self, payload: bytes, owner: int, done: OnReply, account: str, visibility: Visibility
+    ) -> None:
         """Find agents of all brokers: `done(None, reply)` or `done(error, b"")`, at once or later. Raises for wrong requests.
 
         `partial` is true if some brokers did not reply. `owner` is the id of the client.
@@ -62,7 +64,9 @@ class Agents(Protocol):
     def fit(self, query: FitQuery, done: OnFit) -> None:
         """Find the agents of all brokers that can do something. `done` is called once, also with an error."""
 
-    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+    def find_mailbox_owner(
+        self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None
+    ) -> None:
         """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox.
 
         With `on_unknown`, this is called in place of `done(None)` if the agents of some slots are out of reach.

@@ -19,7 +19,12 @@ from broker_node.pubsub.client import Client
 from mq9.access.policy import Policy, describe_change
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import Clock
-from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_NETWORKS_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, GENERATED_ADDRESS_CHARS
+from mq9.limits import (
+    AUDIT_EVENTS_PER_ROW,
+    AUDIT_NETWORKS_MAX,
+    AUDIT_REFUSALS_PER_MINUTE_MAX,
+    GENERATED_ADDRESS_CHARS,
+)
 from mq9.protocol.address import HIDDEN, hide_owner_tokens
 from mq9.shares import network_of
 
@@ -30,7 +35,9 @@ _MINUTE_S: Final = 60.0
 class Audit:
     """The audit log of all partitions. So that a hostile client cannot fill it, the refusals of each network are limited."""
 
-    def __init__(self, clock: Clock, policy: Policy | None, partitions: Callable[[], Collection[Partition]]) -> None:
+    def __init__(
+        self, clock: Clock, policy: Policy | None, partitions: Callable[[], Collection[Partition]]
+    ) -> None:
         """`policy` is the access document at the start."""
         # gets all events of a broker without storage
         self.relay: Callable[[AuditEvent, Done | None], None] | None = None
@@ -56,22 +63,35 @@ class Audit:
         else:
             audit_log.add(event)
 
-    def add_refusal(self, actor: Actor, command: str, subject: bytes = b"", result: str = "FORBIDDEN") -> None:
+    def add_refusal(
+        self, actor: Actor, command: str, subject: bytes = b"", result: str = "FORBIDDEN"
+    ) -> None:
         """The broker has refused a connection, a core message or a subscription."""
-        self.add(AuditEvent(actor, command, hide_owner_tokens(visible_subject(subject)).encode(), result=result))
+        self.add(
+            AuditEvent(
+                actor, command, hide_owner_tokens(visible_subject(subject)).encode(), result=result
+            )
+        )
 
     def add_subscription(self, client: Client, subject: bytes) -> None:
         """A client of the v1 dialect gets the messages of a mailbox from now on."""
         address, token = subscribed_address(subject)
         is_secret = len(address) == GENERATED_ADDRESS_CHARS and not token  # see `name_of`
-        self.add(AuditEvent(client.actor, "MAILBOX.SUBSCRIBE", HIDDEN.encode() if is_secret else address))
+        self.add(
+            AuditEvent(client.actor, "MAILBOX.SUBSCRIBE", HIDDEN.encode() if is_secret else address)
+        )
 
     def add_access_request(self, actor: Actor, document: str, change: Done) -> None:
         """A client changes the access document, which is not in the store. So the first event is durable before the change.
 
         `change` is called then, or if the event cannot be stored. The second event is that of the request, with its result.
         """
-        event = AuditEvent(actor, "ACCESS.SET", result="REQUESTED", detail=describe_change(self._document, document))
+        event = AuditEvent(
+            actor,
+            "ACCESS.SET",
+            result="REQUESTED",
+            detail=describe_change(self._document, document),
+        )
         audit_log = self._any_log()
         if self.relay is not None:
             self.relay(event, change)
@@ -85,7 +105,11 @@ class Audit:
         """The broker uses this access document from now on, also if somebody has edited the file."""
         document = policy.text if policy is not None else ""
         if document != self._document:
-            self.add(AuditEvent(NO_ACTOR, "ACCESS.LOAD", detail=describe_change(self._document, document)))
+            self.add(
+                AuditEvent(
+                    NO_ACTOR, "ACCESS.LOAD", detail=describe_change(self._document, document)
+                )
+            )
             self._document = document
 
     def _any_log(self) -> AuditLog | None:
@@ -112,4 +136,8 @@ class Audit:
         refusals, self._refusals = self._refusals, Counter()
         for network, count in refusals.items():
             if count > AUDIT_REFUSALS_PER_MINUTE_MAX:
-                self.add(AuditEvent(Actor("", "", network), OMITTED, count=count - AUDIT_REFUSALS_PER_MINUTE_MAX))
+                self.add(
+                    AuditEvent(
+                        Actor("", "", network), OMITTED, count=count - AUDIT_REFUSALS_PER_MINUTE_MAX
+                    )
+                )

@@ -17,7 +17,9 @@ from mq9.cards.addresses import check_urls
 from mq9.limits import CARD_TEXTS_SCORED_MAX, INJECTION_CHARS_MAX
 from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, summary
 
-_A2A_FIELDS: Final = frozenset(("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "skills"))
+_A2A_FIELDS: Final = frozenset(
+    ("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "skills")
+)
 _INSTANCE_CHARS: Final = 16
 # of two texts for the model, so that a sentence is complete in one of them
 _OVERLAP_CHARS: Final = 200
@@ -64,7 +66,9 @@ def _screened_fields(body: AgentBody, *, is_report: bool) -> dict[str, Any]:
     return fields
 
 
-def _findings(request: Request, lines: list[Check], fields: dict[str, Any], place: str) -> list[Finding]:
+def _findings(
+    request: Request, lines: list[Check], fields: dict[str, Any], place: str
+) -> list[Finding]:
     """The model is slow, so it reads only a text that no pattern rejects."""
     text = msgspec.json.encode(fields) if lines else b""
     findings = [finding for check in lines for finding in check.find_in_text(text, place)]
@@ -74,7 +78,9 @@ def _findings(request: Request, lines: list[Check], fields: dict[str, Any], plac
     return findings + _scores(request, for_model, fields, place)
 
 
-def _scores(request: Request, lines: list[Check], fields: dict[str, Any], place: str) -> list[Finding]:
+def _scores(
+    request: Request, lines: list[Check], fields: dict[str, Any], place: str
+) -> list[Finding]:
     """The findings of the model."""
     if not lines:
         return []

@@ -37,7 +37,9 @@ def count_clean(checks: Checks, requests: RequestBurst, burst: list[Publish]) ->
             subject = message.subject
             check = checks.line_for(route(subject).argument)
             check = check if check is not None and check.unless.isdisjoint(grantees) else None
-        if check is not None and (INJECTION in check.actions or check.find(message.header, message.payload)):
+        if check is not None and (
+            INJECTION in check.actions or check.find(message.header, message.payload)
+        ):
             return count
     return len(burst)
 
@@ -66,7 +68,11 @@ def screen_snapshot(request: Request, mailbox: Mailbox, link: Link, name: str = 
     if not lines_for(request, mailbox.address):
         return
     snapshot = request.partition.mailboxes.large_objects.content(mailbox.backend, link)
-    size = len(snapshot) if len(snapshot) > PAYLOAD_BYTES_HARD_MAX or is_sealed_value(snapshot) else POLICY_SEARCH_BYTES_MAX
+    size = (
+        len(snapshot)
+        if len(snapshot) > PAYLOAD_BYTES_HARD_MAX or is_sealed_value(snapshot)
+        else POLICY_SEARCH_BYTES_MAX
+    )
     for start in range(0, max(len(snapshot) - _OVERLAP_CHARS, 1), max(size - _OVERLAP_CHARS, 1)):
         screen_values(request, mailbox, **{name: snapshot[start : start + size]})
 
@@ -79,7 +85,11 @@ def screen_result(request: Request, mailbox: Mailbox, result: bytes, beginning: 
     findings = [
         finding._replace(place="the result")
         for check in (lines_for(request, mailbox.address) if beginning else ())
-        for finding in (check.find_in_text(beginning, "", is_sealed=True) if is_sealed else check.find(b"", beginning))
+        for finding in (
+            check.find_in_text(beginning, "", is_sealed=True)
+            if is_sealed
+            else check.find(b"", beginning)
+        )
         if finding.kind not in ("any", "not-json")  # they do not apply to small results
     ]
     if rejected := [each for each in findings if each.action is not Action.TAG]:
@@ -91,7 +101,9 @@ def screen_continued_text(request: Request, mailbox: Mailbox, earlier: str, text
     """`screen_values` for live output. `earlier` is the end of the text before: what it contains alone is not found again."""
     findings: list[Finding] = []
     for check in lines_for(request, mailbox.address) if text else ():
-        known = {each.kind: each.number for each in check.find_in_text(earlier.encode(), "the part")}
+        known = {
+            each.kind: each.number for each in check.find_in_text(earlier.encode(), "the part")
+        }
         whole = earlier + text
         for start in range(0, max(len(whole) - _OVERLAP_CHARS, 1), _PIECE_CHARS - _OVERLAP_CHARS):
             found = check.find_in_text(whole[start : start + _PIECE_CHARS].encode(), "the part")
@@ -105,7 +117,11 @@ def screen_continued_text(request: Request, mailbox: Mailbox, earlier: str, text
 def screen_reason(request: Request, mailbox: Mailbox, reason: str) -> str:
     """The reason to store. The text of an exception can contain anything, and its worker must be able to report the failure."""
     lines = lines_for(request, mailbox.address) if reason else ()
-    findings = [finding for check in lines for finding in check.find_in_text(reason.encode(errors="replace"), "the reason")]
+    findings = [
+        finding
+        for check in lines
+        for finding in check.find_in_text(reason.encode(errors="replace"), "the reason")
+    ]
     if rejected := [each for each in findings if each.action is not Action.TAG]:
         return rejection(request, rejected).text
     record(request, findings)

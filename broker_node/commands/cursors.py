@@ -20,6 +20,10 @@ def encode_cursor(cursor: msgspec.Struct) -> str:
 def decode_cursor(after: str | None, first: Cursor) -> Cursor:
     """The cursor in `after`, or else `first`. Raises INVALID_REQUEST."""
     try:
-        return msgspec.msgpack.decode(base64.urlsafe_b64decode(after), type=type(first)) if after else first
+        return (
+            msgspec.msgpack.decode(base64.urlsafe_b64decode(after), type=type(first))
+            if after
+            else first
+        )
     except (ValueError, RecursionError, msgspec.DecodeError):
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None

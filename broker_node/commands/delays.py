@@ -49,5 +49,9 @@ def parse_move(request: Request) -> tuple[int, Done]:
     else:
         raise error("INVALID_REQUEST", reason="either delay or at is needed")
     if not 0 <= wait_ms <= DELAY_S_MAX * 1000:
-        raise error("INVALID_REQUEST", reason=f"the new time must be 0 to {DELAY_S_MAX} seconds from now")
-    return now_ms + wait_ms, partial(request.finish, reply=success(due_ms=shown_ms(clock, now_ms + wait_ms)))
+        raise error(
+            "INVALID_REQUEST", reason=f"the new time must be 0 to {DELAY_S_MAX} seconds from now"
+        )
+    return now_ms + wait_ms, partial(
+        request.finish, reply=success(due_ms=shown_ms(clock, now_ms + wait_ms))
+    )

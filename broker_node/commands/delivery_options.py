@@ -28,7 +28,12 @@ _RANGES: Final = {
 
 
 def with_options(
-    definition: Definition, request: Request, body: DeliveryOptions, address: bytes, *, is_owner: bool
+    definition: Definition,
+    request: Request,
+    body: DeliveryOptions,
+    address: bytes,
+    *,
+    is_owner: bool,
 ) -> Definition:
     """The definition with the options that the request contains. `is_owner`: it has the owner token. Raises an Mq9Error."""
     _check(request, body)
@@ -46,12 +51,17 @@ def with_options(
     if body.retry_delay is not None:
         changes["retry_delay_ms"] = tuple(map(milliseconds, body.retry_delay))
     if body.dead_letter is not None:
-        changes |= {"dead_letter": public_address(body.dead_letter), "author": request.author if body.dead_letter else None}
+        changes |= {
+            "dead_letter": public_address(body.dead_letter),
+            "author": request.author if body.dead_letter else None,
+        }
         changes["is_by_grant"] = not is_owner
     definition = msgspec.structs.replace(definition, **changes)
     if body.hold_key and not definition.key_limit:
         raise error("INVALID_REQUEST", reason="hold_key needs key_limit")
-    if body.dead_letter and (refusal := request.broker.access.refusal(request.author, needs_of(address, definition))):
+    if body.dead_letter and (
+        refusal := request.broker.access.refusal(request.author, needs_of(address, definition))
+    ):
         raise error("FORBIDDEN", reason=f"{refusal.reason}, which dead_letter needs")
     return definition
 
@@ -64,7 +74,9 @@ def _check(request: Request, body: DeliveryOptions) -> None:
     if body.dead_letter:
         check_address(public_address(body.dead_letter).encode(), request.partition.settings.naming)
     delays = body.retry_delay or []
-    if len(delays) > limits.RETRY_DELAYS_MAX or not all(0 <= delay <= limits.DELAY_S_MAX for delay in delays):
+    if len(delays) > limits.RETRY_DELAYS_MAX or not all(
+        0 <= delay <= limits.DELAY_S_MAX for delay in delays
+    ):
         reason = f"retry_delay must be up to {limits.RETRY_DELAYS_MAX} numbers of 0 to {limits.DELAY_S_MAX} seconds"
         raise error("INVALID_REQUEST", reason=reason)
     if body.key_limit or body.rate_limit or body.overtake_limit:

@@ -24,7 +24,9 @@ FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
 FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."
 # the header of a reply with a list of `Fetched` in MessagePack. An error has none
 FOUND: Final = b"NATS/1.0 200\r\n\r\n"
-_NO_MESSAGE: Final = StoredMessage(create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b"")
+_NO_MESSAGE: Final = StoredMessage(
+    create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b""
+)
 
 
 class FeedFetch(msgspec.Struct, omit_defaults=True):
@@ -94,7 +96,13 @@ def log_lease(request: Request, messages: list[Fetched]) -> None:
         request.event = None
 
 
-def _on_fetched(request: Request, body: FeedFetch, mailbox: Mailbox, failure: Mq9Error | None, messages: list[Fetched]) -> None:
+def _on_fetched(
+    request: Request,
+    body: FeedFetch,
+    mailbox: Mailbox,
+    failure: Mq9Error | None,
+    messages: list[Fetched],
+) -> None:
     if mailbox.rules is not None:
         mailbox.rules.on_room(request.client.id, body.feed, body.room - len(messages))
     if failure is not None:

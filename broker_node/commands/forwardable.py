@@ -72,13 +72,17 @@ class NullClient:
         self.account = NO_ACCOUNT
         self.presence = DISCONNECTED
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Messages are dropped."""
 
     def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
         """Replies are dropped."""
 
-    def reply_with_messages(self, subject: bytes, messages: list[Fetched], fence: str, done: bytes = b"") -> int:
+    def reply_with_messages(
+        self, subject: bytes, messages: list[Fetched], fence: str, done: bytes = b""
+    ) -> int:
         """The same."""
         return 0
 
@@ -130,7 +134,11 @@ class InternalRequest:
     is_repeatable = True
 
     def __init__(
-        self, subject: bytes, payload: bytes, done: Callable[[Mq9Error | None, bytes], None], slot: int = NO_SLOT
+        self,
+        subject: bytes,
+        payload: bytes,
+        done: Callable[[Mq9Error | None, bytes], None],
+        slot: int = NO_SLOT,
     ) -> None:
         self.client: Client = NullClient()
         self.subject = subject

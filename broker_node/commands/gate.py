@@ -45,11 +45,26 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
     if access is not None:
         if not is_known:
             _check_command(request, access)
-        if request.header and request.command.permission is Permission.SEND and needs_grants(request.header):
-            address, route = address_in(request.command.scope, request.argument), request.broker.route(request.subject)
-            check_send(access, address, request.header, len(request.payload), is_owner=bool(route.owner_hash))
+        if (
+            request.header
+            and request.command.permission is Permission.SEND
+            and needs_grants(request.header)
+        ):
+            address, route = (
+                address_in(request.command.scope, request.argument),
+                request.broker.route(request.subject),
+            )
+            check_send(
+                access,
+                address,
+                request.header,
+                len(request.payload),
+                is_owner=bool(route.owner_hash),
+            )
         # JSON can contain the name of the field with escapes.
-        if request.command.has_sends and (b'"sends"' in request.payload or b"\\" in request.payload):
+        if request.command.has_sends and (
+            b'"sends"' in request.payload or b"\\" in request.payload
+        ):
             _check_sends(request, access)
     request.is_authorized = True
 
@@ -58,15 +73,25 @@ def _check_sends(request: Request, access: ClientAccess) -> None:
     """The leader checks an item for a capability when it has chosen the mailbox: see routing/items.py."""
     for item in decode(sends_decoder, request.payload).sends or ():
         if not is_for_capability(item):
-            check_item(access, split_token(item.to.encode())[0], headers_block(item.headers), payload_bytes(item))
+            check_item(
+                access,
+                split_token(item.to.encode())[0],
+                headers_block(item.headers),
+                payload_bytes(item),
+            )
         elif request.broker.feature_level < ROUTING:
-            raise error("UNAVAILABLE", reason="subtasks and `sends` for a capability need the newest release on all brokers")
+            raise error(
+                "UNAVAILABLE",
+                reason="subtasks and `sends` for a capability need the newest release on all brokers",
+            )
 
 
 def authorize_message(request: Request, address: bytes) -> None:
     """Raise FORBIDDEN if the client may not send the message of the request to this mailbox."""
     if request.client.access is not None:
-        request.client.access.check_message(address, len(request.payload), priority_in(request.header))
+        request.client.access.check_message(
+            address, len(request.payload), priority_in(request.header)
+        )
 
 
 def _check_command(request: Request, access: ClientAccess) -> None:
@@ -94,20 +119,26 @@ def _check_object(request: Request, access: ClientAccess, needed: Permission) ->
     is_permitted, granted = decision.is_permitted, needed
     # only its handler knows the size of the whole file
     if decision.is_conditional and command.name != "OBJECT.PUT":
-        is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
+        is_permitted = access.is_message_permitted(
+            decision, len(request.payload), _priority(request)
+        )
     if not is_permitted and command.is_for_receivers:
         granted = Permission.RECEIVE
         is_permitted = access.decide(granted, where, is_owner=is_owner).is_permitted
     if not is_permitted:
         raise access.forbidden(needed, where)
     if command.is_long_poll:
-        request.may_reply = partial(_is_still_permitted, request.client, granted, where, is_owner=is_owner)
+        request.may_reply = partial(
+            _is_still_permitted, request.client, granted, where, is_owner=is_owner
+        )
     request.owner_hash = request.owner_hash or None  # a grant replaces the owner token
     if command.scope is Scope.AGENT:
         _check_level(request)
         request.owner_hash = None if _manages_mailbox(request, access) else b""
     if _is_final(decision) and _is_reusable(command):
-        access.remember(request.subject, Route(request.subject, command, request.argument, request.owner_hash))
+        access.remember(
+            request.subject, Route(request.subject, command, request.argument, request.owner_hash)
+        )
 
 
 def _is_reusable(command: Command) -> bool:
@@ -121,7 +152,11 @@ def _is_reusable(command: Command) -> bool:
 def remember_sends(access: ClientAccess, route: Route) -> None:
     """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `authorize` decides."""
     decision = access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash))
-    if decision.is_permitted and _is_final(decision) and not route.argument.startswith(HIDDEN_PREFIX):
+    if (
+        decision.is_permitted
+        and _is_final(decision)
+        and not route.argument.startswith(HIDDEN_PREFIX)
+    ):
         access.remember(route.subject, route)
 
 
@@ -132,27 +167,41 @@ def _is_final(decision: Decision) -> bool:
 
 def _priority(request: Request) -> str:
     """The priority of the message that the request sends. That of a v1 subject counts more than the header."""
-    word = request.argument.rpartition(b".")[2] if request.command.scope is Scope.ADDRESS_AND_PRIORITY else b""
+    word = (
+        request.argument.rpartition(b".")[2]
+        if request.command.scope is Scope.ADDRESS_AND_PRIORITY
+        else b""
+    )
     return NAMES[tier_of(word)] if word in WORDS else priority_in(request.header)
 
 
-def _is_still_permitted(client: Client, permission: Permission, where: bytes, *, is_owner: bool) -> bool:
+def _is_still_permitted(
+    client: Client, permission: Permission, where: bytes, *, is_owner: bool
+) -> bool:
     """The access document may have changed since the request arrived."""
-    return client.access is None or client.access.decide(permission, where, is_owner=is_owner).is_permitted
+    return (
+        client.access is None
+        or client.access.decide(permission, where, is_owner=is_owner).is_permitted
+    )
 
 
 def _object(request: Request) -> bytes:
     """What the command addresses, as grants name it."""
     command = request.command
     if command.scope is Scope.AGENT:
-        return b"%b.%b" % (command.grant_object, parse_agent(request.payload, name_only=True).name.encode())
+        return b"%b.%b" % (
+            command.grant_object,
+            parse_agent(request.payload, name_only=True).name.encode(),
+        )
     return command.grant_object or address_in(command.scope, request.argument)
 
 
 def _check_create(request: Request, access: ClientAccess) -> None:
     """Check a CREATE. delivery_options.py decides about its dead letters."""
     body = decode(create_decoder, request.payload)
-    where = request.command.grant_object if body.name is None else public_address(body.name).encode()
+    where = (
+        request.command.grant_object if body.name is None else public_address(body.name).encode()
+    )
     if access.decide(Permission.MANAGE, where).is_permitted:
         request.owner_hash = None  # a grant replaces the owner token
     elif not (body.name and body.agent and _is_own_address(access, where.decode(), body.agent)):
@@ -161,14 +210,19 @@ def _check_create(request: Request, access: ClientAccess) -> None:
 
 def _check_level(request: Request) -> None:
     """Restricted fields must not reach an older leader, which would show them to everybody."""
-    if request.broker.feature_level < RESTRICTED_FIELDS and RESTRICTED in parse_agent(request.payload, name_only=True).fields:
+    if (
+        request.broker.feature_level < RESTRICTED_FIELDS
+        and RESTRICTED in parse_agent(request.payload, name_only=True).fields
+    ):
         raise error("UNAVAILABLE", reason=f"{RESTRICTED} needs an upgrade of all brokers")
 
 
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:
     """Whether a grant for the mailbox of an agent replaces the owner token."""
     try:
-        address = parse_agent(request.payload, names=names_of(request)).address(request.broker.settings.naming)
+        address = parse_agent(request.payload, names=names_of(request)).address(
+            request.broker.settings.naming
+        )
     except Mq9Error:
         return False  # the handler rejects the request, or needs no address
     return access.decide(Permission.MANAGE, address.encode()).is_permitted
@@ -179,4 +233,7 @@ def _is_own_address(access: ClientAccess, address: str, agent: str) -> bool:
 
     Nobody else would choose such an address. Other addresses can be names that other users have chosen.
     """
-    return address == hashed_address(agent) and access.decide(Permission.MANAGE, b"$agents." + agent.encode()).is_permitted
+    return (
+        address == hashed_address(agent)
+        and access.decide(Permission.MANAGE, b"$agents." + agent.encode()).is_permitted
+    )

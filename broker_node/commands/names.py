@@ -40,7 +40,9 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     if mailbox is None:
         return Uses(registered=registered, held=held)
     definition = mailbox.definition
-    is_implicit = definition.is_provisional or definition.is_agent_name or definition.is_for_dead_letters
+    is_implicit = (
+        definition.is_provisional or definition.is_agent_name or definition.is_for_dead_letters
+    )
     return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered, held)
 
 
@@ -50,7 +52,10 @@ def _existed_at(mailbox: Uses, time_ms: int) -> bool:
 
 
 def _if_still_held(
-    broker: Broker, name: Uses, done: Callable[[list[tuple[int, str]]], None], fail: Callable[[Mq9Error], None]
+    broker: Broker,
+    name: Uses,
+    done: Callable[[list[tuple[int, str]]], None],
+    fail: Callable[[Mq9Error], None],
 ) -> None:
     """`done` gets the claim of a stopped agent, if its mailbox still exists."""
     if name.held is None:
@@ -89,7 +94,13 @@ def release_unused_names(broker: Broker) -> None:
             release_if_unused(broker, hold, ignore_result)
 
 
-def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None], prefix: str = "") -> None:
+def resolve(
+    broker: Broker,
+    name: str,
+    done: Callable[[str], None],
+    fail: Callable[[Mq9Error], None],
+    prefix: str = "",
+) -> None:
     """`done` gets the address; empty if there is none. A mailbox that a client has created with this address wins.
 
     Otherwise the oldest claim does, so that no later client can divert the mail. The hash is without the `prefix` of a tenant.
@@ -116,7 +127,9 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
         if isinstance(uses, Mq9Error):
             fail(uses)
             return
-        if uses.order is not None and (uses.agent == clean_name(name) or not (uses.agent or is_in_other_tenant)):
+        if uses.order is not None and (
+            uses.agent == clean_name(name) or not (uses.agent or is_in_other_tenant)
+        ):
             claims.append((uses.order, hashed))
         if claims:
             broker.cluster.agents.find_mailbox_owner(name, on_reservation)

@@ -41,18 +41,32 @@ def admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
     ):
         offer.is_exempt = True
         return admit(mailboxes, offer)
-    request_id, done = request.request_id(), partial(request.finish, reply=_QUARANTINED_V1 if request.is_v1 else _QUARANTINED)
-    if request_id and writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: done(failure)):
+    request_id, done = (
+        request.request_id(),
+        partial(request.finish, reply=_QUARANTINED_V1 if request.is_v1 else _QUARANTINED),
+    )
+    if request_id and writer.reply_if_duplicate(
+        mailbox, request_id, lambda failure, *_: done(failure)
+    ):
         return None
     message = admit(mailboxes, offer)
     if not message.is_held:
         return message
-    commit = partial(partition.sends.commit_with, mailbox, (message.transfer(),), request_id, mailbox.backend.commit.then, done)
+    commit = partial(
+        partition.sends.commit_with,
+        mailbox,
+        (message.transfer(),),
+        request_id,
+        mailbox.backend.commit.then,
+        done,
+    )
     _create_quarantines(request, mailbox, [message], commit)
     return None
 
 
-def admit_then(request: Sender, offers: Sequence[Offer], then: Callable[[list[NewMessage]], None]) -> None:
+def admit_then(
+    request: Sender, offers: Sequence[Offer], then: Callable[[list[NewMessage]], None]
+) -> None:
     """Call `then` with the result of `admit_all`, at once or when the quarantine exists."""
     mailboxes, mailbox = request.partition.mailboxes, offers[0].source
     if mailboxes.access.checks is None:
@@ -65,13 +79,17 @@ def admit_then(request: Sender, offers: Sequence[Offer], then: Callable[[list[Ne
     _create_quarantines(request, mailbox, messages, partial(then, messages))
 
 
-def _create_quarantines(request: Sender, mailbox: Mailbox, messages: Sequence[NewMessage], then: Callable[[], None]) -> None:
+def _create_quarantines(
+    request: Sender, mailbox: Mailbox, messages: Sequence[NewMessage], then: Callable[[], None]
+) -> None:
     """Like the mailbox for dead letters, a quarantine exists from its first message on, and a CREATE can define it later."""
     addresses = dict.fromkeys(each.address for each in messages if each.is_held)
     if not addresses:
         then()
         return
-    definition = Definition(0, request.partition.clock.wall_ms(), desc="quarantine", is_provisional=True)
+    definition = Definition(
+        0, request.partition.clock.wall_ms(), desc="quarantine", is_provisional=True
+    )
 
     def on_created(failure: Mq9Error | None) -> None:
         if failure is None:
@@ -79,4 +97,6 @@ def _create_quarantines(request: Sender, mailbox: Mailbox, messages: Sequence[Ne
         else:
             request.fail(failure)
 
-    request.partition.transfers.check(mailbox, addresses, on_created, missing=definition, account=messages[0].account)
+    request.partition.transfers.check(
+        mailbox, addresses, on_created, missing=definition, account=messages[0].account
+    )

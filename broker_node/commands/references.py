@@ -75,13 +75,21 @@ def parse_named(request: Request, value: bytes) -> Named:
 def _full_address(request: Request, address: bytes, link: Link) -> bytes:
     """The references of a tenant lack its prefix. Other users could name another object so than the content policy has read."""
     access = request.broker.access.access_of_author(request.author)
-    if access is not None and (names := request.broker.access.names_of(access.tenant)).is_exact and b"@" not in address:
+    if (
+        access is not None
+        and (names := request.broker.access.names_of(access.tenant)).is_exact
+        and b"@" not in address
+    ):
         return names.full(address.decode()).encode()
     name, _, short = link.address.partition(b".")
     if short != address:
         return address
-    is_short = access is None or access.author.name == OPERATOR_NAME or access.tenant.encode() == name
-    full = request.broker.access.names_of(name.decode(errors="replace")).full(short.decode(errors="replace"))
+    is_short = (
+        access is None or access.author.name == OPERATOR_NAME or access.tenant.encode() == name
+    )
+    full = request.broker.access.names_of(name.decode(errors="replace")).full(
+        short.decode(errors="replace")
+    )
     return full.encode() if is_short else address
 
 
@@ -93,12 +101,16 @@ def _check_reference(request: Request, named: Named, link: Link, value: bytes) -
         reason = f'with mq9-object, the content is {{"$object":{{id, mailbox, size, parts, sha256}}}}: {str(failure)[:200]}'
         raise error("INVALID_REQUEST", reason=reason) from None
     names = request.broker.access.names
-    addresses = (link.address, link.address + b"@" + names.own) if names is not None else (link.address,)
+    addresses = (
+        (link.address, link.address + b"@" + names.own) if names is not None else (link.address,)
+    )
     mailbox = _full_address(request, reference.mailbox.encode(), link)
     problems = {
-        "id and parts must be those in mq9-object": (reference.id.encode(), reference.parts) != named
+        "id and parts must be those in mq9-object": (reference.id.encode(), reference.parts)
+        != named
         or named.parts != link.parts,
-        "mailbox must be the address with the object, without an owner token": mailbox not in addresses,
+        "mailbox must be the address with the object, without an owner token": mailbox
+        not in addresses,
         f"size must be {link.size}, the bytes of all parts": reference.size != link.size,
         "sha256 must have 64 digits from 0-9 and a-f": not _is_sha256(reference.sha256),
     }
@@ -118,7 +130,11 @@ def attach_upload(request: Request, offer: Offer) -> bool:
     """Give a prepared SEND its object. False: the SEND is a repetition. Raises an Mq9Error."""
     mailbox, options = offer.source, offer.options
     named, partition = parse_named(request, options.reference), request.partition
-    if options.task_group and partition.tasks.groups.find_member(mailbox, options.task_group, options.task_index) is not None:
+    if (
+        options.task_group
+        and partition.tasks.groups.find_member(mailbox, options.task_group, options.task_index)
+        is not None
+    ):
         return False
     inquiry = _inquiry(request, mailbox.address, named, options.idempotency_id)
     found = partition.transfers.find_object_here(mailbox.backend, inquiry)
@@ -127,30 +143,42 @@ def attach_upload(request: Request, offer: Offer) -> bool:
     return found.link is not None
 
 
-def _inquiry(request: Request, address: bytes, named: Named, idempotency_id: bytes) -> ObjectInquiry:
+def _inquiry(
+    request: Request, address: bytes, named: Named, idempotency_id: bytes
+) -> ObjectInquiry:
     is_searched = request.broker.access.checks is not None
-    return ObjectInquiry(address, object_digest(address, named.id), named.parts, idempotency_id, is_searched)
+    return ObjectInquiry(
+        address, object_digest(address, named.id), named.parts, idempotency_id, is_searched
+    )
 
 
-def link_of_result(request: Request, mailbox: Mailbox, task: bytes, result: bytes) -> tuple[Link | None, bytes]:
+def link_of_result(
+    request: Request, mailbox: Mailbox, task: bytes, result: bytes
+) -> tuple[Link | None, bytes]:
     """The object of a result, and its beginning for the content policy. None: it has none, or the request will change nothing."""
     named, partition = _named_for_task(request, mailbox, task), request.partition
     if named is None:
         return None, b""
     _check_caller(request, mailbox, task)
-    found = partition.transfers.find_object_here(mailbox.backend, _inquiry(request, mailbox.address, named, b""))
+    found = partition.transfers.find_object_here(
+        mailbox.backend, _inquiry(request, mailbox.address, named, b"")
+    )
     if found.link is not None and not is_sealed_value(result):
         _check_reference(request, named, found.link, result)
     return found.link, found.beginning
 
 
-def link_of_snapshot(request: Request, mailbox: Mailbox, task: bytes, snapshot: bytes) -> Link | None:
+def link_of_snapshot(
+    request: Request, mailbox: Mailbox, task: bytes, snapshot: bytes
+) -> Link | None:
     """`link_of_result` for a snapshot or a step. The reference is plain also in a sealed task: the object is sealed."""
     named = _named_for_task(request, mailbox, task)
     if named is None:
         return None
     request.partition.check_level(SNAPSHOT_OBJECTS, "snapshots that are larger than a request")
-    link = request.partition.mailboxes.large_objects.find_upload(mailbox, object_digest(mailbox.address, named.id), named.parts)
+    link = request.partition.mailboxes.large_objects.find_upload(
+        mailbox, object_digest(mailbox.address, named.id), named.parts
+    )
     if link.size > TASK_SNAPSHOT_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=link.size, limit=TASK_SNAPSHOT_BYTES_MAX)
     _check_reference(request, named, link, snapshot)
@@ -169,18 +197,28 @@ def _named_for_task(request: Request, mailbox: Mailbox, task: bytes) -> Named | 
 def _is_over(request: Request, mailbox: Mailbox, task: bytes) -> bool:
     partition = request.partition
     known, request_id = partition.tasks.store.find(mailbox, task), request.request_id()
-    return bool((known is not None and known.head.has_ended) or (request_id and partition.writer.ids.find(mailbox, request_id)))
+    return bool(
+        (known is not None and known.head.has_ended)
+        or (request_id and partition.writer.ids.find(mailbox, request_id))
+    )
 
 
 def _check_caller(request: Request, mailbox: Mailbox, task: bytes) -> None:
     known = request.partition.tasks.store.find(mailbox, task)
-    caller, names = known.head.opening.author if known is not None else None, request.broker.access.names
+    caller, names = (
+        known.head.opening.author if known is not None else None,
+        request.broker.access.names,
+    )
     if caller is not None and names is not None and caller.name.encode() in names.peers:
-        reason = "the result cannot be a file (mq9-object), because the caller is in another cluster"
+        reason = (
+            "the result cannot be a file (mq9-object), because the caller is in another cluster"
+        )
         raise error("INVALID_REQUEST", reason=reason)
 
 
-def find_object(request: Request, offer: Offer, acknowledged: int, then: Callable[[], None]) -> None:
+def find_object(
+    request: Request, offer: Offer, acknowledged: int, then: Callable[[], None]
+) -> None:
     """Give a prepared element of `sends` its object, and call `then`; or reject the request.
 
     The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message. For a capability,
@@ -189,7 +227,9 @@ def find_object(request: Request, offer: Offer, acknowledged: int, then: Callabl
     named, mailbox = parse_named(request, offer.options.reference), offer.source
     inquiry = _inquiry(request, offer.address, named, offer.options.idempotency_id)
     if offer.is_upload_in_source:
-        inquiry = msgspec.structs.replace(_inquiry(request, mailbox.address, named, b""), is_shared=True)
+        inquiry = msgspec.structs.replace(
+            _inquiry(request, mailbox.address, named, b""), is_shared=True
+        )
     link = request.partition.tasks.inputs.link_of_delivered(mailbox, acknowledged)
     if link is not None and link.digest == object_digest(link.address, named.id):
         inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link, is_shared=False)
@@ -222,7 +262,9 @@ def find_input_files(request: Request, offer: Offer, then: Callable[[], None]) -
     _find_files(request, offer.source, _parse_files(request, offer.options.files), [], on_found)
 
 
-def find_result_files(request: Request, mailbox: Mailbox, task: bytes, result: bytes, then: OnFiles) -> None:
+def find_result_files(
+    request: Request, mailbox: Mailbox, task: bytes, result: bytes, then: OnFiles
+) -> None:
     """Call `then` with the files of a result; or reject the request."""
     value = files_in(request.header)
     if not value or _is_over(request, mailbox, task):
@@ -236,7 +278,11 @@ def find_result_files(request: Request, mailbox: Mailbox, task: bytes, result: b
 
 
 def screen_with_files(
-    request: Request, mailbox: Mailbox, update: TaskUpdate, beginning: bytes, beginnings: tuple[bytes, ...]
+    request: Request,
+    mailbox: Mailbox,
+    update: TaskUpdate,
+    beginning: bytes,
+    beginnings: tuple[bytes, ...],
 ) -> None:
     """`screen_result` for a result, its object and its files."""
     if update.files:
@@ -252,10 +298,18 @@ def _check_listed(request: Request, value: bytes, links: tuple[Link, ...]) -> No
     def on_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         for name, reference in pairs:
             if name == "$object" and isinstance(reference, dict):
-                address, object_id = (str(reference.get(each)).encode(errors="replace") for each in ("mailbox", "id"))
-                addresses = {address.partition(b"@")[0], *(_full_address(request, address, link) for link in links)}
+                address, object_id = (
+                    str(reference.get(each)).encode(errors="replace") for each in ("mailbox", "id")
+                )
+                addresses = {
+                    address.partition(b"@")[0],
+                    *(_full_address(request, address, link) for link in links),
+                }
                 if digests.isdisjoint(object_digest(each, object_id) for each in addresses):
-                    raise error("INVALID_REQUEST", reason="mq9-files must name each file to which the value refers")
+                    raise error(
+                        "INVALID_REQUEST",
+                        reason="mq9-files must name each file to which the value refers",
+                    )
         return dict(pairs)
 
     # it is sealed, or longer than the policy reads; the lines can reject both
@@ -272,11 +326,21 @@ def _parse_files(request: Request, value: bytes) -> list[ObjectInquiry]:
             reason = f"needs up to {TASK_FILES_MAX} times `ID PARTS MAILBOX`, with commas between them, and no owner token"
             raise error("INVALID_HEADER", name="mq9-files", reason=reason)
         address = found[3] if names is None else found[3].removesuffix(b"@" + names.own)
-        inquiries.append(msgspec.structs.replace(_inquiry(request, address, Named(found[1], int(found[2])), b""), is_shared=True))
+        inquiries.append(
+            msgspec.structs.replace(
+                _inquiry(request, address, Named(found[1], int(found[2])), b""), is_shared=True
+            )
+        )
     return inquiries
 
 
-def _find_files(request: Request, mailbox: Mailbox, wanted: list[ObjectInquiry], found: list[ObjectReply], then: OnFiles) -> None:
+def _find_files(
+    request: Request,
+    mailbox: Mailbox,
+    wanted: list[ObjectInquiry],
+    found: list[ObjectReply],
+    then: OnFiles,
+) -> None:
     """Ask for one file after the other."""
 
     def on_found(failure: Mq9Error | None, reply: ObjectReply) -> None:
@@ -284,7 +348,9 @@ def _find_files(request: Request, mailbox: Mailbox, wanted: list[ObjectInquiry],
             if failure is not None:
                 raise failure
             if request.mailbox() is not mailbox:
-                raise error("UNAVAILABLE", reason="the mailbox has changed while the request waited; retry")
+                raise error(
+                    "UNAVAILABLE", reason="the mailbox has changed while the request waited; retry"
+                )
             _find_files(request, mailbox, wanted[1:], [*found, reply], then)
         except Mq9Error as refusal:
             request.fail(refusal)
@@ -292,4 +358,7 @@ def _find_files(request: Request, mailbox: Mailbox, wanted: list[ObjectInquiry],
     if wanted:
         request.partition.transfers.find_object(mailbox.backend, wanted[0], on_found)
     else:
-        then(tuple([each.link for each in found if each.link]), tuple([each.beginning for each in found if each.beginning]))
+        then(
+            tuple([each.link for each in found if each.link]),
+            tuple([each.beginning for each in found if each.beginning]),
+        )

@@ -34,14 +34,19 @@ def names_of(request: Request) -> Names:
 def lease_key(request: Request, lease_id: str) -> bytes:
     """What brokers store and send instead of the id of a lease. Each user has other keys. Raises INVALID_REQUEST."""
     if not AGENT_LEASE_CHARS_MIN <= len(lease_id) <= AGENT_LEASE_CHARS_MAX:
-        raise error("INVALID_REQUEST", reason=f"a lease needs {AGENT_LEASE_CHARS_MIN} to {AGENT_LEASE_CHARS_MAX} characters")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"a lease needs {AGENT_LEASE_CHARS_MIN} to {AGENT_LEASE_CHARS_MAX} characters",
+        )
     user = request.author.name if request.author is not None else ""
     return blake2s(f"{len(user)} {user}{lease_id}".encode(), digest_size=16).digest()
 
 
 def lease_fields(request: Request, body: AgentBody, client: Registrant) -> dict[str, bool]:
     """For the reply to a REGISTER or REPORT."""
-    is_leased = request.broker.registry.liveness.is_leased(body.name, label_in(body.fields, "instance"), client.lease_key)
+    is_leased = request.broker.registry.liveness.is_leased(
+        body.name, label_in(body.fields, "instance"), client.lease_key
+    )
     return {"leased": True} if is_leased else {}
 
 
@@ -53,9 +58,15 @@ def registrant_of(request: Request) -> Registrant:
         access = control.access_of_author(author)
         if access is None:
             return author is not None and author.name == OPERATOR_NAME
-        return any(access.decide(each, mailbox.encode()).is_permitted for each in (Permission.MANAGE, Permission.RECEIVE))
+        return any(
+            access.decide(each, mailbox.encode()).is_permitted
+            for each in (Permission.MANAGE, Permission.RECEIVE)
+        )
 
-    is_granted, lease_id = request.owner_hash is None, value(request.header, LEASE_HEADER).decode(errors="replace")
+    is_granted, lease_id = (
+        request.owner_hash is None,
+        value(request.header, LEASE_HEADER).decode(errors="replace"),
+    )
     return Registrant(
         presence=request.client.presence,
         account=request.account.name,

@@ -13,13 +13,18 @@ from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
 
 
-def count_same(partition: Partition, client: Client, route: Route, burst: list[Publish], failure: Mq9Error) -> int:
+def count_same(
+    partition: Partition, client: Client, route: Route, burst: list[Publish], failure: Mq9Error
+) -> int:
     """The broker has rejected the first message of `burst`. Returns how many of the next ones would get the same error.
 
     Only SENDs without options count: their errors concern no other mailbox.
     """
     rejected = burst[0]
-    if route.command.permission is not Permission.SEND or plain_idempotency_id(rejected.header) is None:
+    if (
+        route.command.permission is not Permission.SEND
+        or plain_idempotency_id(rejected.header) is None
+    ):
         return 0
     mailbox = partition.mailboxes.lookup(route.argument)
     match failure:
@@ -39,7 +44,11 @@ def count_same(partition: Partition, client: Client, route: Route, burst: list[P
             message.subject != rejected.subject
             or idempotency_id is None
             or len(message.header) + len(message.payload) < size
-            or (mailbox is not None and idempotency_id and partition.writer.ids.find(mailbox, owner + idempotency_id) is not None)
+            or (
+                mailbox is not None
+                and idempotency_id
+                and partition.writer.ids.find(mailbox, owner + idempotency_id) is not None
+            )
         ):
             return count
     return len(burst) - 1
@@ -48,4 +57,9 @@ def count_same(partition: Partition, client: Client, route: Route, burst: list[P
 def _is_never_permitted(client: Client, route: Route) -> bool:
     """Whether the client may send no message to this mailbox, whatever its size, its priority and the time since the last one."""
     access = client.access
-    return access is not None and not access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash)).is_permitted
+    return (
+        access is not None
+        and not access.decide(
+            Permission.SEND, route.argument, is_owner=bool(route.owner_hash)
+        ).is_permitted
+    )

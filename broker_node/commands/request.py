@@ -120,7 +120,9 @@ def address_in(scope: Scope, argument: bytes) -> bytes:
     name ends like that, the client appends a priority.
     """
     address, _, last = argument.rpartition(b".")
-    if scope is Scope.ADDRESS_AND_ID or (scope is Scope.ADDRESS_AND_PRIORITY and address and last in WORDS):
+    if scope is Scope.ADDRESS_AND_ID or (
+        scope is Scope.ADDRESS_AND_PRIORITY and address and last in WORDS
+    ):
         return address
     return argument
 
@@ -187,16 +189,42 @@ class Request:
     empty. `reply_to` is empty when the client wants no reply; `respond` then does nothing.
     """
 
-    __slots__ = ("argument", "author", "broker", "client", "command", "deadline_s", "event", "header", "is_authorized",
-                 "is_v1", "may_reply", "owner_hash", "partition", "payload", "reply_to", "slot", "span", "started_s",
-                 "subject")
+    __slots__ = (
+        "argument",
+        "author",
+        "broker",
+        "client",
+        "command",
+        "deadline_s",
+        "event",
+        "header",
+        "is_authorized",
+        "is_v1",
+        "may_reply",
+        "owner_hash",
+        "partition",
+        "payload",
+        "reply_to",
+        "slot",
+        "span",
+        "started_s",
+        "subject",
+    )
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
     names: Names = NO_TENANT  # on the broker of the client: see tenants.py
     header_bytes_max: ClassVar[int] = HEADERS_BYTES_MAX
     is_remote: ClassVar = False  # the client is connected to another broker
 
-    def __init__(self, broker: Broker, client: Client, route: Route, reply_to: bytes, header: bytes, payload: bytes) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        client: Client,
+        route: Route,
+        reply_to: bytes,
+        header: bytes,
+        payload: bytes,
+    ) -> None:
         self.broker = broker
         self.client = client
         access = client.access
@@ -246,11 +274,17 @@ class Request:
 
     def mailbox(self) -> Mailbox:
         """The mailbox about which the gate has decided. Raises MAILBOX_NOT_FOUND."""
-        address = self.argument if self.command.scope is Scope.ADDRESS else address_in(self.command.scope, self.argument)
+        address = (
+            self.argument
+            if self.command.scope is Scope.ADDRESS
+            else address_in(self.command.scope, self.argument)
+        )
         try:
             return self.partition.mailboxes.find(address, self.owner_hash)
         except Mq9Error:
-            is_of_session = self.owner_hash is None and self.subject.startswith(QUEUE_COMMAND_PREFIX)
+            is_of_session = self.owner_hash is None and self.subject.startswith(
+                QUEUE_COMMAND_PREFIX
+            )
             queue = self.partition.mailboxes.lookup_hidden(address) if is_of_session else None
             if queue is None:
                 raise
@@ -262,7 +296,12 @@ class Request:
         """Whether the client may receive from the mailbox of the request, whichever right has let it pass the gate."""
         if self.author is None:
             return mailbox.is_owner(self.owner_hash or b"")
-        return self.broker.access.refusal(self.author, [Need("receive", mailbox.address, bool(self.owner_hash))]) is None
+        return (
+            self.broker.access.refusal(
+                self.author, [Need("receive", mailbox.address, bool(self.owner_hash))]
+            )
+            is None
+        )
 
     def request_id(self) -> bytes:
         """The idempotency id of a request that is not a SEND; empty if it has none."""
@@ -278,7 +317,9 @@ class Request:
         """Send the reply to the client."""
         if self.may_reply is not None and not self.may_reply():
             self.may_reply = None
-            self.reply_error(error("FORBIDDEN", reason="the grant was removed while the request waited"))
+            self.reply_error(
+                error("FORBIDDEN", reason="the grant was removed while the request waited")
+            )
             return
         if self.event is not None:
             self.add_event(self.event)
@@ -350,7 +391,14 @@ class Request:
         """The reply with this error."""
         if self.is_v1:
             return dialect.error_reply(failure)
-        return msgspec.json.encode({"error": failure.text, "code": failure.code, **self.command.error_fields, **failure.fields})
+        return msgspec.json.encode(
+            {
+                "error": failure.text,
+                "code": failure.code,
+                **self.command.error_fields,
+                **failure.fields,
+            }
+        )
 
     # --- The audit log --------------------------------------------------------------------------------------------
 
@@ -358,7 +406,11 @@ class Request:
         """The event of this request. The handler adds what only it knows."""
         command, target = self.command, self.argument
         if command.scope is not Scope.ADDRESS:
-            target = self._agent_name() if command.scope is Scope.AGENT else address_in(command.scope, target)
+            target = (
+                self._agent_name()
+                if command.scope is Scope.AGENT
+                else address_in(command.scope, target)
+            )
         event = AuditEvent(self.client.actor, command.name, target, len(self.payload))
         if self.header:
             event.trace_id = trace_id_in(self.header)
@@ -405,7 +457,9 @@ class Request:
         A FETCH would lease messages to a connection whose end the leader never learns. An ACK without a fencing token refers to
         the latest reply with its message. Soon, that is the reply to another FETCH.
         """
-        return self.command.name == "MSG.FETCH" or (self.command.name == "MSG.ACK" and b'"fence"' not in self.payload)
+        return self.command.name == "MSG.FETCH" or (
+            self.command.name == "MSG.ACK" and b'"fence"' not in self.payload
+        )
 
     @property
     def is_repeatable(self) -> bool:
@@ -458,7 +512,9 @@ class RequestBurst(ABC):
         trace_ids = {trace_id_in(message.header) for message in burst if message.header} or {b""}
         if len(trace_ids) > 1:
             return 0  # each request needs an event of its own
-        self.event = AuditEvent(self.client.actor, self.route.command.name, trace_id=trace_ids.pop())
+        self.event = AuditEvent(
+            self.client.actor, self.route.command.name, trace_id=trace_ids.pop()
+        )
         return partition.audit.run(self, self._stage, partition, burst)
 
     @abstractmethod
@@ -491,7 +547,9 @@ class RequestBurst(ABC):
         """A request for each message, which can be rejected."""
         for message in burst:
             route, slot = self._target_of(message)
-            request = Request(self.broker, self.client, route, message.reply, message.header, message.payload)
+            request = Request(
+                self.broker, self.client, route, message.reply, message.header, message.payload
+            )
             request.slot, request.author, request.is_authorized = slot, self.author, True
             yield request
 

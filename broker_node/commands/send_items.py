@@ -42,5 +42,8 @@ def headers_block(headers: dict[str, str] | None) -> bytes:
         raise error("INVALID_REQUEST", reason="a header in sends contains an invalid character")
     header = "\r\n".join(["NATS/1.0", *lines, "", ""]).encode()
     if len(header) > HEADERS_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"the headers of a message in sends are longer than {HEADERS_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the headers of a message in sends are longer than {HEADERS_BYTES_MAX} bytes",
+        )
     return header

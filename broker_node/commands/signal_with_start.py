@@ -8,7 +8,12 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.commands.handlers.task_signal import TaskSignalRequest, check_content, parse_signal, stage_signal
+from broker_node.commands.handlers.task_signal import (
+    TaskSignalRequest,
+    check_content,
+    parse_signal,
+    stage_signal,
+)
 from broker_node.commands.request import Request
 from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.mailbox.tasks.notes import Signal
@@ -51,7 +56,9 @@ def send_with_signal(request: Request, message: NewMessage, signal: Signal) -> N
     request.partition.sends.send(mailbox, message, partial(on_sent, request, signal), signal=signal)
 
 
-def on_sent(request: Request, signal: Signal, failure: Mq9Error | None, fields: dict[str, Any]) -> None:
+def on_sent(
+    request: Request, signal: Signal, failure: Mq9Error | None, fields: dict[str, Any]
+) -> None:
     """A new task has the signal already. An earlier one gets it now."""
     if failure is not None or "signal" in fields:
         request.finish(failure, success(**fields))
@@ -59,7 +66,9 @@ def on_sent(request: Request, signal: Signal, failure: Mq9Error | None, fields: 
     try:
         request.partition.check_open()
         if "task" not in fields:
-            raise error("INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id")
+            raise error(
+                "INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id"
+            )
         mailbox = request.mailbox()
         with mailbox.backend.commit.atomic():
             number, _ = stage_signal(request, mailbox, fields["task"].encode(), signal)

@@ -80,47 +80,106 @@ Commands = Mapping[tuple[bytes, bytes], Command]
 # The two subject tokens after `$mq9.AI.` -> the command. Extensions add their rows: see `with_rows`.
 COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"CREATE"): Command(
-        mailbox_create.handle, _S.IN_BODY, _P.MANAGE, b"$mailboxes", dialect=_D.V2, error_fields={"mail_address": ""}
+        mailbox_create.handle,
+        _S.IN_BODY,
+        _P.MANAGE,
+        b"$mailboxes",
+        dialect=_D.V2,
+        error_fields={"mail_address": ""},
     ),
     (b"MAILBOX", b"INFO"): Command(mailbox_info.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"MAILBOX", b"UPDATE"): Command(mailbox_update.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"MAILBOX", b"LS"): Command(mailbox_ls.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
+    (b"MAILBOX", b"UPDATE"): Command(
+        mailbox_update.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS
+    ),
+    (b"MAILBOX", b"LS"): Command(
+        mailbox_ls.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS
+    ),
     # grants select its results
     (b"MAILBOX", b"MATCH"): Command(mailbox_match.handle, _S.BROKER, None, repeat=_R.ALWAYS),
     (b"MAILBOX", b"REMOVE"): Command(mailbox_remove.handle, _S.ADDRESS, _P.MANAGE),
     (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, _S.ADDRESS, _P.MANAGE),
     (b"GROUP", b"REMOVE"): Command(group_remove.handle, _S.ADDRESS, _P.RECEIVE),
     (b"MSG", b"SEND"): Command(
-        msg_send.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID, durations="send_seconds", burst=msg_send.SendBurst
+        msg_send.handle,
+        _S.ADDRESS,
+        _P.SEND,
+        repeat=_R.WITH_ID,
+        durations="send_seconds",
+        burst=msg_send.SendBurst,
     ),
     (b"MSG", b"FETCH"): Command(
-        msg_fetch.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, is_long_poll=True, durations="fetch_seconds"
+        msg_fetch.handle,
+        _S.ADDRESS,
+        _P.RECEIVE,
+        repeat=_R.ALWAYS,
+        is_long_poll=True,
+        durations="fetch_seconds",
     ),
-    (b"MSG", b"ACK"): Command(msg_ack.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True, burst=msg_ack.AckBurst),
+    (b"MSG", b"ACK"): Command(
+        msg_ack.handle,
+        _S.ADDRESS,
+        _P.RECEIVE,
+        repeat=_R.ALWAYS,
+        has_sends=True,
+        burst=msg_ack.AckBurst,
+    ),
     (b"MSG", b"DONE"): Command(msg_done.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"MSG", b"QUERY"): Command(msg_query.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
-    (b"MSG", b"DELETE"): Command(msg_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, error_fields={"deleted": False}),
+    (b"MSG", b"DELETE"): Command(
+        msg_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, error_fields={"deleted": False}
+    ),
     (b"MSG", b"CANCEL"): Command(msg_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"MSG", b"MOVE"): Command(msg_move.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"MSG", b"DELAYED"): Command(msg_delayed.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"TASK", b"GET"): Command(
-        task_get.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
+        task_get.handle,
+        _S.ADDRESS_AND_ID,
+        _P.SEND,
+        repeat=_R.ALWAYS,
+        is_for_receivers=True,
+        is_long_poll=True,
     ),
     (b"TASK", b"CANCEL"): Command(task_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
-    (b"TASK", b"UPDATE"): Command(task_update.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID, has_sends=True),
-    (b"TASK", b"EMIT"): Command(task_emit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
-    (b"TASK", b"HISTORY"): Command(task_history.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID),
-    (b"TASK", b"USAGE"): Command(task_usage.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
-    (b"TASK", b"STREAM"): Command(
-        task_stream.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
+    (b"TASK", b"UPDATE"): Command(
+        task_update.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID, has_sends=True
     ),
-    (b"TASK", b"SUBMIT"): Command(task_submit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True),
-    (b"TASK", b"TREE"): Command(task_tree.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
-    (b"TASK", b"ANSWER"): Command(task_answer.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
-    (b"TASK", b"STEPS"): Command(task_steps.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
-    (b"TASK", b"SIGNAL"): Command(task_signal.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
+    (b"TASK", b"EMIT"): Command(task_emit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
+    (b"TASK", b"HISTORY"): Command(
+        task_history.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID
+    ),
+    (b"TASK", b"USAGE"): Command(
+        task_usage.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS
+    ),
+    (b"TASK", b"STREAM"): Command(
+        task_stream.handle,
+        _S.ADDRESS_AND_ID,
+        _P.SEND,
+        repeat=_R.ALWAYS,
+        is_for_receivers=True,
+        is_long_poll=True,
+    ),
+    (b"TASK", b"SUBMIT"): Command(
+        task_submit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True
+    ),
+    (b"TASK", b"TREE"): Command(
+        task_tree.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True
+    ),
+    (b"TASK", b"ANSWER"): Command(
+        task_answer.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID
+    ),
+    (b"TASK", b"STEPS"): Command(
+        task_steps.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True
+    ),
+    (b"TASK", b"SIGNAL"): Command(
+        task_signal.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID
+    ),
     (b"TASK", b"SIGNALS"): Command(
-        task_signals.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
+        task_signals.handle,
+        _S.ADDRESS_AND_ID,
+        _P.SEND,
+        repeat=_R.ALWAYS,
+        is_for_receivers=True,
+        is_long_poll=True,
     ),
     (b"TASK", b"RETRY"): Command(task_retry.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
     (b"TASK", b"RESUME"): Command(task_resume.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
@@ -130,23 +189,42 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     # and the grant for its action
     (b"TASK", b"BULK"): Command(task_bulk.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"TASK", b"FIND"): Command(task_find.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
-    (b"TASK", b"FLOWS"): Command(task_flows.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
-    (b"TASK", b"DELETE"): Command(task_delete.handle, _S.ADDRESS_AND_ID, _P.MANAGE, repeat=_R.WITH_ID),
-    (b"TASKGROUP", b"CREATE"): Command(taskgroup_create.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID),
-    (b"TASKGROUP", b"GET"): Command(taskgroup_get.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_long_poll=True),
-    (b"TASKGROUP", b"CANCEL"): Command(taskgroup_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
+    (b"TASK", b"FLOWS"): Command(
+        task_flows.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS
+    ),
+    (b"TASK", b"DELETE"): Command(
+        task_delete.handle, _S.ADDRESS_AND_ID, _P.MANAGE, repeat=_R.WITH_ID
+    ),
+    (b"TASKGROUP", b"CREATE"): Command(
+        taskgroup_create.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID
+    ),
+    (b"TASKGROUP", b"GET"): Command(
+        taskgroup_get.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_long_poll=True
+    ),
+    (b"TASKGROUP", b"CANCEL"): Command(
+        taskgroup_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS
+    ),
     # it concerns only the own connection
     (b"WAIT", b"END"): Command(wait_end.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),
-    (b"OBJECT", b"PUT"): Command(object_put.handle, _S.ADDRESS, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
+    (b"OBJECT", b"PUT"): Command(
+        object_put.handle, _S.ADDRESS, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True
+    ),
     # the id is the permission
     (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),
-    (b"AGENT", b"REGISTER"): Command(agent_register.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
+    (b"AGENT", b"REGISTER"): Command(
+        agent_register.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS
+    ),
     (b"AGENT", b"REPORT"): Command(agent_report.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
     # leaders check each agent
     (b"AGENT", b"KEEPALIVE"): Command(agent_keepalive.handle, _S.BROKER, None, repeat=_R.ALWAYS),
     (b"AGENT", b"UNREGISTER"): Command(agent_unregister.handle, _S.AGENT, _P.MANAGE, b"$agents"),
     (b"AGENT", b"DISCOVER"): Command(
-        agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}
+        agent_discover.handle,
+        _S.BROKER,
+        _P.RECEIVE,
+        b"$agents",
+        _R.ALWAYS,
+        error_fields={"agents": [], "total": 0},
     ),
     # its result decides on the grant
     (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),
@@ -158,9 +236,15 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"TENANT", b"STATE"): Command(tenant_state.handle, _S.SLOT, _P.MANAGE, b"$access", _R.ALWAYS),
     (b"AUDIT", b"READ"): Command(audit_read.handle, _S.SLOT, _P.RECEIVE, b"$audit", _R.ALWAYS),
     # Only the v1 dialect has these.
-    (b"MAILBOX", b"MSG"): Command(mailbox_msg.handle, _S.ADDRESS_AND_PRIORITY, _P.SEND, repeat=_R.WITH_ID, dialect=_D.V1),
-    (b"MAILBOX", b"LIST"): Command(mailbox_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, dialect=_D.V1),
-    (b"MAILBOX", b"DELETE"): Command(mailbox_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, dialect=_D.V1),
+    (b"MAILBOX", b"MSG"): Command(
+        mailbox_msg.handle, _S.ADDRESS_AND_PRIORITY, _P.SEND, repeat=_R.WITH_ID, dialect=_D.V1
+    ),
+    (b"MAILBOX", b"LIST"): Command(
+        mailbox_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, dialect=_D.V1
+    ),
+    (b"MAILBOX", b"DELETE"): Command(
+        mailbox_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, dialect=_D.V1
+    ),
 }
 
 
@@ -198,7 +282,9 @@ def resolve(commands: Commands, subject: bytes) -> Route:
     """The route of a subject under `$mq9.AI.`. An unknown subject gets a command that rejects it."""
     if subject in BROKER_ONLY:
         return Route(subject, _RESERVED, b"")
-    _, _, noun, verb, argument = parts if len(parts := subject.split(b".", 4)) == 5 else (*parts, b"", b"", b"")[:5]
+    _, _, noun, verb, argument = (
+        parts if len(parts := subject.split(b".", 4)) == 5 else (*parts, b"", b"", b"")[:5]
+    )
     command = commands.get((noun, verb))
     if command is None:
         return Route(subject, _UNKNOWN, b"")

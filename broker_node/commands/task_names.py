@@ -24,7 +24,9 @@ def task_in(request: Request) -> bytes:
         return name
     msg_id = unquote_to_bytes(name).strip()
     # All users of another cluster are one user here, so they could guess the ids of each other.
-    is_searched = partition.feature_level >= TASK_LABELS and not request.subject.startswith(FROM_PEER)
+    is_searched = partition.feature_level >= TASK_LABELS and not request.subject.startswith(
+        FROM_PEER
+    )
     if is_searched and not has_owner(msg_id) and (task := _by_msg_id(request, msg_id)):
         return task
     if not is_id:
@@ -39,5 +41,8 @@ def _by_msg_id(request: Request, msg_id: bytes) -> bytes:
         return own.task
     others = tasks_of_all_users(mailbox, msg_id, _ROWS_MAX) if request.is_receiver(mailbox) else []
     if len(others) > 1:
-        raise error("INVALID_REQUEST", reason="several users have a task with this msg_id; list them, and use a task id")
+        raise error(
+            "INVALID_REQUEST",
+            reason="several users have a task with this msg_id; list them, and use a task id",
+        )
     return others[0] if others else b""

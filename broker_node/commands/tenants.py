@@ -40,7 +40,9 @@ _DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)
 # in a context; in its texts, each quotation mark has an escape
 _RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')
 _MESSAGES: Final = b'{"error":"","messages":['  # begins the reply to FETCH and QUERY
-_is_not_found: Final = re.compile(rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"').match
+_is_not_found: Final = re.compile(
+    rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"'
+).match
 # two name a partition, and the broker has written the last
 _FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")
 # In replies: the fields with addresses or names, and those that contain such fields. Others can have data of users.
@@ -72,7 +74,9 @@ class Tenant:
 
     def burst(self, messages: list[Publish]) -> list[Publish]:
         """`command` for a burst. Only if all have the same subject, the first and the last one share its object."""
-        subject = cache(self.subject) if messages[0].subject is messages[-1].subject else self.subject
+        subject = (
+            cache(self.subject) if messages[0].subject is messages[-1].subject else self.subject
+        )
         return [self._command(each, subject(each.subject)) for each in messages]
 
     def request(self, broker: Broker, client: Client, route: Route, *message: bytes) -> Request:
@@ -100,7 +104,9 @@ class Tenant:
         if translate is not None:
             with suppress(msgspec.MsgspecError, UnicodeError):
                 fields = _objects.decode(shallow(payload.strip() or b"{}"))
-                if changes := {name: value for name, value in translate(self, fields).items() if value}:
+                if changes := {
+                    name: value for name, value in translate(self, fields).items() if value
+                }:
                     payload = _encode(fields | changes)
                 if translate is Tenant.in_agent and self._needs_address(fields):
                     header = with_lines(header, f"{PREFIXED}: true\r\n".encode())
@@ -125,10 +131,19 @@ class Tenant:
         if not self.names.is_exact:
             return header, payload
         if header:  # of a streamed FETCH, unless JetStream has replied
-            return self._short_header(header) if b"\r\nmq9-create-time: " in header else header, payload
+            return self._short_header(
+                header
+            ) if b"\r\nmq9-create-time: " in header else header, payload
         if payload.startswith(_MESSAGES) and self.prefix.encode() in payload:
             fields = _objects.decode(payload)
-            payload = _encode(fields | {"messages": [self._short_message(each) for each in _lists.decode(fields["messages"])]})
+            payload = _encode(
+                fields
+                | {
+                    "messages": [
+                        self._short_message(each) for each in _lists.decode(fields["messages"])
+                    ]
+                }
+            )
         return header, payload
 
     def fetched(self, messages: list[Fetched]) -> list[Fetched]:
@@ -137,7 +152,11 @@ class Tenant:
 
     def _short_fetched(self, fetched: Fetched) -> Fetched:
         header = self._short_header(fetched.message.header)
-        return fetched if header is fetched.message.header else fetched._replace(message=fetched.message._replace(header=header))
+        return (
+            fetched
+            if header is fetched.message.header
+            else fetched._replace(message=fetched.message._replace(header=header))
+        )
 
     def _short_address(self, text: str) -> str:
         """The inverse of `_address`."""
@@ -163,15 +182,22 @@ class Tenant:
         if self.prefix.encode() not in bytes(fields.get("headers", b"")):
             return message
         headers = msgspec.json.decode(fields["headers"])
-        changes: dict[str, object] = {"headers": {name: self._short_value(name, text) for name, text in headers.items()}}
+        changes: dict[str, object] = {
+            "headers": {name: self._short_value(name, text) for name, text in headers.items()}
+        }
         if "header" in fields:
-            changes["header"] = list(self._short_header(bytes(msgspec.json.decode(fields["header"]))))
+            changes["header"] = list(
+                self._short_header(bytes(msgspec.json.decode(fields["header"])))
+            )
         return fields | changes
 
     # --- Bodies: each function returns the new values; an empty one changes nothing ---------------------------------
 
     def in_addresses(self, fields: Fields) -> dict[str, Any]:
-        return {name: self._address(_text(fields, name)) for name in ("dead_letter", "session", "pattern")}
+        return {
+            name: self._address(_text(fields, name))
+            for name in ("dead_letter", "session", "pattern")
+        }
 
     def in_filter(self, fields: Fields) -> dict[str, Any]:
         wanted = _objects.decode(fields.get("filter", b"{}"))
@@ -185,23 +211,35 @@ class Tenant:
         return {"name": self.names.full(_text(fields, "name").strip())}
 
     def in_search(self, fields: Fields) -> dict[str, Any]:
-        return self.in_name(fields) | {"prefix": self.names.full(_text(fields, "prefix").strip()) or self.prefix}
+        return self.in_name(fields) | {
+            "prefix": self.names.full(_text(fields, "prefix").strip()) or self.prefix
+        }
 
     def in_create(self, fields: Fields) -> dict[str, Any]:
-        changes = self.in_addresses(fields) | {"agent": self.names.full(_text(fields, "agent").strip())}
+        changes = self.in_addresses(fields) | {
+            "agent": self.names.full(_text(fields, "agent").strip())
+        }
         if _texts.decode(fields.get("name", b"null")) is None:
             return changes | {"name": self.prefix + new_secret().decode(), "private": True}
         return changes | {"name": self._address(_text(fields, "name"))}
 
     def in_agent(self, fields: Fields) -> dict[str, Any]:
         mailbox = _text(fields, "mailbox").strip() or self._mailbox_in_card(_encode(fields))
-        address = mailbox.removeprefix(URI_PREFIX).partition("/")[2] if mailbox.startswith(URI_PREFIX) else mailbox
-        return self.in_name(fields) | {"mailbox": mailbox.removesuffix(address) + self.names.full(address)}
+        address = (
+            mailbox.removeprefix(URI_PREFIX).partition("/")[2]
+            if mailbox.startswith(URI_PREFIX)
+            else mailbox
+        )
+        return self.in_name(fields) | {
+            "mailbox": mailbox.removesuffix(address) + self.names.full(address)
+        }
 
     def _mailbox_in_card(self, body: bytes) -> str:
         """A card can be signed, and must not change. So `mailbox` of the body replaces its address."""
         with suppress(Mq9Error):  # the registry ignores such an address too
-            _, address, token = address_in_card(msgspec.json.decode(body) if len(body) <= AGENT_RECORD_BYTES_MAX else {})
+            _, address, token = address_in_card(
+                msgspec.json.decode(body) if len(body) <= AGENT_RECORD_BYTES_MAX else {}
+            )
             check_address(address.encode(), self._naming)
             return f"{address}~{token}" if token else address
         return ""
@@ -211,8 +249,12 @@ class Tenant:
         for item in items:
             item.to = self._address(item.to)
             if item.headers:
-                lists = {name: text for name, text in item.headers.items() if name.lower() in _HEADERS}
-                item.headers |= {name: _map_list(self._address, text) for name, text in lists.items()}
+                lists = {
+                    name: text for name, text in item.headers.items() if name.lower() in _HEADERS
+                }
+                item.headers |= {
+                    name: _map_list(self._address, text) for name, text in lists.items()
+                }
             if is_for_capability(item):
                 item.headers = {**(item.headers or {}), TENANT: self.name}
         return {"sends": items}
@@ -223,7 +265,9 @@ _BODIES: Final[dict[bytes, Callable[[Tenant, Fields], dict[str, Any]]]] = {
     b"ACCESS.CHECK": Tenant.in_check,
     b"AGENT.DISCOVER": Tenant.in_search,
     b"AGENT.RESOLVE": Tenant.in_name,
-    **dict.fromkeys((b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST", b"TASK.FIND"), Tenant.in_addresses),
+    **dict.fromkeys(
+        (b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST", b"TASK.FIND"), Tenant.in_addresses
+    ),
     **dict.fromkeys((b"TASK.COUNT", b"TASK.BULK"), Tenant.in_filter),
     **dict.fromkeys((b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.UNREGISTER"), Tenant.in_agent),
     **dict.fromkeys((b"MSG.ACK", b"TASK.UPDATE", b"TASK.SUBMIT"), Tenant.in_sends),
@@ -246,14 +290,23 @@ class _TenantRequest(Request):
     __slots__ = ("names",)
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
-        is_plain_list = self.command.name == "MAILBOX.LS" and not any(each in self.payload for each in (b"having", b"\\"))
-        super().respond(self._short_list(payload) if is_plain_list else bytes(self._shown(Raw(payload), _SHOWN)), header)
+        is_plain_list = self.command.name == "MAILBOX.LS" and not any(
+            each in self.payload for each in (b"having", b"\\")
+        )
+        super().respond(
+            self._short_list(payload)
+            if is_plain_list
+            else bytes(self._shown(Raw(payload), _SHOWN)),
+            header,
+        )
 
     def _short_list(self, payload: bytes) -> bytes:
         """`_shown` takes 35 ms for 1,000 mailboxes. Their descriptions have no keys of users, so the text is enough."""
         prefix = re.escape(self.prefix).encode()
         stays = b'"' if self.names.is_exact else b'"|' + prefix  # as in `Names.short`
-        return re.sub(rb'("(?:mail_address|agent|dead_letter)":")%b(?!%b)' % (prefix, stays), rb"\1", payload)
+        return re.sub(
+            rb'("(?:mail_address|agent|dead_letter)":")%b(?!%b)' % (prefix, stays), rb"\1", payload
+        )
 
     def _shown(self, value: Raw, names: frozenset[str]) -> Raw:
         text = bytes(value)

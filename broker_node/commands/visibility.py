@@ -31,11 +31,17 @@ def may_find(access: ClientAccess | None, name: str) -> bool:
 
 def visible_routing(access: ClientAccess | None, routing: Routing) -> Routing:
     """A recorded decision without the other candidates that this reader may not find."""
-    visible = [each for each in routing.candidates if each.agent == routing.agent or may_find(access, each.agent)]
+    visible = [
+        each
+        for each in routing.candidates
+        if each.agent == routing.agent or may_find(access, each.agent)
+    ]
     return replace(routing, candidates=tuple(visible))
 
 
-def only_recipients(visibility: Visibility, access: ClientAccess | None, root: bytes = b"") -> Visibility:
+def only_recipients(
+    visibility: Visibility, access: ClientAccess | None, root: bytes = b""
+) -> Visibility:
     """The visibility without the agents to which the client may not send. In grants, their addresses follow the tokens `root`."""
     return visibility if access is None else visibility.within(_rule(access, "send", root))
 

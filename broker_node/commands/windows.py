@@ -37,23 +37,44 @@ CREDIT_BYTES: Final = 256 * 1024
 def check_windows(feature_level: int) -> None:
     """Raise INVALID_REQUEST if a broker of the cluster does not know windows yet."""
     if feature_level < WINDOWS:
-        raise error("INVALID_REQUEST", reason="`window` needs the newest release on all brokers; use FETCH without it")
+        raise error(
+            "INVALID_REQUEST",
+            reason="`window` needs the newest release on all brokers; use FETCH without it",
+        )
 
 
-def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: int, *, has_mailbox_lease: bool) -> None:
+def open_window(
+    request: Request, mailbox: Mailbox, params: FetchParams, size: int, *, has_mailbox_lease: bool
+) -> None:
     """Deliver messages until the client or the broker ends the window."""
     if not params.group:
-        raise error("INVALID_REQUEST", reason="window needs group_name, because only a group acknowledges messages")
+        raise error(
+            "INVALID_REQUEST",
+            reason="window needs group_name, because only a group acknowledges messages",
+        )
     if not request.reply_to:
-        raise error("INVALID_REQUEST", reason="window needs a reply subject, which gets the messages")
+        raise error(
+            "INVALID_REQUEST", reason="window needs a reply subject, which gets the messages"
+        )
     if request.span is not None:
         request.span.on_reply(b"", OK)  # the request has ended; its window can stay open for months
         request.span = None
     partition, deliveries = request.partition, _Deliveries(request, mailbox, params.group)
     credit = None
     if request.is_remote:
-        credit = Credit(CREDIT_BYTES if partition.feature_level >= OPEN_WINDOWS else 1, partial(request.respond, b"", _REPEAT))
-    window = Window(request.reply_to, size, partition.next_fence, request.is_ready, deliveries.send, credit, has_mailbox_lease)
+        credit = Credit(
+            CREDIT_BYTES if partition.feature_level >= OPEN_WINDOWS else 1,
+            partial(request.respond, b"", _REPEAT),
+        )
+    window = Window(
+        request.reply_to,
+        size,
+        partition.next_fence,
+        request.is_ready,
+        deliveries.send,
+        credit,
+        has_mailbox_lease,
+    )
     params = params._replace(on_leased=deliveries.on_leased)
     partition.fetcher.fetch(mailbox, params, partial(_on_end, request), window)
 
@@ -81,7 +102,10 @@ def acknowledge(cluster: Cluster, client: Client, subject: bytes, payload: bytes
     mailbox = partition.mailboxes.active.get(public) if partition is not None else None
     if partition is None or mailbox is None or partition.audit is not None:
         return False
-    if client.access is not None and not client.access.decide(Permission.RECEIVE, public).is_permitted:
+    if (
+        client.access is not None
+        and not client.access.decide(Permission.RECEIVE, public).is_permitted
+    ):
         return False
     fence, _, msg_id = delivery.partition(b"-")
     try:
@@ -111,7 +135,9 @@ class _Deliveries:
     def send(self, fence: int, messages: list[Fetched]) -> int:
         """Returns how many messages the client receives. The others find no subscription, or are not permitted any more."""
         request, audit = self._request, self._request.broker.audit
-        sent = request.push_messages(shifted(messages, request.partition.clock.shift_ms), format_fence(fence))
+        sent = request.push_messages(
+            shifted(messages, request.partition.clock.shift_ms), format_fence(fence)
+        )
         if sent and audit is not None and messages is not self._logged:
             audit.add(self._new_event(messages[:sent]), request.partition)
         return sent

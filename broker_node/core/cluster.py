@@ -11,6 +11,15 @@ from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView, PeerLink
 
 __all__ = [  # noqa: RUF022  # several in a line
-    "CONGESTED_RETRY_S", "ClusterRouter", "ClusterView", "Interest", "IsolationDetector", "MailboxRouter", "PeerLink",
-    "ROW_BYTES", "RemoteSub", "Reply", "Requests",
+    "CONGESTED_RETRY_S",
+    "ClusterRouter",
+    "ClusterView",
+    "Interest",
+    "IsolationDetector",
+    "MailboxRouter",
+    "PeerLink",
+    "ROW_BYTES",
+    "RemoteSub",
+    "Reply",
+    "Requests",
 ]

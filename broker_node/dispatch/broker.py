@@ -98,7 +98,10 @@ def _is_uniform(burst: list[Publish]) -> bool:
 
 
 def _headers_too_long(header: bytes) -> Mq9Error:
-    return error("INVALID_REQUEST", reason=f"the headers have {len(header)} bytes, and a command may have {HEADERS_BYTES_MAX}")
+    return error(
+        "INVALID_REQUEST",
+        reason=f"the headers have {len(header)} bytes, and a command may have {HEADERS_BYTES_MAX}",
+    )
 
 
 def open_store(settings: Settings, memory: MemoryBudget) -> Store:
@@ -108,11 +111,18 @@ def open_store(settings: Settings, memory: MemoryBudget) -> Store:
 
 def open_disk_store(settings: Settings) -> LmdbStore:
     """Raises as `open_store` does."""
-    store = LmdbStore(Path(settings.data_dir), sync=settings.sync, reserve_bytes=settings.disk_reserve, crash_marker=True)
+    store = LmdbStore(
+        Path(settings.data_dir),
+        sync=settings.sync,
+        reserve_bytes=settings.disk_reserve,
+        crash_marker=True,
+    )
     stat = store.stat()
     if stat.reserve_bytes >= stat.disk_total_bytes:
         store.close()
-        sizes = f"{stat.disk_total_bytes >> 20} MiB, and {stat.reserve_bytes >> 20} MiB must stay free"
+        sizes = (
+            f"{stat.disk_total_bytes >> 20} MiB, and {stat.reserve_bytes >> 20} MiB must stay free"
+        )
         reason = f"the disk of {settings.data_dir} has {sizes}: use a larger volume, or a smaller --disk-reserve"
         raise error("INVALID_REQUEST", reason=reason)
     return store
@@ -169,7 +179,9 @@ class Broker:
         self.flows = Flows(self.counters)
         self.lag_reporter = LagReporter(self.store, clock, self._partitions)
         self.commit.on_committed = self.lag_reporter.changed.add
-        self._housekeeping = Housekeeping(self.store, self.commit, self.accounts, clock, self._partitions)
+        self._housekeeping = Housekeeping(
+            self.store, self.commit, self.accounts, clock, self._partitions
+        )
 
         # Each extension gets this broker, and can find the parts of the earlier ones.
         self.parts = Parts()
@@ -178,8 +190,14 @@ class Broker:
         # The cluster, which opens the partitions, and what needs it.
         self.cluster: Cluster = make_cluster(self)
         self.agents = self.cluster.agents
-        self.audit = Audit(clock, self.access.policy, self.cluster.partitions) if settings.audit_retention_s else None
-        self.directory = PublicDirectory(self.cluster.list_public, may_miss_events=self.cluster.only_partition is None)
+        self.audit = (
+            Audit(clock, self.access.policy, self.cluster.partitions)
+            if settings.audit_retention_s
+            else None
+        )
+        self.directory = PublicDirectory(
+            self.cluster.list_public, may_miss_events=self.cluster.only_partition is None
+        )
         # for clients/
         self.apis, self.request_prefixes = self.extensions.apis, self.extensions.request_prefixes
         observers.notify(observers.on_opened, self)
@@ -187,7 +205,9 @@ class Broker:
     def _open_storage(self, store: Store | None) -> None:
         """The fields of storage/."""
         settings, clock, hooks = self.settings, self.clock, self.hooks
-        self.memory = MemoryBudget(int((settings.max_memory or available_bytes()) * MAILBOX_MEMORY_SHARE))
+        self.memory = MemoryBudget(
+            int((settings.max_memory or available_bytes()) * MAILBOX_MEMORY_SHARE)
+        )
         self.store = open_store(settings, self.memory) if store is None else store
         # sets the clock, so nothing may read it earlier
         self.timekeeper = open_timekeeper(self.store, clock, settings)
@@ -199,7 +219,11 @@ class Broker:
             mode=settings.commit,
             is_replicated=bool(settings.node_id),
         )
-        self.objects = S3Objects(settings.archive, clock, hooks.call_soon_threadsafe) if settings.archive else None
+        self.objects = (
+            S3Objects(settings.archive, clock, hooks.call_soon_threadsafe)
+            if settings.archive
+            else None
+        )
         self.contents = Contents(self.objects)
         self.archive = ArchiveReader(self.store, self.contents)
 
@@ -222,7 +246,14 @@ class Broker:
             rights=Rights(lambda: access.policy, manages_until_ms),
             has_users=lambda: access.policy is not None and bool(access.policy.identities),
         )
-        registry = Registry(self.store, self.commit, self.clock, self.settings, self.hooks.call_soon_threadsafe, host=host)
+        registry = Registry(
+            self.store,
+            self.commit,
+            self.clock,
+            self.settings,
+            self.hooks.call_soon_threadsafe,
+            host=host,
+        )
         access.trust.on_new_keys = registry.unknown_keys.on_new_keys
         return registry
 
@@ -282,7 +313,11 @@ class Broker:
     ) -> None:
         """A client published a command. Never raises: errors are sent to `reply_to`."""
         self.counters.commands += 1
-        if not (reply_to or header) and subject.startswith(DONE_PREFIX) and acknowledge(self.cluster, client, subject, payload):
+        if (
+            not (reply_to or header)
+            and subject.startswith(DONE_PREFIX)
+            and acknowledge(self.cluster, client, subject, payload)
+        ):
             return
         access = client.access
         route = (self.routes if access is None else access.routes).get(subject)
@@ -303,7 +338,9 @@ class Broker:
                 return
         self.process(request)
 
-    def on_request(self, client: Client, route: Route, message: Publish, gate: Callable[[Request], None] | None) -> None:
+    def on_request(
+        self, client: Client, route: Route, message: Publish, gate: Callable[[Request], None] | None
+    ) -> None:
         """`on_command` for the `Api` or the `Sink` of an extension. `gate` raises an Mq9Error if the client may not do this; it
         is None for a publication that has passed the grants."""
         self.counters.commands += 1
@@ -381,7 +418,11 @@ class Broker:
 
     def _reject_same(self, client: Client, burst: list[Publish]) -> int:
         """If the first message was rejected, reject those after it that have the same problem. Returns how many."""
-        if self._rejected is None or self._rejected[:2] != (burst[0].subject, burst[0].reply) or self.tracing is not None:
+        if (
+            self._rejected is None
+            or self._rejected[:2] != (burst[0].subject, burst[0].reply)
+            or self.tracing is not None
+        ):
             return 0
         failure = self._rejected[2]
         route = self.route(burst[0].subject)
@@ -389,10 +430,14 @@ class Broker:
         count = count_same(partition, client, route, burst, failure) if partition is not None else 0
         same = burst[1 : 1 + count]
         if same and self.audit is None:
-            client.reply_to_sends(same, Request(self, client, route, b"", b"", b"").error_reply(failure))
+            client.reply_to_sends(
+                same, Request(self, client, route, b"", b"", b"").error_reply(failure)
+            )
         else:
             for each in same:
-                Request(self, client, route, each.reply, each.header, each.payload).reply_error(failure)
+                Request(self, client, route, each.reply, each.header, each.payload).reply_error(
+                    failure
+                )
         self.counters.commands += count
         self.counters.refused += count
         return count
@@ -400,7 +445,9 @@ class Broker:
     def _process_burst(self, client: Client, burst: list[Publish]) -> int:
         """Process the first messages of a burst together, and return how many."""
         access = client.access
-        route = self.route(burst[0].subject) if access is None else access.routes.get(burst[0].subject)
+        route = (
+            self.route(burst[0].subject) if access is None else access.routes.get(burst[0].subject)
+        )
         if route is None or route.command.burst is None:
             return 0
         if self.tracing is not None:
@@ -415,17 +462,28 @@ class Broker:
         if not isinstance(requests, msg_send.SendBurst):
             return 0
         if access is not None:  # a header can name other mailboxes
-            burst = list(takewhile(lambda message: plain_idempotency_id(message.header) is not None, burst))
+            burst = list(
+                takewhile(lambda message: plain_idempotency_id(message.header) is not None, burst)
+            )
         elif (rewriter := self.extensions.rewriter) is not None:
-            burst = list(takewhile(lambda message: not (message.header and rewriter.may_change(message.header)), burst))
+            burst = list(
+                takewhile(
+                    lambda message: not (message.header and rewriter.may_change(message.header)),
+                    burst,
+                )
+            )
         count = self.cluster.forward_sends(requests, burst) if len(burst) > 1 else 0
         self.counters.commands += count
         return count
 
-    def process_burst(self, requests: RequestBurst, partition: Partition, burst: list[Publish]) -> int:
+    def process_burst(
+        self, requests: RequestBurst, partition: Partition, burst: list[Publish]
+    ) -> int:
         """Process the first requests of a burst, from a client or from another broker. Returns how many."""
         try:
-            if self.access.checks is not None and not (burst := burst[: count_clean(self.access.checks, requests, burst)]):
+            if self.access.checks is not None and not (
+                burst := burst[: count_clean(self.access.checks, requests, burst)]
+            ):
                 return 0
             return requests.process(partition, burst)
         except Mq9Error:
@@ -452,7 +510,9 @@ class Broker:
             if not is_command and (route := self.extensions.resolve(subject)) is not None:
                 return route
             rewriter = self.extensions.rewriter
-            route = resolve(self.commands, subject) if rewriter is None else rewriter.resolve(subject)
+            route = (
+                resolve(self.commands, subject) if rewriter is None else rewriter.resolve(subject)
+            )
             if route.command.scope is Scope.ADDRESS_AND_ID:
                 return route  # most of these subjects are used once
             if len(self.routes) >= _ROUTES_MAX:
@@ -578,7 +638,11 @@ class Broker:
         for waiting_bytes in self.extensions.waiting_bytes:
             in_extensions += waiting_bytes()
         cluster = self.cluster
-        return math.inf if cluster.staged_bytes + in_extensions > STAGED_BYTES_MAX else cluster.load_bytes + in_extensions
+        return (
+            math.inf
+            if cluster.staged_bytes + in_extensions > STAGED_BYTES_MAX
+            else cluster.load_bytes + in_extensions
+        )
 
     # --- Life -----------------------------------------------------------------------------------------------------
 

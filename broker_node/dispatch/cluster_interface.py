@@ -43,7 +43,9 @@ class Cluster(AllBrokers, Protocol):
     def forward_sends(self, sends: msg_send.SendBurst, burst: list[Publish]) -> int:
         """Send a burst to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
 
-    def forward_mixed(self, sends: msg_send.MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
+    def forward_mixed(
+        self, sends: msg_send.MixedSendBurst, burst: list[Publish]
+    ) -> tuple[int, list[Publish], Partition | None]:
         """Divide the first SENDs of a burst to many mailboxes, and forward those for other brokers.
 
         Returns how many it has divided, those that stay here, and one of their partitions if this broker may serve now.

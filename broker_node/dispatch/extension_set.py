@@ -15,11 +15,18 @@ class ExtensionSet:
     def __init__(self, extensions: Iterable[Extension]) -> None:
         self._all = list(extensions)
         self.apis = [each.api for each in self if each.api is not None]
-        self.request_prefixes = (COMMAND_PREFIX, *(prefix for api in self.apis for prefix in api.prefixes))
+        self.request_prefixes = (
+            COMMAND_PREFIX,
+            *(prefix for api in self.apis for prefix in api.prefixes),
+        )
         self.rewriter = next((each.rewriter for each in self if each.rewriter is not None), None)
         # These two are frequent, so the broker calls only the extensions that define them.
-        self.on_writable = [each.on_client_writable for each in self if each.defines(Extension.on_client_writable)]
-        self.waiting_bytes = [each.waiting_bytes for each in self if each.defines(Extension.waiting_bytes)]
+        self.on_writable = [
+            each.on_client_writable for each in self if each.defines(Extension.on_client_writable)
+        ]
+        self.waiting_bytes = [
+            each.waiting_bytes for each in self if each.defines(Extension.waiting_bytes)
+        ]
 
     def __iter__(self) -> Iterator[Extension]:
         return iter(self._all)

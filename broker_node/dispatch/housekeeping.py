@@ -23,7 +23,12 @@ class Housekeeping:
     """The broker calls `tick` a few times a second."""
 
     def __init__(
-        self, store: Store, commit: GroupCommit, accounts: Accounts, clock: Clock, partitions: Callable[[], Collection[Partition]]
+        self,
+        store: Store,
+        commit: GroupCommit,
+        accounts: Accounts,
+        clock: Clock,
+        partitions: Callable[[], Collection[Partition]],
     ) -> None:
         self.is_writable = True  # False while the disk reserve is in use
         self._store = store
@@ -52,13 +57,19 @@ class Housekeeping:
             log.warning("the disk has space again (%s): clients can send messages", free)
         else:
             reserve = f"--disk-reserve is {stat.reserve_bytes >> 20} MiB"
-            log.error("the disk is full (%s, and %s): clients cannot send messages until they delete some", free, reserve)
+            log.error(
+                "the disk is full (%s, and %s): clients cannot send messages until they delete some",
+                free,
+                reserve,
+            )
 
     def _visit_partitions(self) -> None:
         """Begin to reclaim and archive data in the next partitions, as many as the time allows."""
         partitions = dict.fromkeys(self._partitions())
         for partition in partitions:
-            partition.durable.is_writable = self.is_writable and partition.durable.commit.have_replicas_room()
+            partition.durable.is_writable = (
+                self.is_writable and partition.durable.commit.have_replicas_room()
+            )
         self._to_visit = [each for each in self._to_visit if each in partitions] or list(partitions)
         until_s = self._clock.monotonic_s() + VISIT_S_PER_TICK
         while self._to_visit:

@@ -87,7 +87,9 @@ class _LongSend(Request):
 class Port(NullClient):
     """For the core, it is the `Client`. It may do everything until the protocol calls `log_in`, or sets `access`."""
 
-    def __init__(self, broker: Broker, protocol: str, number: int = 0, prefix: bytes = COMMAND_PREFIX) -> None:
+    def __init__(
+        self, broker: Broker, protocol: str, number: int = 0, prefix: bytes = COMMAND_PREFIX
+    ) -> None:
         """`number`: the id of the connection; 0 for work of the broker that has none. `prefix`: of the subjects of commands."""
         super().__init__()
         self.id, self.lang = number, protocol
@@ -126,7 +128,9 @@ class Port(NullClient):
         """
         subject, inbox = b"%bMSG.SEND.%b" % (self._prefix, address), self._inbox
         is_burst = len(messages) > 1 and self.presence.is_connected
-        if is_burst and not any(message.reply or len(message.header) > HEADERS_BYTES_MAX for message, _ in messages):
+        if is_burst and not any(
+            message.reply or len(message.header) > HEADERS_BYTES_MAX for message, _ in messages
+        ):
             burst = []
             for message, done in messages:
                 reply_to = b"%b.%d" % (inbox, next(self._numbers))
@@ -140,7 +144,9 @@ class Port(NullClient):
                 done(failure)
                 continue
             client = _Detached(self, partial(_on_sent, done))
-            self._broker.on_command(client, subject, message.reply or inbox, message.header, message.payload, kind)
+            self._broker.on_command(
+                client, subject, message.reply or inbox, message.header, message.payload, kind
+            )
 
     def reader(self, address: bytes, group: str = "", *, is_own: bool = False) -> Reader:
         """For fetching. `is_own`: the protocol, and not its client, has chosen the mailbox and the group: no grant is needed."""
@@ -159,18 +165,31 @@ class Port(NullClient):
         result: T = await wait(self.call, command, body, kind)
         return result
 
-    def relay(self, command: bytes, header: bytes, payload: bytes, done: Replied, tenant: Tenant | None = None) -> None:
+    def relay(
+        self,
+        command: bytes,
+        header: bytes,
+        payload: bytes,
+        done: Replied,
+        tenant: Tenant | None = None,
+    ) -> None:
         """`call` for a protocol that carries the requests and replies of mq9 as they are. In a tenant, addresses are short."""
         if tenant is None:
-            self._broker.on_command(self, self._prefix + command, self.expect(done), header, payload)
+            self._broker.on_command(
+                self, self._prefix + command, self.expect(done), header, payload
+            )
         else:
             reply_to = self.expect(lambda *reply: done(*tenant.delivered(*reply)))
             full = tenant.command(Publish(self._prefix + command, reply_to, header, payload))
-            self._broker.on_command(self, full.subject, full.reply, full.header, full.payload, tenant.request)
+            self._broker.on_command(
+                self, full.subject, full.reply, full.header, full.payload, tenant.request
+            )
 
     def check(self, command: bytes, tenant: Tenant | None = None) -> Request:
         """Only pass the gate, for a protocol that reads the partitions of this broker. Raises FORBIDDEN."""
-        subject = self._prefix + command if tenant is None else tenant.subject(self._prefix + command)
+        subject = (
+            self._prefix + command if tenant is None else tenant.subject(self._prefix + command)
+        )
         request = Request(self._broker, self, self._broker.route(subject), b"", b"", b"")
         authorize(request)
         return request
@@ -178,7 +197,12 @@ class Port(NullClient):
     async def find_recipient(self, address: bytes) -> None:
         """Return if a mailbox exists. It needs the grant to send there, because a SEND would also reveal this."""
         route, access = self._broker.route(b"%bMSG.QUERY.%b" % (self._prefix, address)), self.access
-        if access is not None and not access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted:
+        if (
+            access is not None
+            and not access.decide(
+                "send", route.argument, is_owner=bool(route.owner_hash)
+            ).is_permitted
+        ):
             raise access.forbidden("send", route.argument)
         await wait(self._probe, route)
 
@@ -190,7 +214,9 @@ class Port(NullClient):
 
     async def reply_for(self, message: Publish) -> bytes:
         """`submit` for a coroutine. Returns the payload of the reply."""
-        reply: bytes = await wait(lambda done: self.submit(message, lambda _, payload: done(payload)))
+        reply: bytes = await wait(
+            lambda done: self.submit(message, lambda _, payload: done(payload))
+        )
         return reply
 
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
@@ -199,7 +225,12 @@ class Port(NullClient):
         if ends_with_client:
             client.id, client.presence = self.id, self.presence
         request = Request(
-            self._broker, client, self._broker.route(message.subject), message.reply, message.header, message.payload
+            self._broker,
+            client,
+            self._broker.route(message.subject),
+            message.reply,
+            message.header,
+            message.payload,
         )
         request.is_authorized = True
         self._broker.process(request)
@@ -220,14 +251,18 @@ class Port(NullClient):
             raise access.forbidden("publish", message.subject)
         publisher = self._broker.publisher
         if is_repeated and publisher.barrier is not None and terms.done is not None:
-            publisher.barrier.hold(message, partial(publisher.store, self, message, terms, terms.done))
+            publisher.barrier.hold(
+                message, partial(publisher.store, self, message, terms, terms.done)
+            )
         else:
             publisher.publish(self, message, True, terms)
 
     def _check_reply(self, subject: bytes) -> Mq9Error | None:
         if self.access is None or self._broker.publisher.may_name_reply(self.access, subject):
             return None
-        return self.access.forbidden("ask for a reply to", hide_owner_tokens(subject.decode(errors="replace")).encode())
+        return self.access.forbidden(
+            "ask for a reply to", hide_owner_tokens(subject.decode(errors="replace")).encode()
+        )
 
     def subscribe(self, sub: Subscription, receiver: Receiver) -> bool:
         """Begin a valid subscription whose client is this port. False: it has no grant. All have the same `receiver`.
@@ -240,7 +275,8 @@ class Port(NullClient):
                 return False
             if decision.is_conditional:
                 sub.may_receive = lambda subject: (
-                    (wants is None or wants(subject)) and access.decide("subscribe", subject).is_permitted
+                    (wants is None or wants(subject))
+                    and access.decide("subscribe", subject).is_permitted
                 )
         self._subscriptions[sub] = None
         self.receive = receiver.receive  # type: ignore[method-assign]  # saves a call for each delivery
@@ -304,9 +340,20 @@ class ClientPort(Port):
 class Reader:
     """One mailbox that a client reads. With a group, each message is leased until `report` or `release`, or the port closes."""
 
-    __slots__ = ("_address", "_broker", "_group", "_has_fetched", "_is_own", "_owner_hash", "_port", "_unreleased")
+    __slots__ = (
+        "_address",
+        "_broker",
+        "_group",
+        "_has_fetched",
+        "_is_own",
+        "_owner_hash",
+        "_port",
+        "_unreleased",
+    )
 
-    def __init__(self, broker: Broker, port: Port, address: bytes, group: str, *, is_own: bool) -> None:
+    def __init__(
+        self, broker: Broker, port: Port, address: bytes, group: str, *, is_own: bool
+    ) -> None:
         self._broker, self._port = broker, port
         self._address, self._group, self._is_own = address, group, is_own
         # then the client may end what it has begun, also if its grant is gone
@@ -323,7 +370,9 @@ class Reader:
         found: list[Fetched] = []
         reply_to = self._port.expect(partial(self._on_fetched, found, done))
         route = self._broker.route(FEED_FETCH + self._address)
-        request = FeedRequest(self._broker, self._port, route, reply_to, b"", msgspec.json.encode(params))
+        request = FeedRequest(
+            self._broker, self._port, route, reply_to, b"", msgspec.json.encode(params)
+        )
         request.found = found
         if (failure := self._authorize(request)) is not None:
             request.reply_error(failure)
@@ -331,7 +380,9 @@ class Reader:
             self._has_fetched, self._owner_hash = True, request.owner_hash
             self._broker.process(request)
 
-    def _on_fetched(self, found: list[Fetched], done: Result[list[Fetched]], header: bytes, payload: bytes) -> None:
+    def _on_fetched(
+        self, found: list[Fetched], done: Result[list[Fetched]], header: bytes, payload: bytes
+    ) -> None:
         if header != FOUND:
             done(failure_in(payload) or error("INTERNAL"))
             return
@@ -346,7 +397,10 @@ class Reader:
 
     def end_wait(self, feed: int, room: int = 0) -> None:
         """The waiting `fetch` with this `FeedFetch.feed` gets no messages. `room` is that of the next one."""
-        self._run(self._request(b"MSG.FETCH", FeedFetch(feed, room=room), None), is_permitted=self._has_fetched)
+        self._run(
+            self._request(b"MSG.FETCH", FeedFetch(feed, room=room), None),
+            is_permitted=self._has_fetched,
+        )
 
     def report(self, msg_ids: list[int], done: Done | None = None, **fields: object) -> None:
         """Acknowledge messages. `fields`: more of an MSG.ACK, such as another `outcome`."""
@@ -368,11 +422,15 @@ class Reader:
         self.release(msg_ids)
 
     def remove_group(self, done: Done) -> None:
-        self._run(self._request(b"GROUP.REMOVE", {"group_name": self._group}, done), is_permitted=False)
+        self._run(
+            self._request(b"GROUP.REMOVE", {"group_name": self._group}, done), is_permitted=False
+        )
 
     def _request(self, command: bytes, body: object, done: Done | None) -> Request:
         route = self._broker.route(b"%b%b.%b" % (FEED_PREFIX, command, self._address))
-        reply_to = b"" if done is None else self._port.expect(lambda _, reply: done(failure_in(reply)))
+        reply_to = (
+            b"" if done is None else self._port.expect(lambda _, reply: done(failure_in(reply)))
+        )
         return Request(self._broker, self._port, route, reply_to, b"", msgspec.json.encode(body))
 
     def _authorize(self, request: Request) -> Mq9Error | None:
@@ -396,7 +454,9 @@ class Reader:
         self._broker.process(request)
 
 
-def store_publication(broker: Broker, client: Client, route: Route, message: Publish, done: Replied | None) -> None:
+def store_publication(
+    broker: Broker, client: Client, route: Route, message: Publish, done: Replied | None
+) -> None:
     """`Broker.on_request` for `Sink.store`: the reply goes to `done`, and not to the client."""
     broker.on_request(_Detached(client, done), route, message, None)
 

@@ -82,7 +82,9 @@ class Standalone:
     def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
         return 0  # there is no other broker
 
-    def forward_mixed(self, sends: MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition]:
+    def forward_mixed(
+        self, sends: MixedSendBurst, burst: list[Publish]
+    ) -> tuple[int, list[Publish], Partition]:
         return len(burst), burst, self.only_partition
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error:
@@ -124,7 +126,9 @@ class Standalone:
             next_page = yield from find_mailboxes(self.only_partition, page, found)
             done(None, [mailbox for _, mailbox in found], next_page)
 
-        self._broker.scans.run(page.owner, scan(), lambda failure: done(failure, [], b""), page.account)
+        self._broker.scans.run(
+            page.owner, scan(), lambda failure: done(failure, [], b""), page.account
+        )
 
     def change_access(self, document: str, previous: bytes, done: Done) -> None:
         self._broker.access.change_file(document, previous)
@@ -156,5 +160,7 @@ class Standalone:
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         self.agents.find_mailbox_owner(address, done)
 
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def request_slot(
+        self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         raise AssertionError("every mailbox is in the same partition")

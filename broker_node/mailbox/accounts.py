@@ -69,7 +69,10 @@ class Accounts:
         room = self.quotas.room(account, "mailboxes")
         if room <= 0 or (room == inf and not self._mailboxes.has_room(account.name)):
             count = self._mailboxes.of(account.name) if room == inf else "the quota of"
-            raise error("LIMIT_EXCEEDED", reason=f"{count} mailboxes of {account.name}; retry when one is removed or has expired")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{count} mailboxes of {account.name}; retry when one is removed or has expired",
+            )
 
     def add(self, row: AccountRow, mailboxes: int, size_bytes: int) -> None:
         """A slot has so many more mailboxes and bytes of the account in `row`."""
@@ -179,7 +182,11 @@ class ShardAccounts:
                 row = self._rows.get(account) or self._row(account)
                 row.size_bytes += size_bytes
                 sums[name] += size_bytes
-                if not -_UNSAVED_BYTES_MAX <= row.size_bytes - self._saved_bytes[account] <= _UNSAVED_BYTES_MAX:
+                if (
+                    not -_UNSAVED_BYTES_MAX
+                    <= row.size_bytes - self._saved_bytes[account]
+                    <= _UNSAVED_BYTES_MAX
+                ):
                     self._unsaved.add(account)
         for name, size_bytes in sums.items():
             self._accounts.add_bytes(name, size_bytes)

@@ -27,7 +27,13 @@ from broker_node.base.holdings import holds
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend, Transfer
 from broker_node.storage.interface import Row, Store, Table
-from broker_node.storage.layout import SEQUENCE_BITS, audit_key, id_in_address, slot_of, unpack_audit_key
+from broker_node.storage.layout import (
+    SEQUENCE_BITS,
+    audit_key,
+    id_in_address,
+    slot_of,
+    unpack_audit_key,
+)
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms, stored_ms
@@ -124,7 +130,11 @@ class AuditLog:
     """Adds events to the logs of one partition, and shortens them. Only logs with new or old events cost time."""
 
     def __init__(
-        self, backend: StorageBackend, host: PartitionHost, slots: int, on_damaged: Callable[[StorageError], None]
+        self,
+        backend: StorageBackend,
+        host: PartitionHost,
+        slots: int,
+        on_damaged: Callable[[StorageError], None],
     ) -> None:
         """`backend` is the durable one of the partition. The logs of all `slots` together have the size of the setting."""
         self.is_closed = False
@@ -134,7 +144,10 @@ class AuditLog:
         self._counters = host.counters
         self._slots = 1 if backend.shard is None else slots
         bytes_max = host.settings.audit_max_bytes // self._slots
-        self.logs = {slot: SlotAudit(backend.store, slot, host, bytes_max, on_damaged) for slot in backend.shard or (0,)}
+        self.logs = {
+            slot: SlotAudit(backend.store, slot, host, bytes_max, on_damaged)
+            for slot in backend.shard or (0,)
+        }
         self._first = next(iter(self.logs.values()))
         self._events: dict[SlotAudit, list[AuditEvent]] = {}  # those that are in no row yet
         self._due: dict[SlotAudit, None] = {}  # the open batch will contain their events
@@ -168,7 +181,10 @@ class AuditLog:
         mailbox = self._mailbox
         if mailbox is not None and mailbox.last_id > self._last_id and not event.msg_ids:
             event.msg_ids = ((self._last_id + 1, mailbox.last_id),)
-        if self._backend.commit.batch.bytes_staged != self._staged_bytes and not request.is_long_poll:
+        if (
+            self._backend.commit.batch.bytes_staged != self._staged_bytes
+            and not request.is_long_poll
+        ):
             request.event = None
             self.add_change(event)
 
@@ -177,7 +193,11 @@ class AuditLog:
         request = self._request
         if request is not None and request.event is not None and self._mailbox is None:
             request.event.target = name_of(mailbox)
-            self._mailbox, self._last_id, self._staged_bytes = mailbox, mailbox.last_id, self._backend.commit.batch.bytes_staged
+            self._mailbox, self._last_id, self._staged_bytes = (
+                mailbox,
+                mailbox.last_id,
+                self._backend.commit.batch.bytes_staged,
+            )
 
     def bind(self, step: Callable[..., T]) -> Callable[..., T]:
         """`step` as a later part of the request that is being processed now."""
@@ -200,7 +220,12 @@ class AuditLog:
 
     def add_transfer(self, mailbox: Mailbox, transfer: Transfer) -> None:
         """The mailbox has stored a message that a request to another mailbox, or the broker itself, has caused."""
-        event = AuditEvent(transfer.actor or self.actor or NO_ACTOR, "TRANSFER", name_of(mailbox), len(transfer.payload))
+        event = AuditEvent(
+            transfer.actor or self.actor or NO_ACTOR,
+            "TRANSFER",
+            name_of(mailbox),
+            len(transfer.payload),
+        )
         event.set_ids((mailbox.last_id,))
         if mailbox.backend is self._backend:
             self.add_change(event)
@@ -216,19 +241,29 @@ class AuditLog:
             self._commit(log)
 
     def add_change(
-        self, event: AuditEvent, done: Callable[[Mq9Error | None], None] | None = None, slot: int | None = None
+        self,
+        event: AuditEvent,
+        done: Callable[[Mq9Error | None], None] | None = None,
+        slot: int | None = None,
     ) -> None:
         """Add the event of a change to the open batch, and call `done` when it is durable, or has failed."""
         self._commit(self._append(event, slot, self._clock.wall_ms()))
         if done is not None:
             self._backend.commit.then(done)
 
-    def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: Sequence[Sent]) -> None:
+    def add_sends(
+        self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: Sequence[Sent]
+    ) -> None:
         """`add_change` for each message of a burst to several mailboxes."""
         now_ms, logs = self._clock.wall_ms(), {}
         for mailbox, msg_id, message in zip(mailboxes, msg_ids, run, strict=True):
-            size, trace_id = len(message.payload), trace_id_in(message.header) if message.header else b""
-            event = AuditEvent(actor, "MSG.SEND", name_of(mailbox), size, ((msg_id, msg_id),), "", trace_id)
+            size, trace_id = (
+                len(message.payload),
+                trace_id_in(message.header) if message.header else b"",
+            )
+            event = AuditEvent(
+                actor, "MSG.SEND", name_of(mailbox), size, ((msg_id, msg_id),), "", trace_id
+            )
             logs[self._append(event, mailbox.slot, now_ms)] = True
         self._commit(*logs)
 
@@ -272,7 +307,9 @@ class AuditLog:
                 continue  # a replica does not know the table
             self._counters.audit_events += len(events)
             for start in range(0, len(events), AUDIT_EVENTS_PER_ROW):
-                self._backend.commit.batch.put(Table.AUDIT, *log.new_row(events[start : start + AUDIT_EVENTS_PER_ROW]))
+                self._backend.commit.batch.put(
+                    Table.AUDIT, *log.new_row(events[start : start + AUDIT_EVENTS_PER_ROW])
+                )
                 self._new_rows += 1
         self._staged.append({log: log.staged_offset for log in due})
 
@@ -290,7 +327,9 @@ class AuditLog:
     def commit_waiting(self) -> None:
         """Commit the events that have waited for a change for AUDIT_WAIT_MS. Call it a few times a second."""
         until_ms = self._clock.wall_ms() - AUDIT_WAIT_MS
-        self._commit(*[log for log, events in self._events.items() if events[0].time_ms <= until_ms])
+        self._commit(
+            *[log for log, events in self._events.items() if events[0].time_ms <= until_ms]
+        )
 
     def close(self) -> None:
         """The partition closes: write all events with the last commit."""
@@ -324,7 +363,12 @@ class SlotAudit:
     """The rows of one log."""
 
     def __init__(
-        self, store: Store, slot: int, host: PartitionHost, bytes_max: int, on_damaged: Callable[[StorageError], None]
+        self,
+        store: Store,
+        slot: int,
+        host: PartitionHost,
+        bytes_max: int,
+        on_damaged: Callable[[StorageError], None],
     ) -> None:
         self.next_offset = 0  # the events before it are durable
         self.staged_offset = 0  # those before it are in rows
@@ -361,7 +405,14 @@ class SlotAudit:
         """Give the events the next offsets."""
         self.staged_offset += len(events)
         key = audit_key(self._slot, self.staged_offset - 1)
-        row = key, seal(key, _HEAD.pack(self._bytes, events[-1].time_ms, len(events)) + msgspec.msgpack.encode(events))
+        row = (
+            key,
+            seal(
+                key,
+                _HEAD.pack(self._bytes, events[-1].time_ms, len(events))
+                + msgspec.msgpack.encode(events),
+            ),
+        )
         self._bytes += _size(row)
         return row
 
@@ -412,13 +463,24 @@ class SlotAudit:
                 low = unpack_audit_key(row[0])[1] + 1
             else:
                 high = _first_offset(row)
-        return next((record.offset for record in self.read(low, AUDIT_EVENTS_PER_ROW) if record.time_ms >= moment_ms), low)
+        return next(
+            (
+                record.offset
+                for record in self.read(low, AUDIT_EVENTS_PER_ROW)
+                if record.time_ms >= moment_ms
+            ),
+            low,
+        )
 
     def read(self, offset: int, limit: int, bytes_max: int = 1 << 62) -> list[AuditRecord]:
         """The next events from `offset` on: up to `limit`, and up to `bytes_max`, but at least one if there is one."""
         records: list[AuditRecord] = []
         offset = max(0, offset)
-        while not records and offset < self.next_offset and (rows := self._scan(offset, limit, bytes_max)):
+        while (
+            not records
+            and offset < self.next_offset
+            and (rows := self._scan(offset, limit, bytes_max))
+        ):
             for row in rows:
                 for record in self._decode(row, offset):
                     bytes_max -= len(record.key) + len(record.value)
@@ -456,7 +518,10 @@ def copy_row(payload: bytes, slot: int, offset: int, bytes_before: int) -> tuple
     """A row with the same events for another log, and the next offset there. `payload` is that of the old row."""
     _, time_ms, events = _HEAD.unpack_from(payload)
     key = audit_key(slot, offset + events - 1)
-    return (key, seal(key, _HEAD.pack(bytes_before, time_ms, events) + payload[_HEAD.size :])), offset + events
+    return (
+        key,
+        seal(key, _HEAD.pack(bytes_before, time_ms, events) + payload[_HEAD.size :]),
+    ), offset + events
 
 
 def _size(row: Row) -> int:
@@ -485,12 +550,16 @@ def _record(offset: int, event: AuditEvent) -> AuditRecord:
     """The event as JSON, without the fields that are empty."""
     actor, ids = event.actor, event.msg_ids
     fields = {
-        "time": datetime.fromtimestamp(event.time_ms / 1000, UTC).isoformat(timespec="milliseconds"),
+        "time": datetime.fromtimestamp(event.time_ms / 1000, UTC).isoformat(
+            timespec="milliseconds"
+        ),
         "user": actor.name,
         "method": actor.method,
         "address": actor.address,
         "command": event.command,
-        _TARGETS.get(event.command.partition(".")[0], "mailbox"): event.target.decode("utf-8", "replace"),
+        _TARGETS.get(event.command.partition(".")[0], "mailbox"): event.target.decode(
+            "utf-8", "replace"
+        ),
         "msg_ids": ids,
         "count": event.count or sum(last - first + 1 for first, last in ids),
         "bytes": event.size,

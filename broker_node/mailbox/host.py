@@ -54,7 +54,9 @@ class PartitionOwner(Protocol):
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox."""
 
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def request_slot(
+        self, slot: int, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         """Send a request to the leader of another slot. It is repeated if a connection breaks."""
 
 

@@ -90,7 +90,15 @@ class Staged:
 
     def clear(self) -> None:
         """The commit has failed."""
-        for changes in (self.keys, self.blocks, self.deletions, self.tasks, self.openings, self.rows, self.promotions):
+        for changes in (
+            self.keys,
+            self.blocks,
+            self.deletions,
+            self.tasks,
+            self.openings,
+            self.rows,
+            self.promotions,
+        ):
             changes.clear()
 
 

@@ -126,7 +126,10 @@ class QuotaUse:
         account = self._accounts.get(name)
         if account is None or account.quota.bytes == inf:
             return None
-        limit, use = int(account.quota.bytes), account.use if account.tenant is None else account.tenant.use
+        limit, use = (
+            int(account.quota.bytes),
+            account.use if account.tenant is None else account.tenant.use,
+        )
         return Fill(limit - int(account.room("bytes")), limit, use.unread_bytes)
 
     def has_byte_quota(self, name: str) -> bool:
@@ -136,7 +139,11 @@ class QuotaUse:
         """The quotas of bytes of which the cluster stores at least this part."""
         for name, tenant in self._tenants.items():
             if tenant.use.bytes >= part * tenant.quota.bytes:
-                yield ByteQuota(f"tenant {name}", int(tenant.quota.bytes), [each.user.name for each in tenant.accounts])
+                yield ByteQuota(
+                    f"tenant {name}",
+                    int(tenant.quota.bytes),
+                    [each.user.name for each in tenant.accounts],
+                )
         for name, account in self._accounts.items():
             is_own = account.tenant is None or account.quota.bytes != account.tenant.quota.bytes
             if is_own and account.use.bytes >= part * account.quota.bytes:
@@ -200,7 +207,10 @@ class QuotaUse:
         else:
             self.crowded.discard(name)
         if account in self._unreported:
-            has_new_counts = (here.connections, here.mailboxes) != (reported.connections, reported.mailboxes)
+            has_new_counts = (here.connections, here.mailboxes) != (
+                reported.connections,
+                reported.mailboxes,
+            )
             if has_new_counts or abs(here.bytes - reported.bytes) * QUOTA_REPORT_PARTS > room:
                 self.on_urgent()
 
@@ -223,7 +233,9 @@ class QuotaUse:
             if account.use == account.here == account.reported == _NOTHING:
                 self._forget(account)
         if changed:
-            self._tenants = {name: tenant for name, tenant in self._tenants.items() if tenant.accounts}
+            self._tenants = {
+                name: tenant for name, tenant in self._tenants.items() if tenant.accounts
+            }
 
     def _forget(self, account: _Account) -> None:
         del self._accounts[account.user.name]
@@ -250,7 +262,11 @@ class QuotaUse:
 
     def all_reports(self) -> list[Report]:
         """The results of all calls of `take_reports`, for a broker that has missed them."""
-        return [Report(*each.user, each.reported) for each in self._accounts.values() if each.reported != _NOTHING]
+        return [
+            Report(*each.user, each.reported)
+            for each in self._accounts.values()
+            if each.reported != _NOTHING
+        ]
 
     def on_reports(self, node: str, reports: Iterable[Report]) -> None:
         """Another broker has this now."""

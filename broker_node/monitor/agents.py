@@ -33,10 +33,22 @@ _MCP: Final = "application/mcp-server-card+json"
 _AGENT: Final = "application/vnd.mq9.agent+json"
 # The fields of DISCOVER that are parameters of `GET /agents`.
 _FILTERS: Final = ("name", "prefix", "owner", "status", "state", "version")
-_PARAMETERS: Final = frozenset(("query", "keywords", "verified", "tag", "pageSize", "pageToken", *_FILTERS))
+_PARAMETERS: Final = frozenset(
+    ("query", "keywords", "verified", "tag", "pageSize", "pageToken", *_FILTERS)
+)
 # The fields that the broker adds to a registered body.
 _ADDED: Final = frozenset(
-    ("agent_id", "agent_info", "mailbox_uri", "last_seen", "last_seen_ms", "registered_at", "revision", "score", "report")
+    (
+        "agent_id",
+        "agent_info",
+        "mailbox_uri",
+        "last_seen",
+        "last_seen_ms",
+        "registered_at",
+        "revision",
+        "score",
+        "report",
+    )
 )
 _TRUST: Final = ("verified", "signer", "restricted_fields")
 _METADATA: Final = ("mailbox", "status", "state", *_TRUST)
@@ -53,18 +65,33 @@ def routes(server: Server) -> list[web.RouteDef]:
             raise error("FORBIDDEN", reason=reason)
         async with asyncio.timeout(TIMEOUT_S):
             return await send_request(
-                server.clients, peer_of(request), credentials_of(request), b"$mq9.AI.AGENT.DISCOVER", fields
+                server.clients,
+                peer_of(request),
+                credentials_of(request),
+                b"$mq9.AI.AGENT.DISCOVER",
+                fields,
             )
 
     async def list_agents(request: web.Request) -> dict[str, Any]:
         unknown = request.query.keys() - _PARAMETERS
         if unknown:
-            raise error("INVALID_REQUEST", reason=f"unknown parameter {min(unknown)}; use {', '.join(sorted(_PARAMETERS))}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"unknown parameter {min(unknown)}; use {', '.join(sorted(_PARAMETERS))}",
+            )
         page, size = _page(request.query.get("pageToken"), request.query.get("pageSize"), PAGE_SIZE)
-        text = "text" if request.query.get("keywords", "0") not in ("", "0", "false") else "semantic"
+        text = (
+            "text" if request.query.get("keywords", "0") not in ("", "0", "false") else "semantic"
+        )
         filters = {name: value for name, value in request.query.items() if name in _FILTERS}
         tags = [value for name, value in request.query.items() if name == "tag"]
-        fields = {**filters, text: request.query.get("query", ""), "tags": tags, "page": page, "limit": size}
+        fields = {
+            **filters,
+            text: request.query.get("query", ""),
+            "tags": tags,
+            "page": page,
+            "limit": size,
+        }
         fields["verified"] = request.query.get("verified", "0").lower() not in ("0", "false")
         reply = await discover(request, fields)
         items = [_entry(request, agent) for agent in reply["agents"]]
@@ -77,14 +104,24 @@ def routes(server: Server) -> list[web.RouteDef]:
             query = body["query"]
             text, filters = query["text"], dict(query.get("filter") or {})
         except (ValueError, KeyError, TypeError):
-            raise error("INVALID_REQUEST", reason='the body must be like {"query": {"text": "what you need"}}') from None
+            raise error(
+                "INVALID_REQUEST",
+                reason='the body must be like {"query": {"text": "what you need"}}',
+            ) from None
         page, size = _page(body.get("pageToken"), body.get("pageSize"), PAGE_SIZE // 2)
         reply = await discover(request, {"semantic": text, "page": page, "limit": size})
         entries = [
-            {**_entry(request, agent), "score": round(100 * agent["score"]), "source": _base(request)}
+            {
+                **_entry(request, agent),
+                "score": round(100 * agent["score"]),
+                "source": _base(request),
+            }
             for agent in reply["agents"]
         ]
-        return {"results": [entry for entry in entries if _passes(entry, filters)], **_next_page(reply, page, size)}
+        return {
+            "results": [entry for entry in entries if _passes(entry, filters)],
+            **_next_page(reply, page, size),
+        }
 
     async def manifest(request: web.Request) -> dict[str, Any]:
         entry = {
@@ -93,7 +130,14 @@ def routes(server: Server) -> list[web.RouteDef]:
             "type": REGISTRY,
             "url": _base(request),
         }
-        return {"entries": [{**entry, "representativeQueries": ["which agents can do this task?", "find an agent"]}]}
+        return {
+            "entries": [
+                {
+                    **entry,
+                    "representativeQueries": ["which agents can do this task?", "find an agent"],
+                }
+            ]
+        }
 
     return [
         web.get("/agents", _handler(list_agents)),
@@ -137,7 +181,10 @@ def _page(token: object, size: object, default: int) -> tuple[int, int]:
         page, _, token_size = str(token or "1").partition(".")
         return int(page), min(int(token_size or str(size or default)), PAGE_SIZE_MAX)
     except ValueError:
-        raise error("INVALID_REQUEST", reason="pageToken must come from a reply, and pageSize must be a number") from None
+        raise error(
+            "INVALID_REQUEST",
+            reason="pageToken must come from a reply, and pageSize must be a number",
+        ) from None
 
 
 def _next_page(reply: dict[str, Any], page: int, size: int) -> dict[str, str]:
@@ -166,7 +213,9 @@ def _entry(request: web.Request, agent: dict[str, Any]) -> dict[str, Any]:
         "tags": source.get("tags"),
         "capabilities": _skill_names(source),
         "version": source.get("version"),
-        "updatedAt": datetime.fromtimestamp(agent["registered_at"], UTC).isoformat().replace("+00:00", "Z"),
+        "updatedAt": datetime.fromtimestamp(agent["registered_at"], UTC)
+        .isoformat()
+        .replace("+00:00", "Z"),
         "metadata": {name: agent[name] for name in _METADATA if agent.get(name)},
         "data": card if has_card else _registered_body(agent),
     }
@@ -174,7 +223,11 @@ def _entry(request: web.Request, agent: dict[str, Any]) -> dict[str, Any]:
 
 
 def _type_without_card(agent: dict[str, Any]) -> str:
-    is_server = "server.schema.json" in str(agent.get("$schema")) or "packages" in agent or "remotes" in agent
+    is_server = (
+        "server.schema.json" in str(agent.get("$schema"))
+        or "packages" in agent
+        or "remotes" in agent
+    )
     return _MCP if is_server else _AGENT
 
 
@@ -187,13 +240,16 @@ def _skill_names(source: dict[str, Any]) -> list[str]:
 
 
 def _registered_body(agent: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST}
+    return {
+        name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST
+    }
 
 
 def _passes(entry: dict[str, Any], filters: Mapping[str, Any]) -> bool:
     """Whether an entry has one of the values of each filter. A dot leads to an inner field, as in `metadata.status`."""
     return all(
-        set(map(str, _values(entry, path))) & set(map(str, wanted if isinstance(wanted, list) else [wanted]))
+        set(map(str, _values(entry, path)))
+        & set(map(str, wanted if isinstance(wanted, list) else [wanted]))
         for path, wanted in filters.items()
     )
 

@@ -73,20 +73,30 @@ class ClusterPages:
             except Exception:  # a bug must not end the history
                 log.exception("a bug in the history of the monitoring")
             # In the middle of an interval of the shortest span, so that each of them gets a sample.
-            await asyncio.sleep(MONITOR_SAMPLE_S - (self._now_s() - MONITOR_SAMPLE_S / 2) % MONITOR_SAMPLE_S)
+            await asyncio.sleep(
+                MONITOR_SAMPLE_S - (self._now_s() - MONITOR_SAMPLE_S / 2) % MONITOR_SAMPLE_S
+            )
 
     async def sample(self) -> None:
         """Read the state of all brokers."""
         self._others = await self._read_others("summary", {})
-        replies = [each for each in (pages.summary(self.server), *self._others.values()) if each is not None]
+        replies = [
+            each
+            for each in (pages.summary(self.server), *self._others.values())
+            if each is not None
+        ]
         brokers = {each["server_id"]: each for each in replies if each}
         if self.server.node is not None:
             served = {slot for each in brokers.values() for slot in each["slots"]}
             unserved = set(range(self.server.node.slots)) - served if all(replies) else set()
             self._slots_unserved, self._unserved = len(unserved & self._unserved), unserved
-        self._history.add(self._now_s(), brokers, {"ready": sum(each["ready"] for each in brokers.values())})
+        self._history.add(
+            self._now_s(), brokers, {"ready": sum(each["ready"] for each in brokers.values())}
+        )
 
-    async def _read_others(self, path: str, query: Query, wait_s: float = MONITOR_PEER_WAIT_S) -> dict[str, Page | None]:
+    async def _read_others(
+        self, path: str, query: Query, wait_s: float = MONITOR_PEER_WAIT_S
+    ) -> dict[str, Page | None]:
         return await self._peers.read(path, query, wait_s) if self._peers is not None else {}
 
     def _now_s(self) -> float:
@@ -98,7 +108,8 @@ class ClusterPages:
         """`pages.backlogz` with the state of each broker, and the messages that wait for a review."""
         server = self.server
         others = (
-            {"name": name, "problem": pages.SILENT if each is None else "", **(each or {})} for name, each in self._others.items()
+            {"name": name, "problem": pages.SILENT if each is None else "", **(each or {})}
+            for name, each in self._others.items()
         )
         brokers = sorted((pages.summary(server), *others), key=itemgetter("name"))
         held: dict[int, int] = {}
@@ -106,7 +117,10 @@ class ClusterPages:
             held |= {int(number): count for number, count in each.pop("held", {}).items()}
             if "slots" in each:
                 each["slots_served"] = len(each.pop("slots"))
-        page = pages.backlogz(server, held) | {"brokers": brokers, "slots_unserved": self._slots_unserved}
+        page = pages.backlogz(server, held) | {
+            "brokers": brokers,
+            "slots_unserved": self._slots_unserved,
+        }
         return page | pages.added_fields(server, "/backlogz")
 
     async def historyz(self, query: Query) -> Page:
@@ -114,16 +128,28 @@ class ClusterPages:
         page = self._own_history(query)
         if len(page["points"]) < POINTS - 1:
             others = await self._read_others("/historyz", {"span_s": str(page["span_s"])})
-            points = {point["time"]: point for each in (*others.values(), page) if each for point in each["points"]}
+            points = {
+                point["time"]: point
+                for each in (*others.values(), page)
+                if each
+                for point in each["points"]
+            }
             page["points"] = [points[time] for time in sorted(points)][-POINTS:]
         return page
 
     def _own_history(self, query: Query) -> Page:
-        span_s = {str(each): each for each in SPANS_S}.get(query.get("span_s") or str(_SPAN_DEFAULT_S))
+        span_s = {str(each): each for each in SPANS_S}.get(
+            query.get("span_s") or str(_SPAN_DEFAULT_S)
+        )
         if span_s is None:
             raise BadQuery(f"span_s must be one of {', '.join(map(str, SPANS_S))}")
         now_s = self._now_s()
-        return {"now": int(now_s), "span_s": span_s, "step_s": span_s // POINTS, "points": self._history.points(now_s, span_s)}
+        return {
+            "now": int(now_s),
+            "span_s": span_s,
+            "step_s": span_s // POINTS,
+            "points": self._history.points(now_s, span_s),
+        }
 
     async def mailz(self, query: Query) -> Page:
         """With `all=1` and `sort`, the largest mailboxes of all brokers."""
@@ -133,7 +159,9 @@ class ClusterPages:
             raise BadQuery("all=1 needs sort")
         page = await self._joined("/mailz", query, "mailboxes", ("mailboxes_total", "active"))
         limit = min(page["limit"], pages.MAILBOXES_SORTED_MAX)
-        return page | {"mailboxes": nlargest(limit, page["mailboxes"], key=itemgetter(query["sort"]))}
+        return page | {
+            "mailboxes": nlargest(limit, page["mailboxes"], key=itemgetter(query["sort"]))
+        }
 
     async def connz(self, query: Query) -> Page:
         """With `all=1`, the clients of all brokers. `offset` and `limit` then apply to each broker."""
@@ -162,15 +190,23 @@ class ClusterPages:
         server, page = self.server, self.added[path]
         asked = page.ask(server, query)
         own = await completed(page.read(server, asked))
-        return page.join(server, query, {pages.name_of(server): own, **await self._read_others(path, asked)})
+        return page.join(
+            server, query, {pages.name_of(server): own, **await self._read_others(path, asked)}
+        )
 
     async def _joined(self, path: str, query: Query, rows: str, sums: tuple[str, ...]) -> Page:
         """A page with the list `rows` of all brokers. `missing` names those that have not replied."""
-        own = await completed((pages.mailz if path == "/mailz" else pages.connz)(self.server, query))
+        own = await completed(
+            (pages.mailz if path == "/mailz" else pages.connz)(self.server, query)
+        )
         # a sorted list reads all mailboxes
         others = await self._read_others(path, query, MONITOR_REQUEST_S / 2)
         found = {pages.name_of(self.server): own, **others}
         replies = {name: found[name] or {} for name in sorted(found)}
-        joined: dict[str, Any] = {name: sum(each.get(name, 0) for each in replies.values()) for name in sums}
-        joined[rows] = [{**row, "broker": name} for name, each in replies.items() for row in each.get(rows, ())]
+        joined: dict[str, Any] = {
+            name: sum(each.get(name, 0) for each in replies.values()) for name in sums
+        }
+        joined[rows] = [
+            {**row, "broker": name} for name, each in replies.items() for row in each.get(rows, ())
+        ]
         return own | joined | {"missing": [name for name, each in replies.items() if not each]}

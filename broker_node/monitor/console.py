@@ -61,9 +61,14 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
         try:
             user = await access_of(server.clients, peer_of(request), credentials_of(request))
         except Mq9Error as failure:
-            return json_page({"error": failure.text}, status=503 if isinstance(failure, UnavailableError) else 403)
+            return json_page(
+                {"error": failure.text},
+                status=503 if isinstance(failure, UnavailableError) else 403,
+            )
         if user is None or not user.tenant:
-            return json_page({"error": "this page is for the users of tenants; others read /offsetz"}, status=403)
+            return json_page(
+                {"error": "this page is for the users of tenants; others read /offsetz"}, status=403
+            )
         return page_with_status(await cluster.offsetz(request.query, user))
 
     return [
@@ -90,10 +95,13 @@ def refusal(request: web.Request, server: Server) -> str:
     if server.is_draining:
         return "the broker stops"
     if settings.tls_verify:
-        return "this broker accepts only clients with a certificate, which the console does not have"
+        return (
+            "this broker accepts only clients with a certificate, which the console does not have"
+        )
     if not (server.clients.auth.is_required or settings.open or is_local(settings.monitor_host)):
         return (
-            "other machines can reach this port, and clients need no credentials: set MQ9_TOKEN, or allow everybody with --open"
+            "other machines can reach this port, and clients need no credentials: "
+            "set MQ9_TOKEN, or allow everybody with --open"
         )
     return ""
 
@@ -130,5 +138,7 @@ async def _hand_over(request: web.Request, clients: ConnectionManager) -> None:
     transport.abort()  # closes only the file descriptor of aiohttp
     await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, plain)
     # `refusal` checks it
-    headers = (b"%b: %b\r\n" % header for header in request.raw_headers if header[0].lower() != b"origin")
+    headers = (
+        b"%b: %b\r\n" % header for header in request.raw_headers if header[0].lower() != b"origin"
+    )
     connection.data_received(b"GET / HTTP/1.1\r\n%b\r\n" % b"".join(headers))

@@ -28,10 +28,14 @@ class History:
     """Gets the counters of all brokers every few seconds."""
 
     def __init__(self) -> None:
-        self._spans: dict[int, deque[_Interval]] = {span_s: deque(maxlen=POINTS) for span_s in SPANS_S}
+        self._spans: dict[int, deque[_Interval]] = {
+            span_s: deque(maxlen=POINTS) for span_s in SPANS_S
+        }
         self._before: dict[str, Mapping[str, Any]] = {}
 
-    def add(self, now_s: float, brokers: Mapping[str, Mapping[str, Any]], levels: Mapping[str, int]) -> None:
+    def add(
+        self, now_s: float, brokers: Mapping[str, Mapping[str, Any]], levels: Mapping[str, int]
+    ) -> None:
         """`brokers`: by an id that changes with each start, RATES and `uptime_s` of each broker that has replied."""
         pairs = [(self._before[name], now) for name, now in brokers.items() if name in self._before]
         pairs = [(before, now) for before, now in pairs if now["uptime_s"] > before["uptime_s"]]
@@ -39,7 +43,10 @@ class History:
         if not pairs:
             return
         rates = tuple(
-            sum((now.get(name, 0) - before.get(name, 0)) / (now["uptime_s"] - before["uptime_s"]) for before, now in pairs)
+            sum(
+                (now.get(name, 0) - before.get(name, 0)) / (now["uptime_s"] - before["uptime_s"])
+                for before, now in pairs
+            )
             for name in RATES
         )
         peaks = tuple(levels[name] for name in LEVELS)
@@ -48,7 +55,11 @@ class History:
             # somebody has set the clock back
             while intervals and intervals[-1].number > new.number:
                 intervals.pop()
-            intervals.append(_joined(intervals.pop(), new) if intervals and intervals[-1].number == new.number else new)
+            intervals.append(
+                _joined(intervals.pop(), new)
+                if intervals and intervals[-1].number == new.number
+                else new
+            )
 
     def points(self, now_s: float, span_s: int) -> list[dict[str, float]]:
         """The intervals of a span that have samples, the oldest first. `time` is their beginning, in seconds since 1970."""
@@ -56,7 +67,10 @@ class History:
         return [
             {
                 "time": each.number * step_s,
-                **{name: round(total / each.samples, 3) for name, total in zip(RATES, each.sums, strict=True)},
+                **{
+                    name: round(total / each.samples, 3)
+                    for name, total in zip(RATES, each.sums, strict=True)
+                },
                 **dict(zip(LEVELS, each.peaks, strict=True)),
             }
             for each in self._spans[span_s]
@@ -66,4 +80,6 @@ class History:
 
 def _joined(one: _Interval, other: _Interval) -> _Interval:
     sums = tuple(a + b for a, b in zip(one.sums, other.sums, strict=True))
-    return _Interval(one.number, one.samples + other.samples, sums, tuple(map(max, one.peaks, other.peaks)))
+    return _Interval(
+        one.number, one.samples + other.samples, sums, tuple(map(max, one.peaks, other.peaks))
+    )

@@ -40,7 +40,9 @@ class MetricsServer(MonitorServer):
 
     def __init__(self, server: Server, routes: Iterable[web.RouteDef] = ()) -> None:
         self._metrics = registry_of(server)
-        super().__init__([*routes, web.get("/metrics", self._metricsz)], server.clients.timing.monitor_request_s)
+        super().__init__(
+            [*routes, web.get("/metrics", self._metricsz)], server.clients.timing.monitor_request_s
+        )
 
     async def _metricsz(self, request: web.Request) -> web.Response:
         return metrics_page(request, self._metrics)
@@ -52,7 +54,9 @@ class Monitor(MetricsServer):
     def __init__(self, server: Server, cluster: ClusterPages) -> None:
         self._cluster = cluster
         self._pages = dict(PAGES)
-        self._pages.update((path, partial(ClusterPages.added_page, path=path)) for path in cluster.added)
+        self._pages.update(
+            (path, partial(ClusterPages.added_page, path=path)) for path in cluster.added
+        )
         own = [web.get("/", self._index), *(web.get(path, self._page) for path in self._pages)]
         super().__init__(server, [*own, *agents.routes(server), *console.routes(server, cluster)])
 

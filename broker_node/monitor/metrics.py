@@ -41,30 +41,57 @@ TRAFFIC: Final = {
     "in_bytes": ("mq9_bytes_in", "Header and payload bytes received from clients."),
     "out_bytes": ("mq9_bytes_out", "Header and payload bytes sent to clients."),
     "auth_failures": ("mq9_auth_failures", "Connections with wrong credentials."),
-    "protocol_errors": ("mq9_protocol_errors", "Connections closed because they sent an invalid frame."),
+    "protocol_errors": (
+        "mq9_protocol_errors",
+        "Connections closed because they sent an invalid frame.",
+    ),
     "permission_violations": (
         "mq9_permission_violations",
         "Publishes and subscriptions denied for lack of permission.",
     ),
     "no_responders": ("mq9_no_responders", "Requests without a subscriber."),
-    "slow_consumers": ("mq9_slow_consumers", "Connections closed because too many bytes waited for the client."),
-    "stale_connections": ("mq9_stale_connections", "Connections closed because the client did not answer pings."),
-    "write_timeouts": ("mq9_write_timeouts", "Connections closed because the socket accepted nothing until the write deadline."),
+    "slow_consumers": (
+        "mq9_slow_consumers",
+        "Connections closed because too many bytes waited for the client.",
+    ),
+    "stale_connections": (
+        "mq9_stale_connections",
+        "Connections closed because the client did not answer pings.",
+    ),
+    "write_timeouts": (
+        "mq9_write_timeouts",
+        "Connections closed because the socket accepted nothing until the write deadline.",
+    ),
 }
 
 # field of `ClusterNode.stats` -> (metric, description)
 CLUSTER: Final = {
-    "lease": ("mq9_cluster_lease", "1 while the broker has a valid lease, 0 while it may not serve any slot."),
-    "reaches_meta": ("mq9_cluster_reaches_meta", "1 while the meta service renews the lease. At 0, other brokers may do that."),
-    "cut_off": ("mq9_cluster_cut_off", "1 while the broker is isolated, and sends its clients to brokers that can serve slots."),
+    "lease": (
+        "mq9_cluster_lease",
+        "1 while the broker has a valid lease, 0 while it may not serve any slot.",
+    ),
+    "reaches_meta": (
+        "mq9_cluster_reaches_meta",
+        "1 while the meta service renews the lease. At 0, other brokers may do that.",
+    ),
+    "cut_off": (
+        "mq9_cluster_cut_off",
+        "1 while the broker is isolated, and sends its clients to brokers that can serve slots.",
+    ),
     "clock_error_s": (
         "mq9_cluster_clock_error_seconds",
         "Clock skew: how far this machine is ahead of the cluster's majority.",
     ),
-    "brokers_alive": ("mq9_cluster_brokers_alive", "Brokers with a valid session in the latest cluster view."),
+    "brokers_alive": (
+        "mq9_cluster_brokers_alive",
+        "Brokers with a valid session in the latest cluster view.",
+    ),
     "peers_up": ("mq9_cluster_peers_up", "Brokers with a link to this one."),
     "slots_led": ("mq9_cluster_slots_led", "Slots this broker leads."),
-    "shards_led": ("mq9_cluster_shards_led", "Shards this broker leads. A shard is a range of slots with one log."),
+    "shards_led": (
+        "mq9_cluster_shards_led",
+        "Shards this broker leads. A shard is a range of slots with one log.",
+    ),
     "slots_served": (
         "mq9_cluster_slots_served",
         "Slots this broker serves: it leads them with enough replicas and a valid lease.",
@@ -130,14 +157,20 @@ class BrokerCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield InfoMetricFamily(
-            "mq9_build", "Version of the broker.", {"version": __version__, "python": platform.python_version()}
+            "mq9_build",
+            "Version of the broker.",
+            {"version": __version__, "python": platform.python_version()},
         )
         yield GaugeMetricFamily("mq9_uptime_seconds", "Time since start.", self._server.uptime_s())
         yield from self._clients()
         yield from self._backlog()
         yield from self._commands()
         yield self._findings()
-        yield GaugeMetricFamily("mq9_stopped", "Background activities that lack a permission.", count_stops(self._server))
+        yield GaugeMetricFamily(
+            "mq9_stopped",
+            "Background activities that lack a permission.",
+            count_stops(self._server),
+        )
         yield from self._commits()
         yield from self._store()
         yield from self._archive()
@@ -148,23 +181,35 @@ class BrokerCollector(Collector):
     def _clients(self) -> Iterator[Metric]:
         clients, sublist = self._server.clients, self._server.broker.core.sublist
         yield GaugeMetricFamily("mq9_connections", "Connected clients.", len(clients.sessions))
-        yield GaugeMetricFamily("mq9_connections_limit", "Maximum number of connected clients.", clients.max_connections)
         yield GaugeMetricFamily(
-            "mq9_connections_unauthenticated", "Clients that have not authenticated.", len(clients.unauthenticated)
+            "mq9_connections_limit", "Maximum number of connected clients.", clients.max_connections
+        )
+        yield GaugeMetricFamily(
+            "mq9_connections_unauthenticated",
+            "Clients that have not authenticated.",
+            len(clients.unauthenticated),
         )
         yield GaugeMetricFamily("mq9_subscriptions", "Subscriptions.", len(sublist))
         totals = self._server.totals()
         for name, (metric, doc) in TRAFFIC.items():
             yield CounterMetricFamily(metric, doc, totals[name])
-        yield CounterMetricFamily("mq9_route_cache_hits", "Publishes that hit the subscription cache.", sublist.hits)
-        yield CounterMetricFamily("mq9_route_cache_misses", "Publishes that missed the subscription cache.", sublist.misses)
+        yield CounterMetricFamily(
+            "mq9_route_cache_hits", "Publishes that hit the subscription cache.", sublist.hits
+        )
+        yield CounterMetricFamily(
+            "mq9_route_cache_misses",
+            "Publishes that missed the subscription cache.",
+            sublist.misses,
+        )
 
     def _commands(self) -> Iterator[Metric]:
         counters = self._server.broker.counters
         for name in counters.__slots__:
             value = getattr(counters, name)
             if isinstance(value, Durations):
-                yield _histogram(f"mq9_{name}", COUNTERS[name], BUCKETS_S, value.counts, value.sum_s)
+                yield _histogram(
+                    f"mq9_{name}", COUNTERS[name], BUCKETS_S, value.counts, value.sum_s
+                )
             elif isinstance(value, int):
                 yield CounterMetricFamily(f"mq9_{name}", COUNTERS[name], value)
         for extension in self._server.broker.extensions:
@@ -184,14 +229,26 @@ class BrokerCollector(Collector):
         broker = self._server.broker
         backlog = broker.lag_reporter.backlog
         age_ms = max(0, broker.clock.wall_ms() - backlog.oldest_ms) if backlog.oldest_ms else 0
-        yield GaugeMetricFamily("mq9_messages_ready", "Messages awaiting delivery, capped at 10,000 per group.", backlog.ready)
-        yield GaugeMetricFamily("mq9_messages_leased", "Messages in flight in consumer groups.", backlog.leased)
-        yield GaugeMetricFamily("mq9_tasks_paused", "Tasks whose replay does not match their journal.", backlog.paused)
         yield GaugeMetricFamily(
-            "mq9_oldest_message_age_seconds", "Age of the oldest message that a group has not acknowledged.", age_ms / 1000
+            "mq9_messages_ready",
+            "Messages awaiting delivery, capped at 10,000 per group.",
+            backlog.ready,
         )
         yield GaugeMetricFamily(
-            "mq9_group_lag_max", "Unacknowledged messages of the group with the largest lag; at most 10,000.", backlog.lag_max
+            "mq9_messages_leased", "Messages in flight in consumer groups.", backlog.leased
+        )
+        yield GaugeMetricFamily(
+            "mq9_tasks_paused", "Tasks whose replay does not match their journal.", backlog.paused
+        )
+        yield GaugeMetricFamily(
+            "mq9_oldest_message_age_seconds",
+            "Age of the oldest message that a group has not acknowledged.",
+            age_ms / 1000,
+        )
+        yield GaugeMetricFamily(
+            "mq9_group_lag_max",
+            "Unacknowledged messages of the group with the largest lag; at most 10,000.",
+            backlog.lag_max,
         )
         yield GaugeMetricFamily(
             "mq9_mailboxes_unread",
@@ -209,36 +266,72 @@ class BrokerCollector(Collector):
             len(cluster_backlog(self._server).almost_full_quotas),
         )
         yield GaugeMetricFamily("mq9_tasks", "Tasks that have not ended.", backlog.tasks)
-        yield GaugeMetricFamily("mq9_tasks_asking", "Tasks awaiting their caller's answer.", backlog.questions)
+        yield GaugeMetricFamily(
+            "mq9_tasks_asking", "Tasks awaiting their caller's answer.", backlog.questions
+        )
 
     def _commits(self) -> Iterator[Metric]:
         commit = self._server.broker.commit
         stats = commit.stats
         yield CounterMetricFamily("mq9_commits", "Durable transactions.", stats.commits)
-        yield CounterMetricFamily("mq9_commit_failures", "Transactions that failed.", stats.failures)
-        yield CounterMetricFamily("mq9_commit_bytes", "Bytes of durable rows.", stats.bytes)
-        yield CounterMetricFamily("mq9_commit_seconds", "Total time of all commits.", stats.commit_sum_s)
-        yield _histogram(
-            "mq9_commit_sync_seconds", "fsync latency per commit.", SYNC_BUCKETS_S, stats.sync_counts, stats.sync_sum_s
+        yield CounterMetricFamily(
+            "mq9_commit_failures", "Transactions that failed.", stats.failures
         )
-        yield _histogram("mq9_commit_rows", "Rows in one commit.", CHANGES_BUCKETS, stats.changes_counts, stats.changes)
-        yield GaugeMetricFamily("mq9_staged_bytes", "Bytes that wait for a commit.", commit.staged_bytes)
+        yield CounterMetricFamily("mq9_commit_bytes", "Bytes of durable rows.", stats.bytes)
+        yield CounterMetricFamily(
+            "mq9_commit_seconds", "Total time of all commits.", stats.commit_sum_s
+        )
+        yield _histogram(
+            "mq9_commit_sync_seconds",
+            "fsync latency per commit.",
+            SYNC_BUCKETS_S,
+            stats.sync_counts,
+            stats.sync_sum_s,
+        )
+        yield _histogram(
+            "mq9_commit_rows",
+            "Rows in one commit.",
+            CHANGES_BUCKETS,
+            stats.changes_counts,
+            stats.changes,
+        )
+        yield GaugeMetricFamily(
+            "mq9_staged_bytes", "Bytes that wait for a commit.", commit.staged_bytes
+        )
         intake = self._server.broker.intake
-        yield GaugeMetricFamily("mq9_slowed_connections", "Connections under backpressure.", len(intake.waiting))
-        yield CounterMetricFamily("mq9_slowed_inputs", "Times that a connection got backpressure.", intake.delayed)
+        yield GaugeMetricFamily(
+            "mq9_slowed_connections", "Connections under backpressure.", len(intake.waiting)
+        )
+        yield CounterMetricFamily(
+            "mq9_slowed_inputs", "Times that a connection got backpressure.", intake.delayed
+        )
 
     def _store(self) -> Iterator[Metric]:
         stat = self._server.broker.store.stat()
         yield GaugeMetricFamily("mq9_store_used_bytes", "Used bytes of the store.", stat.used_bytes)
-        yield GaugeMetricFamily("mq9_store_file_bytes", "Size of the files of the store.", stat.file_bytes)
-        if self._server.settings.weight:
-            yield GaugeMetricFamily("mq9_disk_free_bytes", "Free bytes on the disk of the store.", stat.disk_free_bytes)
-            yield GaugeMetricFamily("mq9_disk_reserve_bytes", "With less free space, SEND is rejected.", stat.reserve_bytes)
         yield GaugeMetricFamily(
-            "mq9_store_writable", "1 while the store accepts new messages, 0 while the disk is full.", stat.writable
+            "mq9_store_file_bytes", "Size of the files of the store.", stat.file_bytes
+        )
+        if self._server.settings.weight:
+            yield GaugeMetricFamily(
+                "mq9_disk_free_bytes", "Free bytes on the disk of the store.", stat.disk_free_bytes
+            )
+            yield GaugeMetricFamily(
+                "mq9_disk_reserve_bytes",
+                "With less free space, SEND is rejected.",
+                stat.reserve_bytes,
+            )
+        yield GaugeMetricFamily(
+            "mq9_store_writable",
+            "1 while the store accepts new messages, 0 while the disk is full.",
+            stat.writable,
         )
 
-        audit_logs = [partition.audit for partition in self._server.broker.cluster.partitions() if partition.audit is not None]
+        audit_logs = [
+            partition.audit
+            for partition in self._server.broker.cluster.partitions()
+            if partition.audit is not None
+        ]
         yield GaugeMetricFamily(
             "mq9_audit_log_bytes",
             "Size of the audit log of the slots that this broker leads.",
@@ -249,11 +342,23 @@ class BrokerCollector(Collector):
         """Without --archive, these metrics exist but have no value."""
         objects = self._server.broker.objects
         works, downloads, failures = (
-            (None, None, None) if objects is None else (not objects.problem, objects.downloads, objects.failures)
+            (None, None, None)
+            if objects is None
+            else (not objects.problem, objects.downloads, objects.failures)
         )
-        yield GaugeMetricFamily("mq9_archive_works", "1 while the store of --archive can be used, 0 while it fails.", works)
-        yield CounterMetricFamily("mq9_archive_downloads", "Blocks of archived messages that were read from it.", downloads)
-        yield CounterMetricFamily("mq9_archive_failures", "Failed uploads, downloads and deletions.", failures)
+        yield GaugeMetricFamily(
+            "mq9_archive_works",
+            "1 while the store of --archive can be used, 0 while it fails.",
+            works,
+        )
+        yield CounterMetricFamily(
+            "mq9_archive_downloads",
+            "Blocks of archived messages that were read from it.",
+            downloads,
+        )
+        yield CounterMetricFamily(
+            "mq9_archive_failures", "Failed uploads, downloads and deletions.", failures
+        )
 
     def _cluster(self) -> Iterator[Metric]:
         """Outside a cluster, these metrics exist but have no value."""
@@ -261,7 +366,11 @@ class BrokerCollector(Collector):
         stats = node.stats() if node is not None else {}
         for name, (metric, doc) in CLUSTER.items():
             # A broker without storage must not lower the average of the slots that brokers lead.
-            value = None if stats.get("without_storage") and name.startswith(("slots_", "shards_")) else stats.get(name)
+            value = (
+                None
+                if stats.get("without_storage") and name.startswith(("slots_", "shards_"))
+                else stats.get(name)
+            )
             yield GaugeMetricFamily(metric, doc, len(value) if isinstance(value, list) else value)
 
 
@@ -275,7 +384,9 @@ def _family(measure: Measure) -> Metric:
     return metric
 
 
-def _histogram(name: str, doc: str, bounds: Sequence[float], counts: Sequence[int], total: float) -> Metric:
+def _histogram(
+    name: str, doc: str, bounds: Sequence[float], counts: Sequence[int], total: float
+) -> Metric:
     """A histogram from the counts per bucket. The last bucket has no upper bound."""
     cumulative = 0
     buckets: list[tuple[str, float]] = []

@@ -19,7 +19,15 @@ from broker_node.storage.layout import SEQUENCE_BITS, mailbox_key, mailbox_range
 from broker_node.storage.records import unpack_state, unseal
 from mq9.errors import StorageError
 from mq9.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
-from mq9.meta.offsets import MAILBOXES_PER_LOOKUP, SLOTS_PER_READ, GroupOffsets, MailboxNames, lookups, read_offsets, with_names
+from mq9.meta.offsets import (
+    MAILBOXES_PER_LOOKUP,
+    SLOTS_PER_READ,
+    GroupOffsets,
+    MailboxNames,
+    lookups,
+    read_offsets,
+    with_names,
+)
 from mq9.monitor.queries import BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 
@@ -53,7 +61,9 @@ class OffsetPages:
         `tenant_user` gets only the mailboxes of its tenant. Raises UNAVAILABLE without the meta service.
         """
         first = page_number(query, "slot", default=0, low=0, high=self._node.slots)
-        slots = [slot for number, slot in sorted(self._node.session.slots.items()) if number >= first]
+        slots = [
+            slot for number, slot in sorted(self._node.session.slots.items()) if number >= first
+        ]
         if is_set(query, "without_leader"):
             slots = [slot for slot in slots if not slot.primary]
         groups, next_slot = await self._read_page(slots)
@@ -65,7 +75,9 @@ class OffsetPages:
         else:
             names = self._of_tenant(names, tenant_user)
             groups = with_names((each for each in groups if each.id in names), names)
-            groups = [msgspec.structs.replace(each, leader=each.leader and ANY_BROKER) for each in groups]
+            groups = [
+                msgspec.structs.replace(each, leader=each.leader and ANY_BROKER) for each in groups
+            ]
         return {"groups": msgspec.to_builtins(groups), "next": next_slot}
 
     async def _read_page(self, slots: list[meta.Slot]) -> tuple[list[GroupOffsets], int | None]:
@@ -73,7 +85,9 @@ class OffsetPages:
         groups: list[GroupOffsets] = []
         async with self._reading:
             for first in range(0, len(slots), SLOTS_PER_READ):
-                groups += await read_offsets(self._node.session.client, slots[first : first + SLOTS_PER_READ])
+                groups += await read_offsets(
+                    self._node.session.client, slots[first : first + SLOTS_PER_READ]
+                )
                 if len(groups) >= MONITOR_PAGE_MAX:
                     last = groups[MONITOR_PAGE_MAX - 1].slot
                     later = (each.slot for each in slots if each.slot > last)
@@ -105,13 +119,16 @@ class OffsetPages:
         rows.sort(key=lambda row: (row["is_current"], max(map(int, row["groups"]), default=0)))
         return {row["id"]: msgspec.convert(row, MailboxNames) for row in rows}
 
-    def _of_tenant(self, names: dict[str, MailboxNames], user: ClientAccess) -> dict[str, MailboxNames]:
+    def _of_tenant(
+        self, names: dict[str, MailboxNames], user: ClientAccess
+    ) -> dict[str, MailboxNames]:
         """The mailboxes whose groups MAILBOX.INFO would show to this user, with the addresses that the tenant uses."""
         tenant = self._server.broker.access.names_of(user.tenant)
         return {
             number: msgspec.structs.replace(each, mail_address=tenant.short(each.mail_address))
             for number, each in names.items()
-            if each.mail_address.startswith(tenant.prefix) and user.decide("manage", each.mail_address.encode()).is_permitted
+            if each.mail_address.startswith(tenant.prefix)
+            and user.decide("manage", each.mail_address.encode()).is_permitted
         }
 
 
@@ -128,19 +145,29 @@ def read_names(store: Store, mailbox: int, *, is_current: bool) -> MailboxNames 
     return MailboxNames(
         mail_address=address.decode(errors="replace"),
         public=definition is not None and _definition(unseal(definition_key, definition)).public,
-        groups={str(_group(unseal(key, row)).group_id): key.removeprefix(state_key).decode() for key, row in rows},
+        groups={
+            str(_group(unseal(key, row)).group_id): key.removeprefix(state_key).decode()
+            for key, row in rows
+        },
         is_current=is_current,
     )
 
 
 def _public(names: dict[str, MailboxNames]) -> dict[str, MailboxNames]:
     """The address of a private mailbox is a secret."""
-    return {number: each if each.public else msgspec.structs.replace(each, mail_address=HIDDEN) for number, each in names.items()}
+    return {
+        number: each if each.public else msgspec.structs.replace(each, mail_address=HIDDEN)
+        for number, each in names.items()
+    }
 
 
 def _parse_ids(text: str) -> list[int]:
     ids = text.split(",")
-    are_numbers = all(each.isascii() and each.isdigit() and len(each) <= _ID_DIGITS_MAX for each in ids)
+    are_numbers = all(
+        each.isascii() and each.isdigit() and len(each) <= _ID_DIGITS_MAX for each in ids
+    )
     if not are_numbers or len(ids) > MAILBOXES_PER_LOOKUP:
-        raise BadQuery(f"ids must be 1 to {MAILBOXES_PER_LOOKUP} ids of mailboxes, separated by commas")
+        raise BadQuery(
+            f"ids must be 1 to {MAILBOXES_PER_LOOKUP} ids of mailboxes, separated by commas"
+        )
     return [int(each) for each in ids]

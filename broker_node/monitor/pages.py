@@ -109,7 +109,9 @@ async def completed(page: Page) -> Page:
     return page
 
 
-def _in_turns(items: Iterable[Item], rows_of: Callable[[Item], int], show: Callable[[Item], Page]) -> Iterator[Page | None]:
+def _in_turns(
+    items: Iterable[Item], rows_of: Callable[[Item], int], show: Callable[[Item], Page]
+) -> Iterator[Page | None]:
     """A list of a page. It contains None where the clients of the broker must have their turn, because the
     items before took as long as reading SCAN_ROWS rows."""
     rows = 0
@@ -129,11 +131,21 @@ def healthz(server: Server, query: Query) -> Page:
     """
     if server.is_draining:
         return {"status": "unavailable", "error": "draining"}
-    if failure := server.broker.health() or (server.node.health() if server.node is not None else ""):
+    if failure := server.broker.health() or (
+        server.node.health() if server.node is not None else ""
+    ):
         return {"status": "unavailable", "error": failure}
-    if is_set(query, IN_SYNC) and server.node is not None and (problem := server.node.readiness.problem(server.node.peers.up())):
+    if (
+        is_set(query, IN_SYNC)
+        and server.node is not None
+        and (problem := server.node.readiness.problem(server.node.peers.up()))
+    ):
         return {"status": "unavailable", "error": problem}
-    return {"status": "ok"} if server.broker.store.stat().writable else {"status": "ok", "warning": FULL}
+    return (
+        {"status": "ok"}
+        if server.broker.store.stat().writable
+        else {"status": "ok", "warning": FULL}
+    )
 
 
 def varz(server: Server, query: Query) -> Page:
@@ -191,7 +203,11 @@ def varz(server: Server, query: Query) -> Page:
 
 def added_fields(server: Server, path: str) -> Page:
     """What the extensions add to a page."""
-    return {name: value for each in server.extensions for name, value in each.page_fields(server, path).items()}
+    return {
+        name: value
+        for each in server.extensions
+        for name, value in each.page_fields(server, path).items()
+    }
 
 
 def connz(server: Server, query: Query) -> Page:
@@ -200,7 +216,13 @@ def connz(server: Server, query: Query) -> Page:
     offset, limit = page_of(query)
     sessions = server.clients.sessions
     cid = page_number(query, "cid", 0, 0, 1 << 62)
-    chosen = list(islice(sessions.values(), offset, offset + limit)) if not cid else [sessions[cid]] if cid in sessions else []
+    chosen = (
+        list(islice(sessions.values(), offset, offset + limit))
+        if not cid
+        else [sessions[cid]]
+        if cid in sessions
+        else []
+    )
     subs_left = limits.MONITOR_SUBSCRIPTIONS_MAX if is_set(query, "subs") else 0
 
     def show(session: AnySession) -> Page:
@@ -249,7 +271,9 @@ def _connection(server: Server, session: AnySession, *, with_subs: bool) -> Page
     if tls is not None:
         row["tls_version"], row["tls_cipher_suite"] = tls
     if with_subs:
-        row["subscriptions_list"] = [visible_subject(sub.subject) for sub in session.subscriptions.values()]
+        row["subscriptions_list"] = [
+            visible_subject(sub.subject) for sub in session.subscriptions.values()
+        ]
     return row
 
 
@@ -272,11 +296,15 @@ def subsz(server: Server, query: Query) -> Page:
         "limit": limit,
     }
     if is_set(query, "subs"):
-        page["subscriptions_list"] = [_subscription(session, sub) for session, sub in _subscriptions(server, offset, limit)]
+        page["subscriptions_list"] = [
+            _subscription(session, sub) for session, sub in _subscriptions(server, offset, limit)
+        ]
     return page
 
 
-def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[AnySession, Subscription]]:
+def _subscriptions(
+    server: Server, offset: int, limit: int
+) -> Iterator[tuple[AnySession, Subscription]]:
     """One page of all subscriptions. Connections before the page cost one step each, not one for each subscription."""
     for session in server.clients.sessions.values():
         count = len(session.subscriptions)
@@ -290,7 +318,12 @@ def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[An
 
 
 def _subscription(session: AnySession, sub: Subscription) -> Page:
-    row: Page = {"subject": visible_subject(sub.subject), "sid": _text(sub.sid), "msgs": sub.delivered, "cid": session.id}
+    row: Page = {
+        "subject": visible_subject(sub.subject),
+        "sid": _text(sub.sid),
+        "msgs": sub.delivered,
+        "cid": session.id,
+    }
     if sub.queue:
         row["qgroup"] = visible_subject(sub.queue)
     if sub.limit:
@@ -309,7 +342,9 @@ def mailz(server: Server, query: Query) -> Page:
         raise BadQuery(f"sort must be {' or '.join(_SORT_KEYS)}")
     partitions = server.broker.cluster.partitions()
     active: Iterator[tuple[Partition, Mailbox]] = (
-        (partition, mailbox) for partition in partitions for mailbox in partition.mailboxes.active.values()
+        (partition, mailbox)
+        for partition in partitions
+        for mailbox in partition.mailboxes.active.values()
     )
     return {
         "server_id": server.server_id,
@@ -320,7 +355,11 @@ def mailz(server: Server, query: Query) -> Page:
         "mailboxes": (
             _largest(partitions, min(limit, MAILBOXES_SORTED_MAX), _SORT_KEYS[sort])
             if sort
-            else _in_turns(list(islice(active, offset, offset + limit)), lambda item: describing_rows(item[1]), _mailbox)
+            else _in_turns(
+                list(islice(active, offset, offset + limit)),
+                lambda item: describing_rows(item[1]),
+                _mailbox,
+            )
         ),
     }
 
@@ -333,7 +372,9 @@ def name_of(server: Server) -> str:
 def _problem(server: Server) -> str:
     """What an operator must know about this broker; empty if it works."""
     broker = server.broker
-    problem: str = "the broker is stopping" if server.is_draining else healthz(server, {}).get("error", "")
+    problem: str = (
+        "the broker is stopping" if server.is_draining else healthz(server, {}).get("error", "")
+    )
     if not problem and not broker.store.stat().writable:
         problem = FULL
     if not problem and broker.objects is not None and broker.objects.problem:
@@ -372,7 +413,10 @@ def summary(server: Server, query: Query | None = None) -> Page:
 
 def _served(server: Server) -> Page:
     partitions = server.broker.cluster.partitions()
-    return {"slots": [slot for each in partitions for slot in each.shard or ()], "shards_served": len(partitions)}
+    return {
+        "slots": [slot for each in partitions for slot in each.shard or ()],
+        "shards_served": len(partitions),
+    }
 
 
 def _disk(server: Server) -> Page:
@@ -389,11 +433,17 @@ def count_stops(server: Server) -> int:
 
 def _stopped(server: Server) -> Page:
     """With the id of a mailbox, the operator gets the whole reason from MAILBOX.INFO."""
-    stops = ((each.mailboxes, stop) for each in server.broker.cluster.partitions() for stop in each.mailboxes.stops)
+    stops = (
+        (each.mailboxes, stop)
+        for each in server.broker.cluster.partitions()
+        for stop in each.mailboxes.stops
+    )
     rows = []
     for mailboxes, stop in islice(stops, SHOWN_MAX):
         mailbox = mailboxes.active.get(stop.address)
-        rows.append(stop.describe_in_public() | ({} if mailbox is None else {"id": str(mailbox.id)}))
+        rows.append(
+            stop.describe_in_public() | ({} if mailbox is None else {"id": str(mailbox.id)})
+        )
     return {"stopped_total": count_stops(server), "stopped": rows}
 
 
@@ -410,7 +460,9 @@ def _held(server: Server) -> dict[str, int]:
 
 def cluster_backlog(server: Server) -> Backlog:
     """The sum of the latest reports of all brokers."""
-    return total_backlog([server.broker.report(), *(server.node.backlogs() if server.node is not None else ())])
+    return total_backlog(
+        [server.broker.report(), *(server.node.backlogs() if server.node is not None else ())]
+    )
 
 
 def backlogz(server: Server, held: Mapping[int, int]) -> Page:
@@ -423,14 +475,25 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     letters = {key: count for key, count in backlog.dead_letters.items() if key not in held}
 
     def reference(number: int) -> Page:
-        return {"id": str(number), "mail_address": backlog.public.get(number) or _active_address(server, number)}
+        return {
+            "id": str(number),
+            "mail_address": backlog.public.get(number) or _active_address(server, number),
+        }
 
     def listed(counts: Mapping[int, int], more: Callable[[int], Page] = lambda _: {}) -> Page:
-        rows = [{**reference(number), "count": count, **more(number)} for number, count in largest_counts(counts)]
+        rows = [
+            {**reference(number), "count": count, **more(number)}
+            for number, count in largest_counts(counts)
+        ]
         return {"total": sum(counts.values()), "mailboxes": rows}
 
     groups = [
-        {**reference(lag.mailbox), "group": lag.group, "lag": lag.lag, "oldest_age_s": lag.oldest_age_ms / 1000}
+        {
+            **reference(lag.mailbox),
+            "group": lag.group,
+            "lag": lag.lag,
+            "oldest_age_s": lag.oldest_age_ms / 1000,
+        }
         for lag in backlog.groups
         if lag.lag
     ]
@@ -444,15 +507,27 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "leased": backlog.leased,
         "oldest_age_s": max(0, now_ms - backlog.oldest_ms) / 1000 if backlog.oldest_ms else 0.0,
         "groups": groups,
-        "dead_letters": listed(letters, lambda key: {"tasks": min(letters[key], backlog.task_letters.get(key, 0))}),
+        "dead_letters": listed(
+            letters, lambda key: {"tasks": min(letters[key], backlog.task_letters.get(key, 0))}
+        ),
         "review": listed(held),
-        "unread": listed({key: count for key, count in backlog.unread.items() if key not in backlog.stuck}),
+        "unread": listed(
+            {key: count for key, count in backlog.unread.items() if key not in backlog.stuck}
+        ),
         "stuck": listed(backlog.stuck, lambda key: {"code": backlog.causes[key]}),
-        "deadlocks": [{"mailboxes": list(map(reference, each))} for each in find_deadlocks(backlog.holdings)],
+        "deadlocks": [
+            {"mailboxes": list(map(reference, each))} for each in find_deadlocks(backlog.holdings)
+        ],
         "failed": listed(backlog.failed),
         "almost_full": {
-            "mailboxes": [{**reference(number), "percent": percent} for number, percent in largest_counts(backlog.almost_full)],
-            "quotas": [{"owner": owner, "percent": need.percent} for owner, need in sorted(backlog.almost_full_quotas.items())],
+            "mailboxes": [
+                {**reference(number), "percent": percent}
+                for number, percent in largest_counts(backlog.almost_full)
+            ],
+            "quotas": [
+                {"owner": owner, "percent": need.percent}
+                for owner, need in sorted(backlog.almost_full_quotas.items())
+            ],
         },
         "tasks": backlog.tasks,
         "questions": listed(backlog.asking),
@@ -460,7 +535,11 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
             "sent": backlog.sent,
             "delivered": backlog.delivered,
             "acknowledged": backlog.acknowledged,
-            **{name: value for name, value in server.totals().items() if name.startswith(("in_", "out_"))},
+            **{
+                name: value
+                for name, value in server.totals().items()
+                if name.startswith(("in_", "out_"))
+            },
         },
         "mailboxes": backlog.mailboxes,
         "connections": backlog.clients,
@@ -472,12 +551,16 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
 
 def _active_address(server: Server, number: int) -> str:
     """The address of a public mailbox in memory, which may be newer than the last report."""
-    mailboxes = (partition.mailboxes.by_id.get(number) for partition in server.broker.cluster.partitions())
+    mailboxes = (
+        partition.mailboxes.by_id.get(number) for partition in server.broker.cluster.partitions()
+    )
     mailbox = next(filter(None, mailboxes), None)
     return mailbox.name if mailbox is not None and mailbox.definition.public else HIDDEN
 
 
-def _largest(partitions: Collection[Partition], limit: int, key: Callable[[MailboxState], int]) -> Iterator[Page | None]:
+def _largest(
+    partitions: Collection[Partition], limit: int, key: Callable[[MailboxState], int]
+) -> Iterator[Page | None]:
     """The mailboxes with the largest `key`, also those that are not in memory."""
     found: list[tuple[int, int, Partition, StorageBackend]] = []
     for partition in partitions:
@@ -510,7 +593,12 @@ def _mailbox(item: tuple[Partition, Mailbox]) -> Page:
     row = describe(mailbox, partition.groups, partition.clock, for_owner=False)
     oldest_ms = partition.reader.oldest_ms(mailbox)
     age_s = max(0, partition.clock.wall_ms() - oldest_ms) / 1000 if oldest_ms else 0.0
-    return {"id": str(mailbox.id), **row, "oldest_age_s": age_s, "waiting": len(responding_polls(mailbox))}
+    return {
+        "id": str(mailbox.id),
+        **row,
+        "oldest_age_s": age_s,
+        "waiting": len(responding_polls(mailbox)),
+    }
 
 
 def duration(seconds: float) -> str:

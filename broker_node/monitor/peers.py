@@ -41,8 +41,16 @@ class PeerPages:
         if node is None:
             return {}
         body = msgspec.msgpack.encode((path, dict(query)))
-        others = {name: broker for name, broker in node.session.brokers.items() if name != node.node}
-        return dict(zip(others, await asyncio.gather(*(self._ask(each, body, wait_s) for each in others.values())), strict=True))
+        others = {
+            name: broker for name, broker in node.session.brokers.items() if name != node.node
+        }
+        return dict(
+            zip(
+                others,
+                await asyncio.gather(*(self._ask(each, body, wait_s) for each in others.values())),
+                strict=True,
+            )
+        )
 
     async def _ask(self, broker: meta.Broker, body: bytes, wait_s: float) -> Page | None:
         assert self._node is not None

@@ -16,7 +16,9 @@ from mq9.settings import Settings
 class ServerHost(Server, Protocol):
     """What an extension uses of server.py."""
 
-    async def listen(self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str) -> int:
+    async def listen(
+        self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str
+    ) -> int:
         """Bind the port that this setting has, unless it is off. Returns the port, or 0. Raises OSError."""
 
     def tls(self) -> ssl.SSLContext | None:

@@ -15,7 +15,13 @@ class StartingMonitor(MonitorServer):
 
     def __init__(self, wait: StartWait) -> None:
         self._wait = wait
-        super().__init__([web.get("/varz", self._varz), web.get("/healthz", self._healthz), web.get("/{any:.*}", self._reason)])
+        super().__init__(
+            [
+                web.get("/varz", self._varz),
+                web.get("/healthz", self._healthz),
+                web.get("/{any:.*}", self._reason),
+            ]
+        )
 
     async def _varz(self, request: web.Request) -> web.Response:
         return json_page({"mq9_version": __version__, "starting": self._wait.reason})
@@ -26,4 +32,6 @@ class StartingMonitor(MonitorServer):
         return await self._reason(request)
 
     async def _reason(self, request: web.Request) -> web.Response:
-        return json_page({"status": "unavailable", "error": f"starting: {self._wait.reason}"}, status=503)
+        return json_page(
+            {"status": "unavailable", "error": f"starting: {self._wait.reason}"}, status=503
+        )

@@ -62,7 +62,9 @@ class GroupQueue:
 
     def read(self, delivery: Delivery) -> StoredMessage | None:
         """None: the message was deleted, or has expired."""
-        return self.partition.reader.read(self.mailbox, delivery.tier, delivery.msg_id, self.partition.clock.wall_ms())
+        return self.partition.reader.read(
+            self.mailbox, delivery.tier, delivery.msg_id, self.partition.clock.wall_ms()
+        )
 
     # --- Changing -------------------------------------------------------------------------------------------------
 
@@ -87,8 +89,12 @@ class GroupQueue:
             if message is not None:
                 task = task_in(message.header)
                 if task and partition.is_needed(mailbox, task, msg_id):
-                    partition.tasks.cancel(mailbox, task, f"its queue has removed the message: {reason}", ignore_result)
-                stored = MessageRef(tier, msg_id, message_size(message), message.expires_ms, message.key)
+                    partition.tasks.cancel(
+                        mailbox, task, f"its queue has removed the message: {reason}", ignore_result
+                    )
+                stored = MessageRef(
+                    tier, msg_id, message_size(message), message.expires_ms, message.key
+                )
                 partition.deleter.stage(mailbox, stored)
             partition.deleter.on_deleted(mailbox, MessageRef(tier, msg_id, 0))
             mailbox.after_commit(ignore_result)

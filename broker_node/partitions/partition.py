@@ -111,12 +111,29 @@ class Partition:
 
         # Where the mailboxes are.
         self.durable = StorageBackend(
-            store, commit, host.accounts, is_memory=False, shard=shard, slots=slots, archive=host.archive
+            store,
+            commit,
+            host.accounts,
+            is_memory=False,
+            shard=shard,
+            slots=slots,
+            archive=host.archive,
         )
         self._memory_commit = GroupCommit(
-            host.memory, self.clock, call_soon=hooks.call_soon, call_soon_threadsafe=hooks.call_soon_threadsafe, mode="inline"
+            host.memory,
+            self.clock,
+            call_soon=hooks.call_soon,
+            call_soon_threadsafe=hooks.call_soon_threadsafe,
+            mode="inline",
         )
-        self.memory = StorageBackend(host.memory, self._memory_commit, host.accounts, is_memory=True, shard=shard, slots=slots)
+        self.memory = StorageBackend(
+            host.memory,
+            self._memory_commit,
+            host.accounts,
+            is_memory=True,
+            shard=shard,
+            slots=slots,
+        )
         self.mailboxes = Mailboxes(host, self.durable, self.memory, self, slots)
         self.audit = self.mailboxes.audit  # None: there is no audit log
         self.timers = self.mailboxes.timers
@@ -149,7 +166,9 @@ class Partition:
         # a burst to many partitions has only the mailboxes
         self.durable.writer = self.memory.writer = self.writer
         self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
-        self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note)
+        self.transfers = Transfers(
+            self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note
+        )
         self._id_mover = IdMover(self.mailboxes)
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
@@ -160,9 +179,15 @@ class Partition:
         self.claims = Claims(self.mailboxes, self.tasks.store, self.transfers)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)
-        self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
-        self.pressure: Pressure = Pressure(self.mailboxes, self.retention, Eviction(self.mailboxes, self.tasks))
-        self.reclaimer = Reclaimer(self.writer, self.archiver, self.tasks, self.pressure, pins=self.pins)
+        self.dead_letters = DeadLetters(
+            self.ack_processor, self.deleter, self.transfers, self.tasks
+        )
+        self.pressure: Pressure = Pressure(
+            self.mailboxes, self.retention, Eviction(self.mailboxes, self.tasks)
+        )
+        self.reclaimer = Reclaimer(
+            self.writer, self.archiver, self.tasks, self.pressure, pins=self.pins
+        )
 
         # v1/.
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
@@ -186,25 +211,39 @@ class Partition:
         """The slot of a mailbox or a name, which need not be in this shard. None on a single server."""
         return self.durable.slot_of(address)
 
-    def run_when_visible(self, mailbox: Mailbox, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
+    def run_when_visible(
+        self, mailbox: Mailbox, run: Callable[[], None], fail: Callable[[Mq9Error], None]
+    ) -> None:
         """Call `run` when all earlier messages are visible. `fail` gets the Mq9Error that it raises."""
         if mailbox.staged_ops:
             self.run_after_commit(mailbox, run, fail)
         else:
             self._run(None, run, fail)
 
-    def run_after_commit(self, mailbox: Mailbox, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
+    def run_after_commit(
+        self, mailbox: Mailbox, run: Callable[[], None], fail: Callable[[Mq9Error], None]
+    ) -> None:
         """The same when all earlier changes of the mailbox are durable, or have failed."""
-        mailbox.backend.commit.then(self._run, self.audit.bind(run) if self.audit is not None else run, fail)
+        mailbox.backend.commit.then(
+            self._run, self.audit.bind(run) if self.audit is not None else run, fail
+        )
 
-    def run_after_task(self, mailbox: Mailbox, task: bytes, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
+    def run_after_task(
+        self,
+        mailbox: Mailbox,
+        task: bytes,
+        run: Callable[[], None],
+        fail: Callable[[Mq9Error], None],
+    ) -> None:
         """Call `run` when the changes of a task are durable: an earlier request of the same client may have caused them."""
         if task in mailbox.staged.tasks:
             self.run_after_commit(mailbox, run, fail)
         else:
             run()
 
-    def _run(self, _: Mq9Error | None, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
+    def _run(
+        self, _: Mq9Error | None, run: Callable[[], None], fail: Callable[[Mq9Error], None]
+    ) -> None:
         try:
             self.check_open()
             run()
@@ -221,7 +260,9 @@ class Partition:
                 self.check_open()
 
         def start() -> None:
-            self.mailboxes.scans.run(request.client.id, while_open(), request.fail, request.client.account.name)
+            self.mailboxes.scans.run(
+                request.client.id, while_open(), request.fail, request.client.account.name
+            )
 
         self.run_when_visible(mailbox, start, request.fail)
 
@@ -232,9 +273,14 @@ class Partition:
         self.on_damaged(failure)
         if not self.has_intact_replica():
             return failure
-        return error("UNAVAILABLE", reason="the data of this broker is damaged; a broker with an intact copy takes over, retry")
+        return error(
+            "UNAVAILABLE",
+            reason="the data of this broker is damaged; a broker with an intact copy takes over, retry",
+        )
 
-    def find_public(self, page: Page, found: list[tuple[bytes, dict[str, Any]]]) -> Generator[int, None, bytes]:
+    def find_public(
+        self, page: Page, found: list[tuple[bytes, dict[str, Any]]]
+    ) -> Generator[int, None, bytes]:
         """A scan that adds one page of public mailboxes to `found`, each with its position.
 
         Its result is the position after which the next page begins: that of the last mailbox, or empty at the
@@ -247,12 +293,20 @@ class Partition:
                 self.check_open()
             while (address := backend.public.find_next(page.slot, after, page.prefix)) is not None:
                 after = address
-                mailbox = self.mailboxes.lookup(address) if page.search is None or page.search.has_text(address) else None
+                mailbox = (
+                    self.mailboxes.lookup(address)
+                    if page.search is None or page.search.has_text(address)
+                    else None
+                )
                 if mailbox is None:
                     yield 1  # it has another name, or has expired
                 else:
                     position = bytes((number,)) + backend.mailbox_key(address)
-                    full = describe(mailbox, self.groups, self.clock, for_owner=False) if page.full else None
+                    full = (
+                        describe(mailbox, self.groups, self.clock, for_owner=False)
+                        if page.full
+                        else None
+                    )
                     found.append((position, full or summarize(mailbox)))
                     if len(found) >= page.limit:
                         return position
@@ -267,11 +321,19 @@ class Partition:
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         """What the extensions add to the description of a mailbox."""
-        return {name: value for part in self._attached for name, value in part.fields_of(mailbox).items()}
+        return {
+            name: value
+            for part in self._attached
+            for name, value in part.fields_of(mailbox).items()
+        }
 
     def search_hidden(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
         """See `PartitionPart.search`."""
-        return {name: value for part in self._attached for name, value in part.search(address, has_text).items()}
+        return {
+            name: value
+            for part in self._attached
+            for name, value in part.search(address, has_text).items()
+        }
 
     def listed(self, having: str, mailbox: Mailbox) -> object:
         """See `PartitionPart.listed`."""
@@ -282,7 +344,13 @@ class Partition:
         for part in self._attached:
             yield from part.state_of(tenant)
 
-    def request_leader(self, address: bytes, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def request_leader(
+        self,
+        address: bytes,
+        subject: bytes,
+        body: bytes,
+        done: Callable[[Mq9Error | None, bytes], None],
+    ) -> None:
         """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""
         self._owner.request_slot(slot_of(address, self.mailboxes.slots), subject, body, done)
 
@@ -305,7 +373,9 @@ class Partition:
 
     def kept_slots(self) -> list[int]:
         """The slots with memory mailboxes, which cannot move to another broker."""
-        return sorted(slot for slot, count in self.memory.mailbox_counts.items() if count and slot is not None)
+        return sorted(
+            slot for slot, count in self.memory.mailbox_counts.items() if count and slot is not None
+        )
 
     def can_hand_over(self, *, stays: bool = False) -> bool:
         """Whether there is no `hand_over_obstacle`."""
@@ -319,7 +389,9 @@ class Partition:
         if self.memory.mailboxes and not stays:
             return "it has memory mailboxes"
         obstacle = self._hand_over.ask(is_of_many=stays or self.durable.width > 1)
-        return obstacle or ("a subscriber does not read its messages" if self.push_dispatcher.is_waiting() else "")
+        return obstacle or (
+            "a subscriber does not read its messages" if self.push_dispatcher.is_waiting() else ""
+        )
 
     def prepare_hand_over(self, *, stays: bool = False) -> bool:
         """`can_hand_over`; if so, stage what the next partition needs."""
@@ -504,7 +576,9 @@ class Partition:
         self.fetcher.leases.restore(mailbox, rows)
         self.tasks.on_loaded(mailbox)
 
-    def on_returned(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None) -> None:
+    def on_returned(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+    ) -> None:
         """No worker has these messages any more."""
         self.tasks.on_returned(mailbox, group, deliveries, reason)
 
@@ -517,7 +591,12 @@ class Partition:
         self.tasks.on_processed(mailbox, group, deliveries)
 
     def on_task_reached(
-        self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        message: StoredMessage,
+        lease: Lease,
     ) -> StoredMessage | None:
         """A FETCH has reached the message of a task. If the group gets it now, add it to the lease, and return it."""
         return self.tasks.lease(mailbox, group, delivery, message, lease)
@@ -546,7 +625,9 @@ class Partition:
         """This dead letter must move in a later turn."""
         self.dead_letters.enqueue(mailbox, group, delivery)
 
-    def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
+    def on_dead_letter(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str
+    ) -> None:
         """The group must not get this message again."""
         if mailbox.rules is None or not mailbox.rules.takes_dead_letter(group, delivery, reason):
             self.dead_letters.move(mailbox, group, delivery, item, reason)

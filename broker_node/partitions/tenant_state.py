@@ -37,7 +37,9 @@ class Owner(NamedTuple):
 
     def has_user(self, author: Author | None) -> bool:
         """Whether a user of the tenant has stored this."""
-        return author is not None and (author.name in self.users or GROUP_PREFIX + self.name in author.groups)
+        return author is not None and (
+            author.name in self.users or GROUP_PREFIX + self.name in author.groups
+        )
 
 
 class Owned(NamedTuple):

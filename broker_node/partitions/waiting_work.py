@@ -46,7 +46,9 @@ def find_work(partition: Partition, mailbox: Mailbox) -> Work:
         has_workers = has_workers or group.unacked_count > 0
         if not has_ready(mailbox, group, fair):
             continue
-        if group.name in asking or (mailbox.waiters.has_subscribers and is_subscribed(mailbox, group.name)):
+        if group.name in asking or (
+            mailbox.waiters.has_subscribers and is_subscribed(mailbox, group.name)
+        ):
             has_workers = True
         elif (until_s := fair.paused_until_s(mailbox, group)) is not None:
             has_workers, due_s = True, min(due_s, until_s)

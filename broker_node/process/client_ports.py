@@ -57,7 +57,10 @@ class ClientPorts:
             if self._is_closed:
                 return
             for bound in listener.sockets:
-                with naming_port_user(each.host, each.port, each.option), socket.socket(fileno=os.dup(bound.fileno())) as copy:
+                with (
+                    naming_port_user(each.host, each.port, each.option),
+                    socket.socket(fileno=os.dup(bound.fileno())) as copy,
+                ):
                     copy.listen(ACCEPT_BACKLOG)
             await listener.start_serving()
 

@@ -32,7 +32,11 @@ class GrowingServer(Server):
     """A single server notes where its users are. A member of a cluster converts the data of a server before it joins."""
 
     def __init__(
-        self, settings: Settings, clock: Clock, merge_workers: server_data.MergeWorkers, on_waiting: Callable[[Server], None]
+        self,
+        settings: Settings,
+        clock: Clock,
+        merge_workers: server_data.MergeWorkers,
+        on_waiting: Callable[[Server], None],
     ) -> None:
         # a member gets the users from its cluster
         running = replace(settings, access_file="") if settings.node_id else settings
@@ -74,7 +78,9 @@ class GrowingServer(Server):
         check_cluster(settings)
         async with first_broker.client_of(settings) as client:
             if settings.uses_disk:
-                await wait.until(partial(adoption.adopt, settings, client, self._merge_workers, wait.show))
+                await wait.until(
+                    partial(adoption.adopt, settings, client, self._merge_workers, wait.show)
+                )
                 self._growth = first_broker.load_growth(self._directory)
             if settings.access_file:
                 # the first broker may bring other users

@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 def ready_line(server: Server) -> str:
     """The addresses for clients and monitoring, the data directory, and the optional parts that are on."""
     settings = server.settings
-    monitor = f"http://{url_address(settings.monitor_host, server.monitor_port)}" if server.monitor_port else "off"
+    monitor = (
+        f"http://{url_address(settings.monitor_host, server.monitor_port)}"
+        if server.monitor_port
+        else "off"
+    )
     clients = f"nats://{url_address(settings.host, server.port)}"
     data = Path(settings.data_dir).resolve() if settings.weight else "none"
     line = f"mq9 {__version__} ready {clients} monitor={monitor} data={data}"

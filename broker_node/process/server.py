@@ -30,7 +30,13 @@ from broker_node.clients.arrival import TLS_HELLO, WITHOUT_TLS, copy_socket
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.entrance import Entrance, Gateway
-from broker_node.clients.lame_duck import LameDuck, close_clients, idle_time_s, is_set, observe_clients
+from broker_node.clients.lame_duck import (
+    LameDuck,
+    close_clients,
+    idle_time_s,
+    is_set,
+    observe_clients,
+)
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import NatsTlsFirst, TlsFirst
@@ -90,7 +96,9 @@ class Server:
         """`on_waiting` is called if the start has to wait, which can take any time. `stop` then ends it."""
         self.settings = settings
         self.clock = clock
-        self.server_id = "N" + "".join(secrets.choice(string.ascii_uppercase + "234567") for _ in range(55))
+        self.server_id = "N" + "".join(
+            secrets.choice(string.ascii_uppercase + "234567") for _ in range(55)
+        )
         self.broker: Broker
         self.clients: ConnectionManager
         self.node: ClusterNode | None = None  # None outside a cluster
@@ -179,16 +187,26 @@ class Server:
         loop = asyncio.get_running_loop()
         self._certificates = server_certificates(settings)
         self.broker = await self._new_broker(loop)
-        self.extensions = [each for each in self.broker.extensions if isinstance(each, ServerExtension)]
+        self.extensions = [
+            each for each in self.broker.extensions if isinstance(each, ServerExtension)
+        ]
         self._watch_certificates()
         if self.broker.access.tokens is not None:
             await self.broker.access.tokens.refresh()
         descriptors = raise_descriptor_limit()
-        peer_connections_max = int(descriptors * PEER_DESCRIPTORS_SHARE) if self.node is not None else 0
-        reserved = DESCRIPTORS_RESERVED + peer_connections_max + sum(each.reserved_descriptors() for each in self.extensions)
+        peer_connections_max = (
+            int(descriptors * PEER_DESCRIPTORS_SHARE) if self.node is not None else 0
+        )
+        reserved = (
+            DESCRIPTORS_RESERVED
+            + peer_connections_max
+            + sum(each.reserved_descriptors() for each in self.extensions)
+        )
         clients_max, limited_by = most_clients(settings, descriptors, reserved)
         limited = replace(settings, max_connections=clients_max)
-        self.clients = clients = ConnectionManager(limited, self.clock, self.broker, loop, self, timing=self._timing)
+        self.clients = clients = ConnectionManager(
+            limited, self.clock, self.broker, loop, self, timing=self._timing
+        )
         self.broker.count_clients = lambda: len(clients.sessions)
         self._lame_duck = LameDuck(clients)
         self._cluster_pages = ClusterPages(self)
@@ -199,20 +217,26 @@ class Server:
             for extension in self.extensions:
                 await extension.listen(self)
             if self.node is not None:
-                await self.node.start(self.port, peer_connections_max, self._start_wait, ws_port=self.ws_port)
+                await self.node.start(
+                    self.port, peer_connections_max, self._start_wait, ws_port=self.ws_port
+                )
                 self._begin_moves(self.node)
             await self._end_waiting()
             for extension in self.extensions:
                 extension.on_joined(self)
             if settings.monitor_port >= 0:
-                self.monitor_port = await self._start_monitor(settings.monitor_port, "--monitor-port")
+                self.monitor_port = await self._start_monitor(
+                    settings.monitor_port, "--monitor-port"
+                )
                 # for `mq9 top`, which may know only the URL for clients
                 clients.info["monitor_port"] = self.monitor_port
                 self._cluster_pages.start()
                 if settings.uses_disk:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)
             if settings.metrics_port >= 0:
-                self.metrics_port = await self._start_monitor(settings.metrics_port, "--metrics-port", only_metrics=True)
+                self.metrics_port = await self._start_monitor(
+                    settings.metrics_port, "--metrics-port", only_metrics=True
+                )
             await self._client_ports.accept()
         except (OSError, Mq9Error):
             self._stop_listening()
@@ -225,7 +249,13 @@ class Server:
             raise
         self.broker.start()
         observers.notify(observers.on_opened, self)
-        log.info("listening on %s:%d for at most %d clients, limited by %s", settings.host, self.port, clients_max, limited_by)
+        log.info(
+            "listening on %s:%d for at most %d clients, limited by %s",
+            settings.host,
+            self.port,
+            clients_max,
+            limited_by,
+        )
 
     def _begin_moves(self, node: ClusterNode) -> None:
         """Let connections move to the brokers that have their mailboxes."""
@@ -243,22 +273,32 @@ class Server:
         if settings.monitor_port >= 0:
             self._starting_monitor = StartingMonitor(self._start_wait)
             with naming_port_user(settings.monitor_host, settings.monitor_port, "--monitor-port"):
-                await self._starting_monitor.start(settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts)
+                await self._starting_monitor.start(
+                    settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts
+                )
 
     async def _end_waiting(self) -> None:
         monitor, self._starting_monitor = self._starting_monitor, None
         if monitor is not None:
             await monitor.close()
 
-    async def listen(self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str) -> int:
+    async def listen(
+        self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str
+    ) -> int:
         """Bind the port of a setting, and return it; 0 if it is off. Clients are accepted when everything has started."""
         port = getattr(self.settings, setting)
         if port < 0:
             return 0
         proxies = parse_networks(self.settings.proxy_networks, flag("proxy_networks"))
-        header_s = self._timing.proxy_greeting_s if setting == "port" else self._timing.proxy_header_s
-        make = partial(Entrance, Gateway(self.clients, make_connection, proxies=proxies, header_s=header_s))
-        self.ports[setting] = await self._client_ports.bind(ClientPort(make, host, port, option=flag(setting)))
+        header_s = (
+            self._timing.proxy_greeting_s if setting == "port" else self._timing.proxy_header_s
+        )
+        make = partial(
+            Entrance, Gateway(self.clients, make_connection, proxies=proxies, header_s=header_s)
+        )
+        self.ports[setting] = await self._client_ports.bind(
+            ClientPort(make, host, port, option=flag(setting))
+        )
         return self.ports[setting]
 
     async def _start_monitor(self, port: int, option: str, *, only_metrics: bool = False) -> int:
@@ -274,13 +314,19 @@ class Server:
 
     def _make_connection(self) -> asyncio.Protocol:
         tls = self.tls()
-        return NatsTlsFirst(self.clients, tls) if tls is not None and self.settings.tls_first else Connection(self.clients, tls)
+        return (
+            NatsTlsFirst(self.clients, tls)
+            if tls is not None and self.settings.tls_first
+            else Connection(self.clients, tls)
+        )
 
     def _make_websocket(self) -> asyncio.Protocol:
         from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
 
         make, tls = partial(WebSocketConnection, self.clients), self.tls()
-        return make() if tls is None else TlsFirst(self.clients, tls, self._timing.handshake_s, make)
+        return (
+            make() if tls is None else TlsFirst(self.clients, tls, self._timing.handshake_s, make)
+        )
 
     async def _new_broker(self, hooks: LoopHooks) -> Broker:
         """A standalone broker, or one that can join a cluster."""
@@ -296,7 +342,9 @@ class Server:
 
             return await start_member(
                 self.settings,
-                lambda store: FullBroker(self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks)),
+                lambda store: FullBroker(
+                    self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks)
+                ),
                 self._start_wait,
             )
         broker = self._make_broker(self.settings, self.clock, hooks)
@@ -345,7 +393,11 @@ class Server:
 
     def _stop_if_failed(self) -> None:
         """A member of a cluster that cannot recover ends, so that its supervisor starts it again."""
-        if self.node is not None and not self.is_draining and (failure := self.node.fatal_failure()):
+        if (
+            self.node is not None
+            and not self.is_draining
+            and (failure := self.node.fatal_failure())
+        ):
             self._problem = failure
             self.stop()
             if self.node.session.failure is not None:
@@ -357,7 +409,11 @@ class Server:
             while True:
                 await self._isolation_changed.wait()
                 self._isolation_changed = anyio.Event()
-                await (self._client_ports.refuse() if self.clients.is_rejecting_new else self._client_ports.accept())
+                await (
+                    self._client_ports.refuse()
+                    if self.clients.is_rejecting_new
+                    else self._client_ports.accept()
+                )
         except OSError as failure:
             self._problem = failure
             self.stop()
@@ -410,14 +466,20 @@ class Server:
         """The last connection has closed."""
         self._wake.set()
 
-    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+    def start_tls(
+        self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext
+    ) -> None:
         """A client connected to a port with TLS."""
         # Not in the task group of `run`: the transport calls this outside of any task, which anyio does not permit.
-        task = asyncio.get_running_loop().create_task(self._handshake(connection, transport, context))
+        task = asyncio.get_running_loop().create_task(
+            self._handshake(connection, transport, context)
+        )
         self._handshakes.add(task)  # the event loop keeps only a weak reference
         task.add_done_callback(self._handshakes.discard)
 
-    async def _handshake(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+    async def _handshake(
+        self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext
+    ) -> None:
         connection.send_info_before_tls()
         address, _ = connection.arrival.peer(transport)
         try:
@@ -432,7 +494,12 @@ class Server:
             )
         except OSError as failure:  # also ssl.SSLError and ConnectionError
             hint = "a client that begins with TLS needs --tls-first"
-            log.info("TLS handshake failed for a client from %s: %s; %s", address, str(failure) or type(failure).__name__, hint)
+            log.info(
+                "TLS handshake failed for a client from %s: %s; %s",
+                address,
+                str(failure) or type(failure).__name__,
+                hint,
+            )
             secured = None
         except EOFError:  # health checks and probes read only INFO
             secured = None
@@ -442,7 +509,9 @@ class Server:
         else:
             connection.on_tls_established(secured)
 
-    async def _wait_for_hello(self, connection: Connection, transport: asyncio.Transport, address: str) -> None:
+    async def _wait_for_hello(
+        self, connection: Connection, transport: asyncio.Transport, address: str
+    ) -> None:
         """Name a wrong beginning, which OpenSSL cannot do. Raises EOFError if either side closes the connection before."""
         mismatches = self.clients.mismatches
         with anyio.fail_after(self._timing.handshake_s):
@@ -459,7 +528,9 @@ class Server:
         """Brokers joined or left the cluster: tell the clients where else they can connect."""
         assert self.node is not None, "only the node of a cluster calls this"
         clients = self.clients
-        clients.info["connect_urls"] = self.node.other_urls() if self.is_draining or clients.is_rejecting_new else urls
+        clients.info["connect_urls"] = (
+            self.node.other_urls() if self.is_draining or clients.is_rejecting_new else urls
+        )
         clients.broadcast_info()
 
     def on_websockets_changed(self, addresses: Mapping[str, str]) -> None:
@@ -484,7 +555,9 @@ class Server:
         """Serve as before while slots would have too few in-sync replicas without this broker, and others catch up."""
         if self.node is not None and self._problem is None:
             node = self.node
-            await node.readiness.wait_until_spare(self.settings.catch_up_wait_s, lambda: self._is_hurried or bool(node.health()))
+            await node.readiness.wait_until_spare(
+                self.settings.catch_up_wait_s, lambda: self._is_hurried or bool(node.health())
+            )
 
     async def _drain(self) -> None:
         """Accept no new clients, give the others time to move if they can, close them, then close the store."""
@@ -527,7 +600,10 @@ class Server:
         with anyio.move_on_after(grace_s):
             while not (clients.is_empty or self._is_hurried):
                 if not self._is_useful("lame_duck_grace_s"):
-                    log.info("draining: closing %d clients at once, because no other broker accepts them", len(clients.sessions))
+                    log.info(
+                        "draining: closing %d clients at once, because no other broker accepts them",
+                        len(clients.sessions),
+                    )
                     return
                 await self._wait_until_empty(OTHERS_POLL_S)
 
@@ -536,7 +612,9 @@ class Server:
         if self.node is not None:
             self.node.on_clients_closing()
         wait_s = 0 if self._is_hurried else idle_time_s(self.settings)
-        await asyncio.gather(*(extension.close_connections(wait_s) for extension in self.extensions))
+        await asyncio.gather(
+            *(extension.close_connections(wait_s) for extension in self.extensions)
+        )
         if self.clients.sessions and not self._is_hurried:
             with anyio.CancelScope() as self._closing:
                 # the replies to requests from before the stop, which no session has noted
@@ -544,7 +622,9 @@ class Server:
                 self.broker.commit.then(lambda _: committed.set())
                 with anyio.move_on_after(FLUSH_S_MAX):
                     await committed.wait()
-                await close_clients(self.clients, partial(self._is_useful, "lame_duck_close_s"), self._on_leaving)
+                await close_clients(
+                    self.clients, partial(self._is_useful, "lame_duck_close_s"), self._on_leaving
+                )
         remaining = list(self.clients.sessions.values())
         for session in remaining:
             session.stop_reading()
@@ -590,7 +670,10 @@ def most_clients(settings: Settings, descriptors: int, reserved: int) -> tuple[i
     by_memory = int(memory) // (TLS_CONNECTION_BYTES if settings.tls_cert else CONNECTION_BYTES)
     return min(
         (settings.max_connections, "--max-connections"),
-        (max(1, descriptors - reserved), f"the {descriptors} open files that the system permits (ulimit -Hn)"),
+        (
+            max(1, descriptors - reserved),
+            f"the {descriptors} open files that the system permits (ulimit -Hn)",
+        ),
         (max(CONNECTIONS_ANY_MEMORY, by_memory), "the memory"),
     )
 

@@ -31,13 +31,17 @@ class Client(Protocol):
     account: Principal  # whose quotas apply to the client
     presence: Presence  # for the agents that the client registers, and for its waiting requests
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Send one message to the client."""
 
     def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
         """Send the reply to a command of this client to its own subscriptions. No other client gets it."""
 
-    def reply_with_messages(self, subject: bytes, messages: list[Fetched], fence: str, done: bytes = b"") -> int:
+    def reply_with_messages(
+        self, subject: bytes, messages: list[Fetched], fence: str, done: bytes = b""
+    ) -> int:
         """Send each message of a streamed FETCH as a reply. `fence`: the token of their lease, or empty. In a window, `done` and
         the id of a message are the subject for its outcome. Returns for how many messages the client has a subscription."""
 

@@ -50,14 +50,18 @@ class Fanout:
         self._unfinished: tuple[float, _Entry] | None = None
         self._is_scheduled = self._is_running = False
 
-    def deliver(self, message: Publish, subs: Iterable[Subscription], exclude: Receiver | None) -> None:
+    def deliver(
+        self, message: Publish, subs: Iterable[Subscription], exclude: Receiver | None
+    ) -> None:
         """A message with few subscribers: those for which nothing waits get it now."""
         late = []
         for sub in subs:
             if self._last_of.get(sub.client, 0) > self._finished:
                 late.append(sub)
             elif sub.client is not exclude:
-                sub.client.receive(sub, message.subject, message.reply, message.header, message.payload)
+                sub.client.receive(
+                    sub, message.subject, message.reply, message.header, message.payload
+                )
         if late:
             self.add(message, late, late, exclude, in_turn=False)
 
@@ -108,7 +112,9 @@ class Fanout:
             return  # a delivery has closed a connection, which has published its will
         self._is_running, end_s = True, self._now_s() + TURN_S
         try:
-            while self.waiting and (self._now_s() < end_s or self._bytes > FANOUT_WAITING_BYTES_MAX):
+            while self.waiting and (
+                self._now_s() < end_s or self._bytes > FANOUT_WAITING_BYTES_MAX
+            ):
                 self._step(self.waiting[0])
         finally:
             self._is_running = False
@@ -117,7 +123,9 @@ class Fanout:
         message, subs = entry.message, list(islice(entry.subs, AT_ONCE_MAX))
         for sub in subs:
             if sub.is_active and sub.client is not entry.exclude:
-                sub.client.receive(sub, message.subject, message.reply, message.header, message.payload)
+                sub.client.receive(
+                    sub, message.subject, message.reply, message.header, message.payload
+                )
         if len(subs) == AT_ONCE_MAX:
             return
         self.waiting.popleft()

@@ -23,5 +23,11 @@ class Profile(Protocol):
     def on_published(self, client: Client, message: Publish, done: Done) -> None:
         """A permitted publication or will. Its confirmation waits for `done`."""
 
-    def on_subscribed(self, client: Client, client_id: str, sub: Subscription, deliver: Callable[[Publish], None] | None) -> None:
+    def on_subscribed(
+        self,
+        client: Client,
+        client_id: str,
+        sub: Subscription,
+        deliver: Callable[[Publish], None] | None,
+    ) -> None:
         """A permitted subscription has begun. If the client wants retained messages, `deliver` sends it one."""

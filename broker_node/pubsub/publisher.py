@@ -36,7 +36,9 @@ class Terms(msgspec.Struct):
         """The header with `once_id` under this name. An id that the client has written comes first, and counts."""
         if not self.once_id:
             return message.header
-        return with_lines(message.header, b"%b: %b%08x\r\n" % (name, self.once_id, crc32(message.subject)))
+        return with_lines(
+            message.header, b"%b: %b%08x\r\n" % (name, self.once_id, crc32(message.subject))
+        )
 
 
 class Confirmation:
@@ -104,7 +106,16 @@ class SubjectObserver(Protocol):
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("__weakref__", "_core", "barrier", "observers", "profiles", "reply_needs", "sinks", "slowed")
+    __slots__ = (
+        "__weakref__",
+        "_core",
+        "barrier",
+        "observers",
+        "profiles",
+        "reply_needs",
+        "sinks",
+        "slowed",
+    )
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
@@ -123,17 +134,27 @@ class Publisher:
     def use(self, sink: Sink, has_subjects: bool) -> None:
         """Add or remove a sink. Those with replies are last, so that a reply does not overtake the other copies."""
         if has_subjects != (sink in self.sinks):
-            sinks = (*self.sinks, sink) if has_subjects else (each for each in self.sinks if each is not sink)
+            sinks = (
+                (*self.sinks, sink)
+                if has_subjects
+                else (each for each in self.sinks if each is not sink)
+            )
             self.sinks = tuple(sorted(sinks, key=lambda each: each.has_replies))
 
-    def publish(self, client: Client, message: Publish, wants_echo: bool, terms: Terms | None = None) -> tuple[int, bool]:
+    def publish(
+        self, client: Client, message: Publish, wants_echo: bool, terms: Terms | None = None
+    ) -> tuple[int, bool]:
         """Pass on a permitted message. Returns the number of subscribers or INVALID_SUBJECT, and whether a sink replies."""
         exclude = None if wants_echo else client
-        count = self._core.publish(message.subject, message.reply, message.header, message.payload, exclude)
+        count = self._core.publish(
+            message.subject, message.reply, message.header, message.payload, exclude
+        )
         has_reply = False
         if terms is None:
             if message.subject[:OBSERVED_BYTES] in self.observers and count >= 0:
-                count += self.observers[message.subject[:OBSERVED_BYTES]].on_publication(client, message)
+                count += self.observers[message.subject[:OBSERVED_BYTES]].on_publication(
+                    client, message
+                )
             for sink in self.sinks:
                 if sink.take(client, message):
                     has_reply = sink.has_replies
@@ -147,7 +168,9 @@ class Publisher:
             self.barrier.hold(message, partial(self.store, client, message, terms, terms.done))
         return count, has_reply
 
-    def store(self, client: Client, message: Publish, terms: Terms, done: Done, failure: Mq9Error | None) -> None:
+    def store(
+        self, client: Client, message: Publish, terms: Terms, done: Done, failure: Mq9Error | None
+    ) -> None:
         """Pass a message only to the sinks. `failure`: of the barrier."""
         if failure is not None or not self.sinks:
             done(failure)
@@ -169,7 +192,9 @@ class Publisher:
 
     def takes_burst(self, subject: bytes) -> bool:
         """Whether `publish_burst` can pass on consecutive messages with this subject."""
-        if subject[:OBSERVED_BYTES] in self.observers and subject.startswith(self.observers[subject[:OBSERVED_BYTES]].subjects):
+        if subject[:OBSERVED_BYTES] in self.observers and subject.startswith(
+            self.observers[subject[:OBSERVED_BYTES]].subjects
+        ):
             return False
         if self.sinks and self.has_reply(subject) and not self._core.has_subscribers(subject):
             return True

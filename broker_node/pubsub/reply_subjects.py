@@ -42,7 +42,9 @@ def may_name(access: ClientAccess, subject: bytes, needs: ReplyNeeds) -> bool:
     if not subject or subject.startswith(INBOX_PREFIX):
         return True
     if not subject.startswith(b"$"):
-        return any(access.decide(operation, subject).is_permitted for operation in ("subscribe", "publish"))
+        return any(
+            access.decide(operation, subject).is_permitted for operation in ("subscribe", "publish")
+        )
     prefix = max((each for each in needs if subject.startswith(each)), key=len, default=None)
     need = None if prefix is None else needs[prefix](subject)
     if is_request_subject(subject) and not (prefix and is_request_subject(prefix)):
@@ -52,4 +54,6 @@ def may_name(access: ClientAccess, subject: bytes, needs: ReplyNeeds) -> bool:
     if need is None:
         return False
     other = _OTHER_SIDE.get(need.operation)
-    return access.refusal((need,)) is None or (other is not None and access.decide(other, need.where).is_permitted)
+    return access.refusal((need,)) is None or (
+        other is not None and access.decide(other, need.where).is_permitted
+    )

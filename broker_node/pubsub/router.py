@@ -14,7 +14,15 @@ from typing import Final
 
 from broker_node.base.holdings import holds
 from broker_node.pubsub.fanout import AT_ONCE_MAX, Fanout
-from broker_node.pubsub.sublist import NO_MATCH, BurstReceiver, Match, Receiver, Sublist, Subscription, without_wildcards
+from broker_node.pubsub.sublist import (
+    NO_MATCH,
+    BurstReceiver,
+    Match,
+    Receiver,
+    Sublist,
+    Subscription,
+    without_wildcards,
+)
 from mq9.nats.frames import Publish
 
 # with more, the messages are processed one by one, so that a turn cannot take too long
@@ -46,7 +54,9 @@ class CoreRouter:
     def announce(self) -> None:
         """Tell other brokers about new subscriptions now, and not when the iteration of the event loop ends."""
 
-    def publish(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, exclude: Receiver | None) -> int:
+    def publish(
+        self, subject: bytes, reply: bytes, header: bytes, payload: bytes, exclude: Receiver | None
+    ) -> int:
         """Deliver a message to its subscribers, except to `exclude` (a publisher that wants no echo).
 
         Returns the number of receivers, or INVALID_SUBJECT.
@@ -55,7 +65,9 @@ class CoreRouter:
         if match is None:
             return INVALID_SUBJECT
         if (fanout := self.fanout) is not None and (match.size > AT_ONCE_MAX or fanout.waiting):
-            return self._deliver_in_turns(fanout, match, Publish(subject, reply, header, payload), exclude)
+            return self._deliver_in_turns(
+                fanout, match, Publish(subject, reply, header, payload), exclude
+            )
         count = 0
         for sub in match.plain:
             if sub.client is not exclude:
@@ -69,10 +81,18 @@ class CoreRouter:
         return count
 
     def _deliver_in_turns(
-        self, fanout: Fanout, match: Match, message: Publish, exclude: Receiver | None, *, in_turn: bool = True
+        self,
+        fanout: Fanout,
+        match: Match,
+        message: Publish,
+        exclude: Receiver | None,
+        *,
+        in_turn: bool = True,
     ) -> int:
         """Returns 1 if the message has receivers, otherwise 0."""
-        subs = chain(match.plain, filter(None, (self._choose(members, exclude) for members in match.queues)))
+        subs = chain(
+            match.plain, filter(None, (self._choose(members, exclude) for members in match.queues))
+        )
         if match.size > AT_ONCE_MAX:
             fanout.add(message, subs, match.candidates(), exclude, in_turn=in_turn)
         else:
@@ -82,7 +102,10 @@ class CoreRouter:
     def show(self, message: Publish, exclude: Receiver | None) -> None:
         """`publish` for a JetStream request. If a filter with wildcards is a part of its subject, only this broker shows it."""
         subject = message.subject
-        if self.publish(subject, message.reply, message.header, message.payload, exclude) == INVALID_SUBJECT:
+        if (
+            self.publish(subject, message.reply, message.header, message.payload, exclude)
+            == INVALID_SUBJECT
+        ):
             for sub in (self.sublist.match(without_wildcards(subject)) or NO_MATCH).plain:
                 if sub.client is not exclude:
                     sub.client.receive(sub, subject, message.reply, message.header, message.payload)
@@ -100,7 +123,10 @@ class CoreRouter:
         match = self.sublist.match(subject)
         if match is None or match.queues or not 0 < len(match.plain) <= _BURST_RECEIVERS_MAX:
             return False
-        return not (any(sub.limit for sub in match.plain) or (self.fanout is not None and self.fanout.waiting))
+        return not (
+            any(sub.limit for sub in match.plain)
+            or (self.fanout is not None and self.fanout.waiting)
+        )
 
     def publish_burst(self, burst: list[Publish], exclude: Receiver | None) -> None:
         """`publish` for many messages with one subject."""
@@ -113,18 +139,28 @@ class CoreRouter:
                 client.receive_burst(sub, burst)
             else:
                 for message in burst:
-                    client.receive(sub, message.subject, message.reply, message.header, message.payload)
+                    client.receive(
+                        sub, message.subject, message.reply, message.header, message.payload
+                    )
 
     def answer_no_responders(self, client: Receiver, reply: bytes, header: bytes) -> None:
         """Tell `client`, on its own subscription to `reply`, that its request has no receiver."""
         match = self.sublist.match(reply)
-        sub = next((sub for sub in match.plain if sub.client is client), None) if match is not None else None
+        sub = (
+            next((sub for sub in match.plain if sub.client is client), None)
+            if match is not None
+            else None
+        )
         if sub is not None:
             client.receive(sub, reply, b"", header, b"")
 
-    def _choose(self, members: tuple[Subscription, ...], exclude: Receiver | None) -> Subscription | None:
+    def _choose(
+        self, members: tuple[Subscription, ...], exclude: Receiver | None
+    ) -> Subscription | None:
         """A random member. If it is excluded, the next one that is not."""
         first = int(self._random() * len(members))
         if members[first].client is not exclude:
             return members[first]
-        return next((sub for sub in (*members[first:], *members[:first]) if sub.client is not exclude), None)
+        return next(
+            (sub for sub in (*members[first:], *members[:first]) if sub.client is not exclude), None
+        )

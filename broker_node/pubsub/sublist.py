@@ -31,7 +31,9 @@ _INVALID_LAST_BYTES: Final = frozenset(b".*>")
 class Receiver(Protocol):
     """The owner of a subscription."""
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Receive one message. Must not raise. May be called after the subscription has been removed."""
 
 
@@ -98,8 +100,20 @@ class _Node:
 class Sublist:
     """All subscriptions of a broker. `add` and `remove` expect valid subscription subjects."""
 
-    __slots__ = ("_by_prefix", "_by_subject", "_count", "_is_private", "_restricted", "_root", "_under_prefix", "hits", "inserts",
-                 "misses", "on_change", "removes")
+    __slots__ = (
+        "_by_prefix",
+        "_by_subject",
+        "_count",
+        "_is_private",
+        "_restricted",
+        "_root",
+        "_under_prefix",
+        "hits",
+        "inserts",
+        "misses",
+        "on_change",
+        "removes",
+    )
 
     def __init__(self, *, is_private: bool = False) -> None:
         """`is_private`: the subscriptions and the messages belong to one client, so the messages need no permission."""
@@ -204,7 +218,9 @@ class Sublist:
         groups = [tuple(filter(is_wanted, members)) for members in queues.values()]
         return Match(tuple(filter(is_wanted, plain)), tuple(filter(None, groups)))
 
-    def _walk(self, subject: bytes) -> tuple[list[Subscription], dict[bytes, list[Subscription]], bool]:
+    def _walk(
+        self, subject: bytes
+    ) -> tuple[list[Subscription], dict[bytes, list[Subscription]], bool]:
         """The plain subscriptions, the queue groups, and whether they do not depend on the last token."""
         *tokens, last = subject.split(b".")
         plain: list[Subscription] = []
@@ -214,7 +230,11 @@ class Sublist:
             next_level: list[_Node] = []
             for children in [node.children for node in level if node.children]:
                 _collect(children.get(b">"), plain, queues)
-                next_level += [child for child in (children.get(token), children.get(b"*")) if child is not None]
+                next_level += [
+                    child
+                    for child in (children.get(token), children.get(b"*"))
+                    if child is not None
+                ]
             level = next_level
         is_prefix_enough = True
         for children in [node.children for node in level if node.children]:
@@ -226,19 +246,34 @@ class Sublist:
     def _search(self, subject: bytes) -> Match:
         """Search the tree, and cache the result."""
         plain, queues, is_prefix_enough = self._walk(subject)
-        if self._restricted and (restricted := self._restricted.intersection(chain(plain, *queues.values()))):
+        if self._restricted and (
+            restricted := self._restricted.intersection(chain(plain, *queues.values()))
+        ):
             is_prefix_enough = False
-            hidden = {sub for sub in restricted if sub.may_receive is not None and not sub.may_receive(subject)}
+            hidden = {
+                sub
+                for sub in restricted
+                if sub.may_receive is not None and not sub.may_receive(subject)
+            }
             plain = [sub for sub in plain if sub not in hidden]
-            queues = {queue: left for queue, subs in queues.items() if (left := [sub for sub in subs if sub not in hidden])}
-        match = Match(tuple(plain), tuple(map(tuple, queues.values()))) if plain or queues else NO_MATCH
+            queues = {
+                queue: left
+                for queue, subs in queues.items()
+                if (left := [sub for sub in subs if sub not in hidden])
+            }
+        match = (
+            Match(tuple(plain), tuple(map(tuple, queues.values()))) if plain or queues else NO_MATCH
+        )
         if len(subject) <= ROUTE_CACHE_KEY_BYTES_MAX:
             self._cache(subject, match, by_prefix=is_prefix_enough)
         return match
 
     def _cache(self, subject: bytes, match: Match, *, by_prefix: bool) -> None:
         prefix = subject[: subject.rfind(b".") + 1]
-        if len(self._by_subject) >= ROUTE_CACHE_ENTRIES_MAX or len(self._by_prefix) >= ROUTE_CACHE_ENTRIES_MAX:
+        if (
+            len(self._by_subject) >= ROUTE_CACHE_ENTRIES_MAX
+            or len(self._by_prefix) >= ROUTE_CACHE_ENTRIES_MAX
+        ):
             self._clear_caches()
         if by_prefix:
             self._by_prefix[prefix] = match
@@ -280,7 +315,9 @@ def without_wildcards(subject: bytes) -> bytes:
     return b".".join(b"\xff" if token in _WILDCARDS else token for token in subject.split(b"."))
 
 
-def _collect(node: _Node | None, plain: list[Subscription], queues: dict[bytes, list[Subscription]]) -> None:
+def _collect(
+    node: _Node | None, plain: list[Subscription], queues: dict[bytes, list[Subscription]]
+) -> None:
     """Add the subscriptions of a node to the result."""
     if node is None:
         return

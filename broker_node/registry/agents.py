@@ -20,7 +20,14 @@ from typing import Final, Generic, TypeVar
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.pulses import GAP_MS_MIN, HELD_MS, NEVER_MS, Lease, Pulse
-from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report, checksum_of
+from broker_node.registry.records import (
+    ACTIVE,
+    REVOKED,
+    UNKNOWN_KEY,
+    Registration,
+    Report,
+    checksum_of,
+)
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
@@ -129,7 +136,10 @@ class Agent:
         """When it expires without a further sign of life."""
         if self.expires_ms < HELD_MS or self.pulse is None:
             return self.expires_ms
-        return max([self.seen_ms, *(lease.resumed_ms for lease in self.pulse.leases.values())]) + 1000 * self.ttl_s
+        return (
+            max([self.seen_ms, *(lease.resumed_ms for lease in self.pulse.leases.values())])
+            + 1000 * self.ttl_s
+        )
 
     @property
     def resumed_ms(self) -> int:
@@ -139,7 +149,10 @@ class Agent:
     @property
     def upkeep_ms(self) -> int:
         """When the rows of its instances or of its pulse may need a change."""
-        return min(NEVER_MS if self.roster is None else self.roster.due_ms, NEVER_MS if self.pulse is None else self.pulse.due_ms)
+        return min(
+            NEVER_MS if self.roster is None else self.roster.due_ms,
+            NEVER_MS if self.pulse is None else self.pulse.due_ms,
+        )
 
     def leased_ms(self, instance_id: str) -> int:
         """`Lease.alive_ms` for an instance; 0 without a lease."""
@@ -174,8 +187,14 @@ class Agent:
         renewed_ms = max(resumed_ms, self.leased_ms(self.instance))
         self.expected_since_ms = max(since_ms, resumed_ms)
         interval_s = self.heartbeat_s or default_s
-        self.offline_ms = max(since_ms, renewed_ms) + 1000 * interval_s * HEARTBEATS_MISSED_MAX if interval_s else NEVER_MS
-        self.expires_ms = max(self.last_seen_ms, renewed_ms) + 1000 * self.ttl_s if self.ttl_s else NEVER_MS
+        self.offline_ms = (
+            max(since_ms, renewed_ms) + 1000 * interval_s * HEARTBEATS_MISSED_MAX
+            if interval_s
+            else NEVER_MS
+        )
+        self.expires_ms = (
+            max(self.last_seen_ms, renewed_ms) + 1000 * self.ttl_s if self.ttl_s else NEVER_MS
+        )
 
     def expect_instances(self, since_ms: int) -> None:
         """The roster comes from the store, which has no times of heartbeats."""
@@ -194,7 +213,11 @@ class Agent:
         if self.is_stopped or now_ms >= self.offline_ms:
             return OFFLINE
         is_present = self.presence.is_connected and not self.presence.is_silent
-        is_expected = self.offline_ms != NEVER_MS or is_present or now_ms < max(self.last_seen_ms, self.resumed_ms) + SILENT_MS
+        is_expected = (
+            self.offline_ms != NEVER_MS
+            or is_present
+            or now_ms < max(self.last_seen_ms, self.resumed_ms) + SILENT_MS
+        )
         return self.status if is_expected or self.status in UNAVAILABLE else UNKNOWN
 
     def is_available(self, now_ms: int) -> bool:
@@ -258,7 +281,11 @@ class Deadlines(Generic[Item]):
         """
         if len(self._heap) <= 2 * item_count + DEADLINES_MIN:
             return
-        self._heap = [entry for entry in self._heap if not entry[2].gone and self._queued.get(entry[2]) == entry[0]]
+        self._heap = [
+            entry
+            for entry in self._heap
+            if not entry[2].gone and self._queued.get(entry[2]) == entry[0]
+        ]
         heapq.heapify(self._heap)
         self._queued = {item: deadline_ms for deadline_ms, _, item in self._heap}
 
@@ -266,7 +293,9 @@ class Deadlines(Generic[Item]):
 class AgentTable:
     """All agents by name, document number, tag, mailbox, slot and order of registration."""
 
-    def __init__(self, agents_max: int, on_size: OnSize, signer_of: Callable[[tuple[str, ...]], str]) -> None:
+    def __init__(
+        self, agents_max: int, on_size: OnSize, signer_of: Callable[[tuple[str, ...]], str]
+    ) -> None:
         self.shares = Shares(agents_max)
         self.stopped = Shares(agents_max)  # their cards take no place from other agents
         self.on_size = on_size
@@ -323,7 +352,9 @@ class AgentTable:
     def resize(self, agent: Agent, size_bytes: int, report_bytes: int) -> None:
         """The agent has so many bytes on the disk."""
         if self.by_name.get(agent.name) is agent:
-            self.on_size(agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes)
+            self.on_size(
+                agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes
+            )
         agent.size_bytes, agent.report_bytes = size_bytes, report_bytes
 
     def stop(self, agent: Agent, now_ms: int) -> None:
@@ -350,7 +381,9 @@ class AgentTable:
     def _count(self, agent: Agent, sign: int) -> None:
         """Add the agent to what its account has, or subtract it."""
         (self.stopped if agent.is_stopped else self.shares).add(agent.account, sign)
-        self.on_size(agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes))
+        self.on_size(
+            agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes)
+        )
 
     def _add(self, agent: Agent) -> None:
         self._count(agent, 1)
@@ -361,7 +394,9 @@ class AgentTable:
         if agent.mailbox != agent.name and not agent.is_stopped:
             previous = self._by_mailbox.get(agent.mailbox)
             if previous is not None:
-                self._shared.setdefault(agent.mailbox, {previous.name: previous})[agent.name] = agent
+                self._shared.setdefault(agent.mailbox, {previous.name: previous})[agent.name] = (
+                    agent
+                )
             self._by_mailbox[agent.mailbox] = agent
         for tag in agent.tags:
             self._by_tag.setdefault(tag, {})[agent.name] = agent
@@ -453,7 +488,11 @@ class AgentTable:
             self._selections[visibility.rules] = kept
             return kept[1]
         candidates = self._candidates(visibility)
-        docs = {agent.name: agent.doc for agent in candidates if visibility.includes(agent.name, agent.mailbox)}
+        docs = {
+            agent.name: agent.doc
+            for agent in candidates
+            if visibility.includes(agent.name, agent.mailbox)
+        }
         if len(candidates) >= SELECTION_KEPT_MIN:
             self._selections[visibility.rules] = (visibility, docs)
             if len(self._selections) > SELECTIONS_MAX:
@@ -464,12 +503,18 @@ class AgentTable:
         for rule in visibility.rules:
             if not rule.is_for_mailboxes and "" not in (beginnings := rule.may.beginnings()):
                 named = [self.by_name[name] for name in rule.may.exact if name in self.by_name]
-                return named + [agent for prefix in beginnings for agent in self.with_prefix(prefix)]
+                return named + [
+                    agent for prefix in beginnings for agent in self.with_prefix(prefix)
+                ]
         return self.by_name.values()
 
     def available_among(self, visible: dict[str, int] | None) -> int:
         """`available` for a result of `visible`."""
-        return self.available if visible is None else len(visible) - len(visible.keys() & self._unavailable)
+        return (
+            self.available
+            if visible is None
+            else len(visible) - len(visible.keys() & self._unavailable)
+        )
 
     def count_newer(self, order: int) -> int:
         """Number of agents that first registered after the one with this `order`."""
@@ -478,12 +523,20 @@ class AgentTable:
     def newest_first(self) -> Iterator[Agent]:
         """All agents in reverse order of their first registration."""
         if not self._is_in_order:
-            self.by_name = {agent.name: agent for agent in sorted(self.by_name.values(), key=attrgetter("order"))}
+            self.by_name = {
+                agent.name: agent
+                for agent in sorted(self.by_name.values(), key=attrgetter("order"))
+            }
             self._is_in_order = True
         return reversed(self.by_name.values())
 
     def matching(
-        self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None, *, with_stopped: bool = False
+        self,
+        params: DiscoverParams,
+        now_ms: int,
+        visible: dict[str, int] | None,
+        *,
+        with_stopped: bool = False,
     ) -> Iterator[Agent]:
         """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its visibility."""
         if params.name:
@@ -491,7 +544,9 @@ class AgentTable:
             candidates: Iterable[Agent] = (agent,) if agent is not None else ()
         elif visible is not None and 8 * len(visible) < len(self):
             # more are found sooner without sorting
-            candidates = sorted(map(self.by_name.__getitem__, visible), key=lambda each: -each.order)
+            candidates = sorted(
+                map(self.by_name.__getitem__, visible), key=lambda each: -each.order
+            )
         elif params.tags:
             tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
             candidates = sorted(tagged.values(), key=lambda each: -each.order)
@@ -499,22 +554,38 @@ class AgentTable:
             candidates = sorted(self.with_prefix(params.prefix), key=lambda each: -each.order)
         else:
             candidates = self.newest_first()
-        return (agent for agent in candidates if self.matches(agent, params, now_ms, with_stopped=with_stopped))
+        return (
+            agent
+            for agent in candidates
+            if self.matches(agent, params, now_ms, with_stopped=with_stopped)
+        )
 
-    def matches(self, agent: Agent, params: DiscoverParams, now_ms: int, *, with_stopped: bool = False) -> bool:
+    def matches(
+        self, agent: Agent, params: DiscoverParams, now_ms: int, *, with_stopped: bool = False
+    ) -> bool:
         """Whether an agent passes the filters. Without a filter for status or state, it must be available."""
-        is_hidden = params.visibility.rules and not params.visibility.includes(agent.name, agent.mailbox)
+        is_hidden = params.visibility.rules and not params.visibility.includes(
+            agent.name, agent.mailbox
+        )
         if is_hidden or agent.gone or now_ms >= agent.expires_ms:
             return False
         if agent.is_stopped and not with_stopped:
             return False
-        return self._passes_filters(agent, params, now_ms) if params.has_filter else agent.is_available(now_ms)
+        return (
+            self._passes_filters(agent, params, now_ms)
+            if params.has_filter
+            else agent.is_available(now_ms)
+        )
 
     def _passes_filters(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
         if (params.name and agent.name != params.name) or not agent.name.startswith(params.prefix):
             return False
-        is_trusted = not params.verified or (agent.signing_keys and self.signer_of(agent.signing_keys))
-        if not (is_trusted and params.owner in ("", agent.account) and params.tags.issubset(agent.tags)):
+        is_trusted = not params.verified or (
+            agent.signing_keys and self.signer_of(agent.signing_keys)
+        )
+        if not (
+            is_trusted and params.owner in ("", agent.account) and params.tags.issubset(agent.tags)
+        ):
             return False
         if params.state != agent.state and (params.state or agent.state == REVOKED):
             return False
@@ -552,7 +623,9 @@ class AgentTable:
     def owner_of(self, address: str) -> Agent | None:
         """The agent for which this address is reserved: the first one that has registered it, and may create the mailbox."""
         named, other = self.registered(address), self._by_mailbox.get(address)
-        agents = list(self._shared.get(address, {}).values()) or ([other] if other is not None else [])
+        agents = list(self._shared.get(address, {}).values()) or (
+            [other] if other is not None else []
+        )
         if named is not None and named.mailbox == address:
             agents.append(named)
         first = min(agents, key=lambda agent: (agent.mailbox_order, agent.name), default=None)

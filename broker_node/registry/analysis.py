@@ -34,7 +34,11 @@ _STOP_TEXT: Final = """
 """
 
 # For prefixes of names: a stemmer would change the end of the prefix.
-PLAIN_FILTERS: Final = (tantivy.Filter.remove_long(TERM_CHARS_MAX), tantivy.Filter.lowercase(), tantivy.Filter.ascii_fold())
+PLAIN_FILTERS: Final = (
+    tantivy.Filter.remove_long(TERM_CHARS_MAX),
+    tantivy.Filter.lowercase(),
+    tantivy.Filter.ascii_fold(),
+)
 WORD_FILTERS: Final = (
     *PLAIN_FILTERS,
     tantivy.Filter.custom_stopword(_STOP_TEXT.split()),
@@ -69,7 +73,9 @@ def widen(text: str) -> str:
     if text.isascii():
         return text
     # The tokenizer would split words at marks such as the virama of Hindi and the vowel signs of Arabic.
-    text = "".join(char for char in unicodedata.normalize("NFKC", text) if not unicodedata.combining(char))
+    text = "".join(
+        char for char in unicodedata.normalize("NFKC", text) if not unicodedata.combining(char)
+    )
     return _UNSPACED.sub(lambda run: f" {_pairs(run[0])} ", text)
 
 
@@ -80,7 +86,11 @@ def word_count(text: str) -> int:
 
 def widen_name(name: str) -> str:
     """Apply `widen` to a name, and add the dictionary words of its parts."""
-    words = (word for match in _WORD.findall(split_camel_case(name)) for word in compound_words(match.lower()))
+    words = (
+        word
+        for match in _WORD.findall(split_camel_case(name))
+        for word in compound_words(match.lower())
+    )
     return f"{widen(name)} {' '.join(words)}"
 
 
@@ -90,7 +100,11 @@ def compound_words(word: str) -> tuple[str, ...]:
 
     The result is empty if `word` is itself in the dictionary or cannot be split.
     """
-    if not COMPOUND_CHARS_MIN <= len(word) <= COMPOUND_CHARS_MAX or not word.isascii() or not word.isalpha():
+    if (
+        not COMPOUND_CHARS_MIN <= len(word) <= COMPOUND_CHARS_MAX
+        or not word.isascii()
+        or not word.isalpha()
+    ):
         return ()
     known = _dictionary()
     if word in known:
@@ -127,4 +141,8 @@ def _pairs(run: str) -> str:
 def _dictionary() -> frozenset[str]:
     """The complete English words in the vocabulary of the embedding model, which is part of the package."""
     pieces = VOCABULARY_PATH.read_text(encoding="utf-8").splitlines()
-    return frozenset(piece for piece in pieces if len(piece) >= PART_CHARS_MIN and piece.isascii() and piece.isalpha())
+    return frozenset(
+        piece
+        for piece in pieces
+        if len(piece) >= PART_CHARS_MIN and piece.isascii() and piece.isalpha()
+    )

@@ -95,10 +95,16 @@ class Background:
         self._closed = False
         self._embedder: Embedder | None = None
         self._embedder_lock = threading.Lock()
-        self.texts: Worker[TextsJob] = Worker("mq9-context", self._embed_texts, self._texts_failed, group_max=1)
+        self.texts: Worker[TextsJob] = Worker(
+            "mq9-context", self._embed_texts, self._texts_failed, group_max=1
+        )
         group_max = JOBS_WITHOUT_MODEL if settings.embedding == "none" else JOBS_PER_GROUP
-        self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=group_max, idle=self._idle)
-        self.searches: Worker[RankJob] = Worker("mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP)
+        self.jobs: Worker[Job] = Worker(
+            "mq9-index", self._index, self._index_failed, group_max=group_max, idle=self._idle
+        )
+        self.searches: Worker[RankJob] = Worker(
+            "mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP
+        )
 
     @property
     def is_ready(self) -> bool:
@@ -135,10 +141,14 @@ class Background:
         from broker_node.registry.embedder import make_embedder  # noqa: PLC0415  numpy and tantivy take 0.1 s and 40 MB
 
         with self._embedder_lock:
-            self._embedder = self._embedder or (self._make_embedder or make_embedder)(self._settings, self._clock)
+            self._embedder = self._embedder or (self._make_embedder or make_embedder)(
+                self._settings, self._clock
+            )
             return self._embedder
 
-    def _complete(self, results: Sequence[tuple[Callable[[Result | None], None], Result | None]]) -> None:
+    def _complete(
+        self, results: Sequence[tuple[Callable[[Result | None], None], Result | None]]
+    ) -> None:
         """Call each callback with its result on the event loop, all in one turn of the loop."""
 
         def call() -> None:
@@ -221,7 +231,9 @@ class Background:
         results = engine.search([job.query for job in searches])
         for result in results:
             result.loading = is_loading
-        if any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True)):
+        if any(
+            result.mode != job.query.mode for result, job in zip(results, searches, strict=True)
+        ):
             # the agents have no vectors of the current model; the indexer must embed them
             self.jobs.wake()
         self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
@@ -229,7 +241,11 @@ class Background:
             self._complete(judged)
 
     def _judge(self, engine: SearchEngine, job: FitJob, *, is_loading: bool) -> FitResult:
-        result = FitResult(obstacle="the registry is loading its agents") if is_loading else engine.judge.judge(job.search)
+        result = (
+            FitResult(obstacle="the registry is loading its agents")
+            if is_loading
+            else engine.judge.judge(job.search)
+        )
         if result.vectors is None:
             self.jobs.wake()  # see `_search`
         return result
@@ -244,7 +260,9 @@ class Background:
         from broker_node.registry.relevance import embed  # noqa: PLC0415  see `_shared_embedder`
 
         for job in jobs:
-            vectors: TextVectors | None = embed(embedder, job.query, job.texts) if embedder is not None else None
+            vectors: TextVectors | None = (
+                embed(embedder, job.query, job.texts) if embedder is not None else None
+            )
             self._complete([(job.done, vectors)])
         if embedder is not None and self.indexer is None:
             embedder.probe()  # with agents, the indexing thread does this

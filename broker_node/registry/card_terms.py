@@ -8,7 +8,13 @@ from zlib import crc32
 
 import tantivy
 
-from broker_node.registry.analysis import PLAIN_FILTERS, WORD_FILTERS, make_analyzer, widen, widen_name
+from broker_node.registry.analysis import (
+    PLAIN_FILTERS,
+    WORD_FILTERS,
+    make_analyzer,
+    widen,
+    widen_name,
+)
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.vector_records import Terms
 

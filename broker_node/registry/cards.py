@@ -71,23 +71,38 @@ class Cards:
             self._outlines.pop(doc, None)
             self._term_lists.pop(doc, None)
 
-    def with_terms(self, record: VectorRecord, card: Card, *, has_all_vectors: bool) -> VectorRecord:
+    def with_terms(
+        self, record: VectorRecord, card: Card, *, has_all_vectors: bool
+    ) -> VectorRecord:
         """The record to store for a card."""
-        if not self.is_large or sum(map(len, msgspec.structs.astuple(card.terms))) > STORED_TERMS_CHARS_MAX:
+        if (
+            not self.is_large
+            or sum(map(len, msgspec.structs.astuple(card.terms))) > STORED_TERMS_CHARS_MAX
+        ):
             return record
-        return VectorRecord(record.spaces, StoredTerms(card.terms, card.checksum, ANALYSIS, has_all_vectors))
+        return VectorRecord(
+            record.spaces, StoredTerms(card.terms, card.checksum, ANALYSIS, has_all_vectors)
+        )
 
     def outline(self, doc: int) -> Outline | None:
         """None if the document is removed, or if its card is not in the store yet, or not any more."""
         outline = self._outlines.get(doc)
-        if outline is None and (place := self.places.get(doc)) and (text := self._read_text(*place)):
+        if (
+            outline is None
+            and (place := self.places.get(doc))
+            and (text := self._read_text(*place))
+        ):
             outline = self._keep(self._outlines, doc, Outline(text))
         return outline
 
     def term_list(self, doc: int) -> TermList | None:
         """See `outline`."""
         found = self._term_lists.get(doc)
-        if found is None and (place := self.places.get(doc)) and (terms := self._read_terms(*place)):
+        if (
+            found is None
+            and (place := self.places.get(doc))
+            and (terms := self._read_terms(*place))
+        ):
             found = self._keep(self._term_lists, doc, term_list(terms))
         return found
 
@@ -106,7 +121,10 @@ class Cards:
     def _read_text(self, key: bytes, checksum: int) -> CardText | None:
         """The store can have the next revision already."""
         for registration in read_registrations(self._store, key):
-            if registration is not None and checksum_of(registration.body, registration.tenant_prefix) == checksum:
+            if (
+                registration is not None
+                and checksum_of(registration.body, registration.tenant_prefix) == checksum
+            ):
                 return _text_of(registration)
         return None
 
@@ -114,7 +132,11 @@ class Cards:
 def valid_terms(record: VectorRecord, checksum: int) -> StoredTerms | None:
     """The terms in a record, if an analysis of the card with this checksum would give the same."""
     stored = record.terms
-    return stored if stored is not None and stored.checksum == checksum and stored.analysis == ANALYSIS else None
+    return (
+        stored
+        if stored is not None and stored.checksum == checksum and stored.analysis == ANALYSIS
+        else None
+    )
 
 
 def _text_of(source: IndexJob | Registration) -> CardText:

@@ -16,7 +16,9 @@ class Presence:
 
     __slots__ = ("_on_life", "is_connected", "is_sent_away", "is_silent", "ping")
 
-    def __init__(self, *, is_connected: bool = True, ping: Callable[[], bool] | None = None) -> None:
+    def __init__(
+        self, *, is_connected: bool = True, ping: Callable[[], bool] | None = None
+    ) -> None:
         """`ping` asks the client for a sign of life. It returns False if `on_life` would not follow."""
         self.is_connected = is_connected
         self.is_silent = False

@@ -18,7 +18,13 @@ import msgspec
 from broker_node.registry.agents import Agent, AgentTable
 from broker_node.registry.background import Background
 from broker_node.registry.flatten import flatten
-from broker_node.registry.jobs import Frequencies, QueryVectors, SearchJob, SearchQuery, SearchResult
+from broker_node.registry.jobs import (
+    Frequencies,
+    QueryVectors,
+    SearchJob,
+    SearchQuery,
+    SearchResult,
+)
 from broker_node.registry.paging import KEPT_DEPTH, Ranking, RankingCache
 from broker_node.registry.replies import AgentView, discover_reply
 from broker_node.registry.requests import DiscoverParams
@@ -60,16 +66,24 @@ class RankRequest:
 class Discovery:
     """Reads the table and the store, and changes neither."""
 
-    def __init__(self, table: AgentTable, store: Store, clock: Clock, background: Background) -> None:
+    def __init__(
+        self, table: AgentTable, store: Store, clock: Clock, background: Background
+    ) -> None:
         self._table = table
         self._store = store
         self._clock = clock
         self._background = background
         self._rankings: RankingCache[Agent] = RankingCache()
 
-    def discover(self, params: DiscoverParams, connection_id: int, done: OnReply, user: str = "") -> None:
+    def discover(
+        self, params: DiscoverParams, connection_id: int, done: OnReply, user: str = ""
+    ) -> None:
         """Call `done(None, reply)`, either immediately or after the ranking."""
-        earlier = self._rankings.find(connection_id, params, self._clock.wall_ms()) if params.page else None
+        earlier = (
+            self._rankings.find(connection_id, params, self._clock.wall_ms())
+            if params.page
+            else None
+        )
         if earlier is not None and earlier.covers(params):
             done(None, self._reply(params, earlier))
             return
@@ -81,9 +95,19 @@ class Discovery:
 
         # `extend` drops the agents that are newer than the earlier ranking, so the search must return that
         # many more.
-        needed = params.depth + (self._table.count_newer(earlier.newest) if earlier is not None else 0)
-        depth = max(needed, KEPT_DEPTH) if params.page or params.mode == "list" else needed + FIRST_PAGE_SPARE
-        self.rank(RankRequest(params, needed, depth, user=user), on_ranked, lambda failure: done(failure, b""))
+        needed = params.depth + (
+            self._table.count_newer(earlier.newest) if earlier is not None else 0
+        )
+        depth = (
+            max(needed, KEPT_DEPTH)
+            if params.page or params.mode == "list"
+            else needed + FIRST_PAGE_SPARE
+        )
+        self.rank(
+            RankRequest(params, needed, depth, user=user),
+            on_ranked,
+            lambda failure: done(failure, b""),
+        )
 
     def rank(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
         """Rank the agents that pass the filters.
@@ -98,16 +122,32 @@ class Discovery:
         else:
             self._search(request, visible, on_ranked, on_failure)
 
-    def _list(self, params: DiscoverParams, depth: int, visible: dict[str, int] | None) -> Ranking[Agent]:
+    def _list(
+        self, params: DiscoverParams, depth: int, visible: dict[str, int] | None
+    ) -> Ranking[Agent]:
         matching = self._table.matching(params, self._clock.wall_ms(), visible)
         hits = [(agent, 0.0) for agent in islice(matching, depth)]
-        more = sum(1 for _ in matching) if params.has_filter else self._table.available_among(visible) - len(hits)
+        more = (
+            sum(1 for _ in matching)
+            if params.has_filter
+            else self._table.available_among(visible) - len(hits)
+        )
         return self._ranking(hits, "list", len(hits) + max(0, more), complete=len(hits) < depth)
 
-    def _search(self, request: RankRequest, visible: dict[str, int] | None, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+    def _search(
+        self,
+        request: RankRequest,
+        visible: dict[str, int] | None,
+        on_ranked: OnRanked,
+        on_failure: OnFailure,
+    ) -> None:
         params, only = request.params, None
-        if params.has_filter or 2 * self._table.available_among(visible) < len(self._table if visible is None else visible):
-            only = [agent.doc for agent in self._table.matching(params, self._clock.wall_ms(), visible)]
+        if params.has_filter or 2 * self._table.available_among(visible) < len(
+            self._table if visible is None else visible
+        ):
+            only = [
+                agent.doc for agent in self._table.matching(params, self._clock.wall_ms(), visible)
+            ]
         query = SearchQuery(
             text=params.query,
             mode=params.mode,
@@ -122,10 +162,17 @@ class Discovery:
         self._submit(query, request, on_ranked, on_failure)
 
     def _on_result(
-        self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure, result: SearchResult | None
+        self,
+        query: SearchQuery,
+        request: RankRequest,
+        on_ranked: OnRanked,
+        on_failure: OnFailure,
+        result: SearchResult | None,
     ) -> None:
         if result is None:
-            on_failure(error("UNAVAILABLE", reason="the registry is closing or could not rank the agents"))
+            on_failure(
+                error("UNAVAILABLE", reason="the registry is closing or could not rank the agents")
+            )
             return
         hits = list(self._hits(result, request.params))
         if len(hits) < request.needed and not result.complete and query.depth <= len(result.docs):
@@ -133,14 +180,28 @@ class Discovery:
             query.depth *= DEPTH_FACTOR
             self._submit(query, request, on_ranked, on_failure)
             return
-        total = len(hits) if result.complete else min(result.matches, self._count(query, request.params))
-        on_ranked(self._ranking(hits, result.mode, total, complete=result.complete, partial=result.loading))
+        total = (
+            len(hits)
+            if result.complete
+            else min(result.matches, self._count(query, request.params))
+        )
+        on_ranked(
+            self._ranking(
+                hits, result.mode, total, complete=result.complete, partial=result.loading
+            )
+        )
 
     def _count(self, query: SearchQuery, params: DiscoverParams) -> int:
         """The number of agents that pass the filters."""
-        return self._table.available_among(self._table.visible(params.visibility)) if query.only is None else len(query.only)
+        return (
+            self._table.available_among(self._table.visible(params.visibility))
+            if query.only is None
+            else len(query.only)
+        )
 
-    def _submit(self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+    def _submit(
+        self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure
+    ) -> None:
         on_result = partial(self._on_result, query, request, on_ranked, on_failure)
         if query.mode == "keyword" and query.visible is None and self._background.is_ready:
             on_result(self._background.search_keywords(query))
@@ -166,7 +227,13 @@ class Discovery:
                 yield agent, score
 
     def _ranking(
-        self, hits: list[tuple[Agent, float]], mode: str, total: int, *, complete: bool, partial: bool = False
+        self,
+        hits: list[tuple[Agent, float]],
+        mode: str,
+        total: int,
+        *,
+        complete: bool,
+        partial: bool = False,
     ) -> Ranking[Agent]:
         return Ranking(
             hits=hits,
@@ -181,16 +248,29 @@ class Discovery:
     def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> bytes:
         now_ms = self._clock.wall_ms()
         hits = [hit for hit in ranking.page(params) if self._table.matches(hit[0], params, now_ms)]
-        views = [view for agent, score in hits if (view := self.view(agent, score, params)) is not None]
+        views = [
+            view for agent, score in hits if (view := self.view(agent, score, params)) is not None
+        ]
         for view in views[:EXPLAINED_MAX]:
             self.explain(view, params)
-        return discover_reply(views, now_ms, total=ranking.total, page=params.page + 1, limit=params.limit, mode=ranking.mode)
+        return discover_reply(
+            views,
+            now_ms,
+            total=ranking.total,
+            page=params.page + 1,
+            limit=params.limit,
+            mode=ranking.mode,
+        )
 
     def explain(self, view: AgentView, params: DiscoverParams) -> None:
         """Add to an agent why it matches, if the client requested this."""
         engine = self._background.engine
         if params.explain and params.query and engine is not None:
-            card = flatten(view.agent.name, msgspec.json.decode(view.registration.body), view.registration.tenant_prefix)
+            card = flatten(
+                view.agent.name,
+                msgspec.json.decode(view.registration.body),
+                view.registration.tenant_prefix,
+            )
             view.match = engine.explain(params.query, view.agent.doc, card)
 
     def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:
@@ -199,11 +279,25 @@ class Discovery:
         None if it is gone or damaged, or if the agent never had the requested version.
         """
         key, version = agent.key, params.version
-        registration = read_version(self._store, key, version) if version else read_registration(self._store, key)
+        registration = (
+            read_version(self._store, key, version)
+            if version
+            else read_registration(self._store, key)
+        )
         if registration is None:
             return None
-        signer = self._table.signer_of(registration.signing_keys) if registration.signing_keys else ""
+        signer = (
+            self._table.signer_of(registration.signing_keys) if registration.signing_keys else ""
+        )
         if params.verified and not signer:  # an earlier version
             return None
         report = read_report(self._store, key)
-        return AgentView(agent, registration, report, score, params.visibility, signer, shift_ms=self._clock.shift_ms)
+        return AgentView(
+            agent,
+            registration,
+            report,
+            score,
+            params.visibility,
+            signer,
+            shift_ms=self._clock.shift_ms,
+        )

@@ -18,7 +18,14 @@ from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from broker_node.registry.embedding import Blend, EmbeddingFailed, EmbeddingProvider, NotReady, Vectors, WordLlama
+from broker_node.registry.embedding import (
+    Blend,
+    EmbeddingFailed,
+    EmbeddingProvider,
+    NotReady,
+    Vectors,
+    WordLlama,
+)
 from broker_node.registry.embedding_http import HttpEmbedding
 from broker_node.registry.multilingual import LocalModel
 from mq9.backoff import next_pause
@@ -50,7 +57,13 @@ class Embedded(NamedTuple):
 class Embedder:
     """Thread-safe. Without a `fallback`, there are no vectors while the provider fails."""
 
-    def __init__(self, provider: EmbeddingProvider, fallback: EmbeddingProvider | None, clock: Clock, wait_s: float = 0) -> None:
+    def __init__(
+        self,
+        provider: EmbeddingProvider,
+        fallback: EmbeddingProvider | None,
+        clock: Clock,
+        wait_s: float = 0,
+    ) -> None:
         """With `wait_s`, a slower call of the provider continues in the background, and only fills the cache."""
         self._wait_s = wait_s
         self._overdue: Callable[[], bool] = lambda: False  # whether such a call runs
@@ -77,7 +90,9 @@ class Embedder:
     def embed(self, texts: list[str], *, query: bool = False, is_private: bool = False) -> Embedded:
         """Embed texts with the current model. Raises EmbeddingFailed if no model works. Private texts are not cached."""
         call = partial(self._embed_with_any, texts, query=query, is_private=is_private)
-        return call() if is_private or self._current() is not self._provider else self._in_time(call)
+        return (
+            call() if is_private or self._current() is not self._provider else self._in_time(call)
+        )
 
     def _in_time(self, call: Callable[[], T]) -> T:
         """The result of a call of the provider. Raises NotReady if it is slow, or an earlier slow one has not ended."""
@@ -100,7 +115,11 @@ class Embedder:
 
     def _embed_with_any(self, texts: list[str], *, query: bool, is_private: bool) -> Embedded:
         provider = self._current()
-        if provider is self._provider and self.is_failing and self._clock.monotonic_s() < self._retry_at_s:
+        if (
+            provider is self._provider
+            and self.is_failing
+            and self._clock.monotonic_s() < self._retry_at_s
+        ):
             raise EmbeddingFailed("the model has just failed")
         try:
             return self._embed(provider, texts, query=query, is_private=is_private)
@@ -150,12 +169,19 @@ class Embedder:
             if not self.is_failing:
                 self.is_failing = True
                 fallback = self._fallback.model_id if self._fallback else "only keywords"
-                log.warning("embedding by %s failed: %s; using %s", self._provider.model_id, failure, fallback)
+                log.warning(
+                    "embedding by %s failed: %s; using %s",
+                    self._provider.model_id,
+                    failure,
+                    fallback,
+                )
             elif now_s >= self._retry_at_s:
                 self._retry_s = next_pause(self._retry_s, RETRY_S_MIN, RETRY_S_MAX)
             self._retry_at_s = now_s + self._retry_s
 
-    def _embed(self, provider: EmbeddingProvider, texts: list[str], *, query: bool, is_private: bool) -> Embedded:
+    def _embed(
+        self, provider: EmbeddingProvider, texts: list[str], *, query: bool, is_private: bool
+    ) -> Embedded:
         if not texts:
             return Embedded("", np.zeros((0, 0), np.float32))
         model_id = provider.model_id
@@ -204,7 +230,11 @@ def make_embedder(settings: Settings, clock: Clock) -> Embedder | None:
         provider = Blend(LocalModel(), WordLlama())
     elif choice == "http" and settings.embedding_url:
         provider = HttpEmbedding(
-            settings.embedding_url, settings.embedding_model, settings.embedding_key, settings.embedding_timeout_s, clock
+            settings.embedding_url,
+            settings.embedding_model,
+            settings.embedding_key,
+            settings.embedding_timeout_s,
+            clock,
         )
     elif choice == "http":
         log.error("--embedding http needs --embedding-url; using the local model")

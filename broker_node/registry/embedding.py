@@ -84,7 +84,11 @@ class MiniLm:
         # a text must not depend on others. A run with many texts would save only a tenth of the time.
         for row, text in enumerate(texts):
             ids = np.array([tokenizer.encode(text, MINILM_TOKENS_MAX)], np.int64)
-            feeds = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": np.zeros_like(ids)}
+            feeds = {
+                "input_ids": ids,
+                "attention_mask": np.ones_like(ids),
+                "token_type_ids": np.zeros_like(ids),
+            }
             # the model was trained for this mean
             vectors[row] = run(session, "last_hidden_state", feeds).mean(axis=1)
         return unit(vectors)
@@ -119,7 +123,9 @@ def verified(path: Path, sha256: str) -> Path:
         raise EmbeddingFailed(f"the model cannot be read: {failure}") from failure
     # A model file is a program, so run only the file that the project has tested.
     if digest != sha256:
-        raise EmbeddingFailed(f"{path.resolve()} is not the file of this mq9 version (SHA-256 differs); delete it")
+        raise EmbeddingFailed(
+            f"{path.resolve()} is not the file of this mq9 version (SHA-256 differs); delete it"
+        )
     return path
 
 
@@ -139,7 +145,9 @@ def open_session(path: Path, threads: int) -> Any:
     # waiting threads must not use CPU time
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     try:
-        session = onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+        session = onnxruntime.InferenceSession(
+            str(path), options, providers=["CPUExecutionProvider"]
+        )
     except Exception as failure:  # onnxruntime has its own exception classes
         raise EmbeddingFailed(f"the model cannot be loaded: {failure}") from failure
     if sys.platform == "linux":
@@ -172,7 +180,9 @@ class WordLlama:
 
     def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
         # For a text without words, the model returns NaN, and `unit` replaces it by the zero vector.
-        return unit(np.asarray(self._load().embed([text or " " for text in texts], norm=True), np.float32))
+        return unit(
+            np.asarray(self._load().embed([text or " " for text in texts], norm=True), np.float32)
+        )
 
     def _load(self) -> Any:
         with self._lock:
@@ -184,7 +194,9 @@ class WordLlama:
                     folder = str(Path(str(package.__file__)).parent)
                     self._model = package.WordLlama.load(cache_dir=folder, disable_download=True)
                 except (ImportError, OSError, ValueError) as failure:
-                    raise EmbeddingFailed(f"wordllama is not installed or incomplete: {failure}") from failure
+                    raise EmbeddingFailed(
+                        f"wordllama is not installed or incomplete: {failure}"
+                    ) from failure
             return self._model
 
     def close(self) -> None:
@@ -199,7 +211,12 @@ class Blend:
     together they rank better.
     """
 
-    def __init__(self, main: EmbeddingProvider, other: EmbeddingProvider, share: float = BLEND_WORDLLAMA_SHARE) -> None:
+    def __init__(
+        self,
+        main: EmbeddingProvider,
+        other: EmbeddingProvider,
+        share: float = BLEND_WORDLLAMA_SHARE,
+    ) -> None:
         self._main = main
         self._other = other
         self._scales = (np.float32((1 - share) ** 0.5), np.float32(share**0.5))

@@ -59,20 +59,38 @@ class HttpEmbedding:
         self._connections: dict[int, http.client.HTTPConnection] = {}  # by thread
 
     def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
-        blocks = [self._request(texts[start : start + BATCH_TEXTS_MAX]) for start in range(0, len(texts), BATCH_TEXTS_MAX)]
+        blocks = [
+            self._request(texts[start : start + BATCH_TEXTS_MAX])
+            for start in range(0, len(texts), BATCH_TEXTS_MAX)
+        ]
         return np.concatenate(blocks) if blocks else np.zeros((0, 1), np.float32)
 
     def _request(self, texts: list[str]) -> Vectors:
-        body = msgspec.json.encode({"model": self._model, "input": [text[:TEXT_CHARS_MAX] or " " for text in texts]})
+        body = msgspec.json.encode(
+            {"model": self._model, "input": [text[:TEXT_CHARS_MAX] or " " for text in texts]}
+        )
         try:
             response = msgspec.json.decode(shallow(self._exchange(body)), type=_Response)
             rows = sorted(response.data, key=lambda item: item.index)
             matrix = np.asarray([row.embedding for row in rows], np.float64)
-        except (OSError, http.client.HTTPException, msgspec.MsgspecError, UnicodeError, ValueError) as failure:
+        except (
+            OSError,
+            http.client.HTTPException,
+            msgspec.MsgspecError,
+            UnicodeError,
+            ValueError,
+        ) as failure:
             self._drop()
             raise EmbeddingFailed(f"{self._host}: {type(failure).__name__} {failure}") from failure
-        if matrix.ndim != 2 or len(matrix) != len(texts) or not matrix.shape[1] or not (np.abs(matrix) < COMPONENT_MAX).all():
-            raise EmbeddingFailed(f"{self._host} returned vectors of shape {matrix.shape} for {len(texts)} texts")
+        if (
+            matrix.ndim != 2
+            or len(matrix) != len(texts)
+            or not matrix.shape[1]
+            or not (np.abs(matrix) < COMPONENT_MAX).all()
+        ):
+            raise EmbeddingFailed(
+                f"{self._host} returned vectors of shape {matrix.shape} for {len(texts)} texts"
+            )
         return unit(matrix.astype(np.float32))
 
     def _exchange(self, body: bytes) -> bytes:
@@ -107,7 +125,9 @@ class HttpEmbedding:
                 raise TimeoutError(f"no complete response within {self._timeout_s:g} s")
         response.close()  # otherwise http.client does not allow another request on this connection
         if response.status != 200:
-            raise ValueError(f"status {response.status}: {b''.join(chunks)[:200].decode(errors='replace')}")
+            raise ValueError(
+                f"status {response.status}: {b''.join(chunks)[:200].decode(errors='replace')}"
+            )
         return b"".join(chunks)
 
     def close(self) -> None:

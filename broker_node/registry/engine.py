@@ -19,7 +19,13 @@ from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.fit.judge import Judge
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import QueryVectors, SearchQuery, SearchResult
-from broker_node.registry.ranking import MEANING_SHARE, QUERY_CHARS_MAX, meaning, meaning_texts, query_texts
+from broker_node.registry.ranking import (
+    MEANING_SHARE,
+    QUERY_CHARS_MAX,
+    meaning,
+    meaning_texts,
+    query_texts,
+)
 from broker_node.registry.text_index import Hit, TextIndex, strength
 from broker_node.registry.vector_index import Docs, VectorIndex
 
@@ -90,7 +96,11 @@ class SearchEngine:
         hits, matches = self._keyword_hits(query, limit, prefixes=True)
         population = self._population(query)
         only = set(query.only) if query.only is not None else None
-        ranked = [(round(strength(bm25, population), SCORE_DIGITS), -doc) for doc, bm25 in hits if only is None or doc in only]
+        ranked = [
+            (round(strength(bm25, population), SCORE_DIGITS), -doc)
+            for doc, bm25 in hits
+            if only is None or doc in only
+        ]
         ranked = [hit for hit in ranked if hit[0] >= (query.min_score or 0)]
         ranked.sort(reverse=True)
         return SearchResult(
@@ -98,7 +108,9 @@ class SearchEngine:
             scores=[score for score, _ in ranked],
             complete=matches <= limit,
             mode="keyword",
-            matches=len(ranked) if query.min_score or only is not None or matches <= limit else matches,
+            matches=len(ranked)
+            if query.min_score or only is not None or matches <= limit
+            else matches,
         )
 
     def embed_query(self, text: str) -> QueryVectors | None:
@@ -124,7 +136,12 @@ class SearchEngine:
             if len(rows) == len(sources):
                 source = sources[int(np.argmax(meaning(rows @ vectors.T)))]
                 match = {"skill": source.skill, "sentence": source.sentence[:EXPLAINED_CHARS_MAX]}
-        texts = (card.name, card.title, *card.tags, *(text for source in sources for text in source))
+        texts = (
+            card.name,
+            card.title,
+            *card.tags,
+            *(text for source in sources for text in source),
+        )
         match["words"] = self.text.common_words(query, " ".join(texts)[:EXPLAINED_CHARS_MAX])
         return match
 
@@ -133,23 +150,33 @@ class SearchEngine:
             return query.frequencies.documents
         return self.text.documents if query.visible is None else len(query.visible)
 
-    def _keyword_hits(self, query: SearchQuery, limit: int, *, prefixes: bool) -> tuple[list[Hit], int]:
+    def _keyword_hits(
+        self, query: SearchQuery, limit: int, *, prefixes: bool
+    ) -> tuple[list[Hit], int]:
         if query.visible is None:
             return self.text.search(query.text, limit, query.frequencies, prefixes=prefixes)
-        return self.text.search_among(query.visible, query.text, limit, query.frequencies, prefixes=prefixes)
+        return self.text.search_among(
+            query.visible, query.text, limit, query.frequencies, prefixes=prefixes
+        )
 
     def _embed(self, queries: list[SearchQuery]) -> dict[int, Vectors]:
         """The vectors of the queries and their clauses, by id of the query.
 
         Queries without usable vectors are missing.
         """
-        vectors = {id(query): _decode(query.vectors) for query in queries if query.vectors and query.vectors.space == self.space}
+        vectors = {
+            id(query): _decode(query.vectors)
+            for query in queries
+            if query.vectors and query.vectors.space == self.space
+        }
         queries = [query for query in queries if id(query) not in vectors]
         if not queries or self.embedder is None:
             return vectors
         texts = [query_texts(query.text) for query in queries]
         try:
-            space, rows = self.embedder.embed([text for group in texts for text in group], query=True)
+            space, rows = self.embedder.embed(
+                [text for group in texts for text in group], query=True
+            )
         except EmbeddingFailed as failure:
             log.debug("ranking by keywords: %s", failure)
             return vectors
@@ -164,7 +191,12 @@ class SearchEngine:
 
     def _rank(self, query: SearchQuery, vectors: Vectors | None) -> SearchResult:
         index = self.vectors
-        if query.mode == "keyword" or vectors is None or index is None or index.dimensions != vectors.shape[1]:
+        if (
+            query.mode == "keyword"
+            or vectors is None
+            or index is None
+            or index.dimensions != vectors.shape[1]
+        ):
             return self.search_keywords(query)
         if query.explain:
             key = query.text[:QUERY_CHARS_MAX]
@@ -184,11 +216,19 @@ class SearchEngine:
         if query.mode == "hybrid":
             scores = MEANING_SHARE * scores
             allowed = set(query.only) if query.only is not None else None
-            without_vectors = [doc for doc in by_keyword if doc not in similar.positions and (allowed is None or doc in allowed)]
+            without_vectors = [
+                doc
+                for doc in by_keyword
+                if doc not in similar.positions and (allowed is None or doc in allowed)
+            ]
             positions = np.asarray(list(similar.positions.values()), np.int64)
-            scores[positions] += (1 - MEANING_SHARE) * np.asarray([by_keyword[doc] for doc in similar.positions], np.float32)
+            scores[positions] += (1 - MEANING_SHARE) * np.asarray(
+                [by_keyword[doc] for doc in similar.positions], np.float32
+            )
             docs = np.append(docs, np.asarray(without_vectors, np.int64))
-            added = (1 - MEANING_SHARE) * np.asarray([by_keyword[doc] for doc in without_vectors], np.float32)
+            added = (1 - MEANING_SHARE) * np.asarray(
+                [by_keyword[doc] for doc in without_vectors], np.float32
+            )
             scores = np.append(scores, added)
         return _best(docs, scores, query, complete=similar.complete)
 

@@ -105,13 +105,22 @@ def flatten(name: str, body: dict[str, Any], tenant_prefix: str = "") -> CardTex
     """
     budget = _Budget()
     cards = cards_of(body)
-    title = next((value.strip()[:LEAF_CHARS_MAX] for card in cards if isinstance(value := card.get("name"), str)), "")
+    title = next(
+        (
+            value.strip()[:LEAF_CHARS_MAX]
+            for card in cards
+            if isinstance(value := card.get("name"), str)
+        ),
+        "",
+    )
     # the tenant tells nothing of what the agent does
     title = (title or name).removeprefix(tenant_prefix)
     title = title if title != name else ""
     budget.seen |= {name, title}
     sources = [*cards, body]
-    description = next((text for source in sources if (text := _first(source, _DESCRIPTION_KEYS, budget))), "")
+    description = next(
+        (text for source in sources if (text := _first(source, _DESCRIPTION_KEYS, budget))), ""
+    )
     payload = body.get("payload")
     if isinstance(payload, str) and parse_object(payload) is None:
         text = budget.text(payload)
@@ -175,7 +184,9 @@ def cards_of(body: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _first(source: dict[str, Any], keys: tuple[str, ...], budget: _Budget) -> str:
-    return next((text for key in keys if (text := budget.text(source.get(key), SKILL_CHARS_MIN))), "")
+    return next(
+        (text for key in keys if (text := budget.text(source.get(key), SKILL_CHARS_MIN))), ""
+    )
 
 
 def _tags(sources: list[dict[str, Any]]) -> tuple[str, ...]:
@@ -183,8 +194,18 @@ def _tags(sources: list[dict[str, Any]]) -> tuple[str, ...]:
     for source in sources:
         for key in _TAG_KEYS:
             value = source.get(key)
-            items = value[:TAGS_CHARS_MAX].split(",") if isinstance(value, str) else value if isinstance(value, list) else ()
-            cleaned = (item.strip()[:TAG_CHARS_MAX] for item in items[: 2 * TAGS_MAX] if isinstance(item, str))
+            items = (
+                value[:TAGS_CHARS_MAX].split(",")
+                if isinstance(value, str)
+                else value
+                if isinstance(value, list)
+                else ()
+            )
+            cleaned = (
+                item.strip()[:TAG_CHARS_MAX]
+                for item in items[: 2 * TAGS_MAX]
+                if isinstance(item, str)
+            )
             tags.update(dict.fromkeys(tag for tag in cleaned if tag))
     return tuple(tags)[:TAGS_MAX]
 
@@ -214,7 +235,12 @@ def _examples(item: object) -> list[Any]:
 
 
 def _skills(sources: list[dict[str, Any]], budget: _Budget) -> tuple[SkillText, ...]:
-    skills = [skill for source in sources for item in _skill_items(source) if (skill := _skill(item, budget)) is not None]
+    skills = [
+        skill
+        for source in sources
+        for item in _skill_items(source)
+        if (skill := _skill(item, budget)) is not None
+    ]
     return tuple(skills[:SKILL_TEXTS_MAX])
 
 
@@ -226,7 +252,14 @@ def _skill(item: object, budget: _Budget) -> SkillText | None:
         return None
     examples, item = _examples(item), _tool(item)
     # Many tools share short names like `search`, so names do not pass the check for repeated texts.
-    name = next((value.strip()[:LEAF_CHARS_MAX] for key in _NAME_KEYS if isinstance(value := item.get(key), str)), "")
+    name = next(
+        (
+            value.strip()[:LEAF_CHARS_MAX]
+            for key in _NAME_KEYS
+            if isinstance(value := item.get(key), str)
+        ),
+        "",
+    )
     description = _first(item, _DESCRIPTION_KEYS, budget)
     texts = tuple(text for example in examples if (text := budget.text(example, SKILL_CHARS_MIN)))
     if not name and not description and not texts:
@@ -240,7 +273,11 @@ def _leaves(source: dict[str, Any], budget: _Budget) -> Iterator[str]:
     while stack and budget.strings > 0 and budget.chars > 0:
         node = stack.pop()
         if isinstance(node, dict):
-            stack.extend(value for key, value in reversed(node.items()) if str(key).lower() not in _IGNORED_KEYS)
+            stack.extend(
+                value
+                for key, value in reversed(node.items())
+                if str(key).lower() not in _IGNORED_KEYS
+            )
         elif isinstance(node, list):
             stack.extend(reversed(node))
         elif (text := budget.text(node)) and parse_object(text) is None:

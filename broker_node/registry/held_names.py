@@ -24,25 +24,33 @@ def is_owner(hold: Hold, body: AgentBody, client: Registrant) -> bool:
     has_token = bool(hold.owner_hash) and hmac.compare_digest(hold.owner_hash, body.owner_hash)
     # its program has chosen another mailbox
     is_moving = "instance" in body.fields and body.mailbox != hold.mailbox
-    is_same_account = client.account == hold.account and (client.is_user or is_moving or not hold.has_lasting_token)
+    is_same_account = client.account == hold.account and (
+        client.is_user or is_moving or not hold.has_lasting_token
+    )
     return has_token or (is_same_account and client is not NOBODY) or client.has_grant(hold.mailbox)
 
 
 def refusal(hold: Hold) -> Mq9Error:
     """The error for a client that is not the owner."""
     advice = "its owner or the operator releases the name with `mq9 agent unregister`"
-    return error("FORBIDDEN", reason=f"another client owns this agent, also while it is stopped; {advice}")
+    return error(
+        "FORBIDDEN", reason=f"another client owns this agent, also while it is stopped; {advice}"
+    )
 
 
 def name_order(registration: Registration) -> int:
     """Since when the name leads to the mailboxes of its owner; see `order_at`."""
-    return registration.name_order or registration.mailbox_order or order_at(registration.created_ms)
+    return (
+        registration.name_order or registration.mailbox_order or order_at(registration.created_ms)
+    )
 
 
 class HeldNames:
     """Those of the slots that this broker leads. Each has a row."""
 
-    def __init__(self, limit: int, may_store: Callable[[], bool], has_users: Callable[[], bool]) -> None:
+    def __init__(
+        self, limit: int, may_store: Callable[[], bool], has_users: Callable[[], bool]
+    ) -> None:
         """See `RegistryHost`."""
         self._may_store = may_store
         self._has_users = has_users
@@ -60,11 +68,15 @@ class HeldNames:
         holds = self._by_slot.get(key[:2])
         return holds.get(key) if holds else None
 
-    def hold_for(self, registration: Registration, now_ms: int, *, has_expired: bool = False) -> Hold | None:
+    def hold_for(
+        self, registration: Registration, now_ms: int, *, has_expired: bool = False
+    ) -> Hold | None:
         """What remains when this registration ends; None if its name is free then."""
         if not (registration.owner_hash or self._has_users()):
             return None
-        body = parse_object(registration.body.decode()) if b'"instance"' in registration.body else None
+        body = (
+            parse_object(registration.body.decode()) if b'"instance"' in registration.body else None
+        )
         is_program = body is not None and "instance" in body
         if not (is_program or (has_expired and registration.owner_hash)):
             return None
@@ -91,7 +103,9 @@ class HeldNames:
             batch.delete(Table.AGENT, hold_key(key))
             self._remove(key)
 
-    def stage_end(self, batch: Batch, key: bytes, new: Hold | None, may_release: Callable[[Hold], bool]) -> None:
+    def stage_end(
+        self, batch: Batch, key: bytes, new: Hold | None, may_release: Callable[[Hold], bool]
+    ) -> None:
         """An agent is unregistered. `new` comes from `hold_for`. An earlier hold stays, unless the client releases the name."""
         hold = self.get(key) or new
         if hold is None:
@@ -120,7 +134,11 @@ class HeldNames:
 
     def take_due(self, now_ms: int) -> list[Hold]:
         """Some names for which it is time to look whether their mailboxes still exist."""
-        due = [key for key, due_ms in islice(self._checks.items(), HELD_NAMES_CHECKED_PER_TICK) if due_ms <= now_ms]
+        due = [
+            key
+            for key, due_ms in islice(self._checks.items(), HELD_NAMES_CHECKED_PER_TICK)
+            if due_ms <= now_ms
+        ]
         for key in due:
             self._checks[key] = now_ms + 1000 * HELD_NAME_CHECK_S
             self._checks.move_to_end(key)

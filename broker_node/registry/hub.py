@@ -55,7 +55,13 @@ class Download:
 
     def path(self) -> Path | None:
         """The file, or None if it is not in the cache. Then the download begins."""
-        path = Path(constants.HF_HUB_CACHE, f"models--{REPOSITORY.replace('/', '--')}", "snapshots", REVISION, NAME)
+        path = Path(
+            constants.HF_HUB_CACHE,
+            f"models--{REPOSITORY.replace('/', '--')}",
+            "snapshots",
+            REVISION,
+            NAME,
+        )
         if not path.exists() and (self._thread is None or not self._thread.is_alive()):
             self._thread = threading.Thread(target=self._run, name="mq9-download", daemon=True)
             self._thread.start()

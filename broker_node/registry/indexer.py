@@ -24,7 +24,14 @@ from broker_node.registry.flatten import SKILL_TEXTS_MAX
 from broker_node.registry.jobs import IndexJob, LoadTracker
 from broker_node.registry.ranking import meaning_texts
 from broker_node.registry.rows import read_registration
-from broker_node.registry.vector_records import SpaceVectors, StoredTerms, VectorRecord, digest, read_vectors, vectors_of
+from broker_node.registry.vector_records import (
+    SpaceVectors,
+    StoredTerms,
+    VectorRecord,
+    digest,
+    read_vectors,
+    vectors_of,
+)
 from broker_node.storage.interface import Store
 
 log = logging.getLogger("mq9.registry")
@@ -62,7 +69,10 @@ class _Known(NamedTuple):
 
     def first_rows(self, agent: _Texts) -> Vectors:
         """The vectors of the texts in their order, up to the first one that is missing."""
-        return np.array([self.vectors[each] for each in takewhile(self.vectors.__contains__, agent.digests)], np.float32)
+        return np.array(
+            [self.vectors[each] for each in takewhile(self.vectors.__contains__, agent.digests)],
+            np.float32,
+        )
 
 
 class Indexer:
@@ -125,14 +135,18 @@ class Indexer:
                 self._embed_later(agent.doc)
             return {}
 
-    def _changed_records(self, agents: list[_Texts], embedded: dict[int, VectorRecord]) -> dict[int, VectorRecord]:
+    def _changed_records(
+        self, agents: list[_Texts], embedded: dict[int, VectorRecord]
+    ) -> dict[int, VectorRecord]:
         """The records to store, by document. `embedded` is the result of `_add_vectors`."""
         records = {}
         for agent in agents:
             record = embedded.get(agent.doc)
             if record is not None or self.engine.embedder is None:
                 has_all_vectors = record is not None and record.spaces[0].digests == agent.digests
-                record = self.engine.cards.with_terms(record or agent.stored, agent.card, has_all_vectors=has_all_vectors)
+                record = self.engine.cards.with_terms(
+                    record or agent.stored, agent.card, has_all_vectors=has_all_vectors
+                )
                 if record != agent.stored:
                     records[agent.doc] = record
         return records
@@ -142,7 +156,9 @@ class Indexer:
 
         `load_step` continues, so that other jobs can run in between. Parked documents are searchable already.
         """
-        self._unloaded.update({doc: place for doc, place in stored.items() if doc not in self._docs})
+        self._unloaded.update(
+            {doc: place for doc, place in stored.items() if doc not in self._docs}
+        )
         self._loads += 1
         if not self._model_id and self.engine.embedder is not None:
             self._model_id = self.engine.embedder.model_id
@@ -159,7 +175,11 @@ class Indexer:
         if self._loads and not self._unloaded:
             # only one, because each makes a segment that tantivy must merge
             self.engine.text.commit()
-            if 0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX and self._embed_some() and self._lacking:
+            if (
+                0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX
+                and self._embed_some()
+                and self._lacking
+            ):
                 return
             self._load_tracker.finish(self._loads)
             self._loads = 0
@@ -172,7 +192,9 @@ class Indexer:
             key, checksum = place
             record = read_vectors(self._store, key)
             stored = valid_terms(record, checksum)
-            if stored is not None and (engine.embedder is None or self._has_current_vectors(record, stored)):
+            if stored is not None and (
+                engine.embedder is None or self._has_current_vectors(record, stored)
+            ):
                 engine.cards.places[doc] = place
                 engine.text.add(doc, stored.terms)
                 if engine.embedder is not None:
@@ -181,13 +203,19 @@ class Indexer:
                 self._load_card(doc, key, record)
         if copied and engine.vectors is not None:
             rows = vectors_of(list(copied.values()))
-            engine.vectors.add_all(list(copied), [len(each.digests) for each in copied.values()], rows)
+            engine.vectors.add_all(
+                list(copied), [len(each.digests) for each in copied.values()], rows
+            )
             self.reused += len(rows)
 
     def _has_current_vectors(self, record: VectorRecord, stored: StoredTerms) -> bool:
         """False until the engine has entered a space of the current model, which it does with the first card of a load."""
         space = self.engine.space
-        return stored.has_all_vectors and record.spaces[0].space == space and space.rpartition("/")[0] == self._model_id
+        return (
+            stored.has_all_vectors
+            and record.spaces[0].space == space
+            and space.rpartition("/")[0] == self._model_id
+        )
 
     def _load_card(self, doc: int, key: bytes, record: VectorRecord) -> None:
         card = self._read_card(doc, key)
@@ -196,7 +224,11 @@ class Indexer:
         self.engine.add(card)
         skills = card.text.skills
         if len(skills) + sum(len(skill.examples) for skill in skills) >= SKILL_TEXTS_MAX:
-            log.warning("searches use at most %d skills and examples of the agent %s", SKILL_TEXTS_MAX, card.text.name)
+            log.warning(
+                "searches use at most %d skills and examples of the agent %s",
+                SKILL_TEXTS_MAX,
+                card.text.name,
+            )
         is_whole = True
         if self._model_id:
             agent = self._texts(card, read=False)._replace(stored=record)
@@ -247,13 +279,18 @@ class Indexer:
         """Change to the vector space of the last query if the model now has another number of dimensions."""
         space = self.engine.query_space
         model_id, _, dimensions = space.rpartition("/")
-        is_same_model = model_id == self._model_id and self.engine.space.rpartition("/")[0] == model_id
+        is_same_model = (
+            model_id == self._model_id and self.engine.space.rpartition("/")[0] == model_id
+        )
         if is_same_model and self.engine.enter_space(space, int(dimensions), self._docs):
             self._lacking = deque(self._docs)
 
     def _store_some_terms(self) -> None:
         """Store the terms of some cards that a load had to analyse, so that the next load is faster."""
-        docs = [self._without_terms.popleft() for _ in range(min(TERMS_PER_STEP, len(self._without_terms)))]
+        docs = [
+            self._without_terms.popleft()
+            for _ in range(min(TERMS_PER_STEP, len(self._without_terms)))
+        ]
         agents = [agent for doc in docs if (agent := self._read_texts(doc)) is not None]
         embedded = {}
         for agent in agents:
@@ -306,7 +343,11 @@ class Indexer:
         known = {agent.doc: self._known(agent, embedder.model_id) for agent in agents}
         missing: list[tuple[int, str]] = []
         for agent in agents:
-            texts = [text for text, each in zip(agent.texts, agent.digests, strict=True) if each not in known[agent.doc].vectors]
+            texts = [
+                text
+                for text, each in zip(agent.texts, agent.digests, strict=True)
+                if each not in known[agent.doc].vectors
+            ]
             del texts[TEXTS_AT_ONCE + further :]
             further -= len(texts[TEXTS_AT_ONCE:])
             missing += [(agent.doc, text) for text in texts]
@@ -321,7 +362,9 @@ class Indexer:
             space, rows = known[agent.doc].space, known[agent.doc].first_rows(agent)
             if self._add(agent, space, rows):
                 self._unfinished.pop(agent.doc, None)
-                records[agent.doc] = agent.stored.with_space(SpaceVectors.of(space, agent.digests, rows))
+                records[agent.doc] = agent.stored.with_space(
+                    SpaceVectors.of(space, agent.digests, rows)
+                )
             else:
                 self._unfinished[agent.doc] = known[agent.doc]
         return records
@@ -364,7 +407,11 @@ class Indexer:
         known = self._unfinished.get(agent.doc)
         if known is None or known.space.rpartition("/")[0] != model_id:
             stored = agent.stored.in_space(model_id)
-            known = None if stored is None else _Known(stored.space, dict(zip(stored.digests, stored.vectors(), strict=True)))
+            known = (
+                None
+                if stored is None
+                else _Known(stored.space, dict(zip(stored.digests, stored.vectors(), strict=True)))
+            )
         current = self.engine.space
         if known is None or (current.rpartition("/")[0] == model_id and known.space != current):
             return _Known("", {})

@@ -17,7 +17,15 @@ from broker_node.registry.commits import Commit
 from broker_node.registry.pauses import Pauses
 from broker_node.registry.records import InstanceRow, Registration, Report, instance_key, pack
 from broker_node.registry.requests import AgentBody
-from broker_node.registry.roster import FIRST_PLACE, UNNAMED, Instance, Roster, instance_of, label_in, stored_label
+from broker_node.registry.roster import (
+    FIRST_PLACE,
+    UNNAMED,
+    Instance,
+    Roster,
+    instance_of,
+    label_in,
+    stored_label,
+)
 from broker_node.registry.rows import is_repeated, read_instance, read_report, read_roster
 from broker_node.storage.interface import Store, Table
 from mq9.errors import Mq9Error, error
@@ -90,11 +98,15 @@ class Instances:
             return {"instances": 1}
         program = label_in(body.fields, "program")
         others = sorted({each.program for each in agent.roster.registered} - {"", program})
-        return {"instances": agent.instance_count} | ({"other_programs": others} if program and others else {})
+        return {"instances": agent.instance_count} | (
+            {"other_programs": others} if program and others else {}
+        )
 
     # --- Requests ---------------------------------------------------------------------------------------------
 
-    def register(self, change: Change, card: Registration, current: Registration | None, presence: Presence) -> bool:
+    def register(
+        self, change: Change, card: Registration, current: Registration | None, presence: Presence
+    ) -> bool:
         """Returns whether the card becomes that of the agent. Raises LIMIT_EXCEEDED."""
         agent, instance_id = change.agent, instance_of(card)
         # no card from before the owner may return
@@ -143,7 +155,11 @@ class Instances:
         instance.seen_ms = change.agent.last_seen_ms = change.now_ms
         if not instance.presence.is_connected:
             instance.presence = presence
-        is_same = (instance.status, instance.heartbeat_s, instance.ttl_s) == (report.status, report.heartbeat_s, report.ttl_s)
+        is_same = (instance.status, instance.heartbeat_s, instance.ttl_s) == (
+            report.status,
+            report.heartbeat_s,
+            report.ttl_s,
+        )
         if not is_same and (card := self._card_of(change.agent, instance)) is not None:
             self._write(change, instance, _as_reported(card, report))
         instance.program = stored_label(report, "program") or instance.program
@@ -172,8 +188,12 @@ class Instances:
         """The agent ends. Returns whether routing keeps its card: its program has ended, and will probably start again."""
         agent = change.agent
         is_older_client = body.has_name and bool(body.mailbox) and change.now_ms < agent.offline_ms
-        is_program = change.sole_id not in ("", UNNAMED) and (is_older_client or "instance" in body.fields)
-        has_room = self._table.registered(agent.name) is agent and self._table.stopped.has_room(agent.account)
+        is_program = change.sole_id not in ("", UNNAMED) and (
+            is_older_client or "instance" in body.fields
+        )
+        has_room = self._table.registered(agent.name) is agent and self._table.stopped.has_room(
+            agent.account
+        )
         if not (is_program and has_room and current.ttl_s and self._may_store()):
             return False
         self._dissolve(change)
@@ -212,11 +232,17 @@ class Instances:
         return instance.runs_until_ms(self._heartbeat_s, now_ms, since_ms)
 
     def _running(self, change: Change, roster: Roster) -> set[Instance]:
-        return {each for each in roster.registered if self._end_ms(change.agent, each, change.now_ms) > change.now_ms}
+        return {
+            each
+            for each in roster.registered
+            if self._end_ms(change.agent, each, change.now_ms) > change.now_ms
+        }
 
     def _lapse_silent(self, change: Change, roster: Roster) -> None:
         """If none runs, the agent keeps its card."""
-        kept = self._running(change, roster) or {each for each in roster.registered if each is roster.shown}
+        kept = self._running(change, roster) or {
+            each for each in roster.registered if each is roster.shown
+        }
         for instance in [each for each in roster.by_id.values() if each not in kept]:
             if instance.forgotten_ms <= change.now_ms:
                 self._remove(change, roster, instance)
@@ -235,8 +261,16 @@ class Instances:
     def _found_roster(self, change: Change, current: Registration) -> Roster:
         """A second instance has appeared."""
         agent, is_active = change.agent, change.staged is None
-        seen_ms, loaded_ms = (agent.last_seen_ms, agent.expected_since_ms) if is_active else (current.updated_ms, 0)
-        first = Instance(change.sole_id, FIRST_PLACE, seen_ms=seen_ms, loaded_ms=loaded_ms, presence=agent.presence)
+        seen_ms, loaded_ms = (
+            (agent.last_seen_ms, agent.expected_since_ms) if is_active else (current.updated_ms, 0)
+        )
+        first = Instance(
+            change.sole_id,
+            FIRST_PLACE,
+            seen_ms=seen_ms,
+            loaded_ms=loaded_ms,
+            presence=agent.presence,
+        )
         roster = agent.roster = Roster({first.id: first}, shown=first)
         report = read_report(self._store, agent.key) if is_active else None
         self._write(change, first, current if report is None else _as_reported(current, report))
@@ -251,7 +285,9 @@ class Instances:
             instance = None
         return instance or self._add(change, roster, instance_id, is_newest=True)
 
-    def _add(self, change: Change, roster: Roster, instance_id: str, *, is_newest: bool) -> Instance:
+    def _add(
+        self, change: Change, roster: Roster, instance_id: str, *, is_newest: bool
+    ) -> Instance:
         if len(roster.by_id) >= self.limit:
             lapsed = [each for each in roster.by_id.values() if not each.has_card]
             if not lapsed:
@@ -289,7 +325,9 @@ class Instances:
         change.write(instance_key(change.agent.key, instance.place), None)
         change.commit.then(self._on_stored, change, instance, None)
 
-    def _on_stored(self, failure: Mq9Error | None, change: Change, instance: Instance, row: InstanceRow | None) -> None:
+    def _on_stored(
+        self, failure: Mq9Error | None, change: Change, instance: Instance, row: InstanceRow | None
+    ) -> None:
         if instance.staged is row:
             instance.staged = None
         if failure is not None and not change.agent.gone:  # the roster is ahead of the store

@@ -38,6 +38,10 @@ def is_english(text: str, vocabulary: WordPiece) -> bool:
         return text.isascii()
     pieces = 0
     for word in words:
-        pieces += min(vocabulary.piece_count(word), WORD_PIECES_MAX) if word.isascii() else WORD_PIECES_MAX
+        pieces += (
+            min(vocabulary.piece_count(word), WORD_PIECES_MAX)
+            if word.isascii()
+            else WORD_PIECES_MAX
+        )
         pieces += FUNCTION_WORD_PIECES * ((word in _FOREIGN) - (word in _ENGLISH))
     return pieces < PIECES_MAX * len(words)

@@ -88,7 +88,9 @@ class Liveness:
         lease.previous_ms, lease.seen_ms = lease.seen_ms, now_ms
         policy = self._rights.policy()
         has_same_rights = lease.policy is policy and lease.author == renewal.author
-        if not (lease.is_held and has_same_rights and self._clock.real_ms() < lease.rights_until_ms):
+        if not (
+            lease.is_held and has_same_rights and self._clock.real_ms() < lease.rights_until_ms
+        ):
             lease.is_held, lease.span_ms = True, NEVER_MS  # the visits shorten it
             lease.author, lease.policy, lease.rights_until_ms = renewal.author, policy, inf
             self._visit_members(lease)
@@ -116,7 +118,11 @@ class Liveness:
     def is_leased(self, name: str, instance_id: str, lease_key: bytes) -> bool:
         """Whether a KEEPALIVE for this lease renews the instance."""
         agent = self._table.by_name.get(name)
-        lease = agent.pulse.leases.get(instance_id) if agent is not None and agent.pulse is not None else None
+        lease = (
+            agent.pulse.leases.get(instance_id)
+            if agent is not None and agent.pulse is not None
+            else None
+        )
         return lease is not None and lease.key == lease_key
 
     def ask_for_report(self, agent: Agent, card: Registration) -> Registration:
@@ -155,7 +161,11 @@ class Liveness:
         if pulse is None or agent.is_unregistering:
             return
         if pulse.leases:
-            running = [change.sole_id] if agent.roster is None else {each.id for each in agent.roster.registered}
+            running = (
+                [change.sole_id]
+                if agent.roster is None
+                else {each.id for each in agent.roster.registered}
+            )
             self._keep_only(agent, pulse, running)
         row = _row_of(agent, pulse, change.now_ms)
         if row != pulse.row:
@@ -187,10 +197,14 @@ class Liveness:
     # --- Members ----------------------------------------------------------------------------------------------
 
     def _attach(self, agent: Agent, pulse: Pulse, instance_id: str, lease_key: bytes) -> None:
-        lease = pulse.leases[instance_id] = self.leases[lease_key] = self.leases.get(lease_key) or Lease(lease_key)
+        lease = pulse.leases[instance_id] = self.leases[lease_key] = self.leases.get(
+            lease_key
+        ) or Lease(lease_key)
         lease.members[agent] = lease.members.get(agent, 0) + 1
         lease.count += 1
-        lease.rights_until_ms = min(lease.rights_until_ms, self._rights.until_ms(lease.author, agent.name))
+        lease.rights_until_ms = min(
+            lease.rights_until_ms, self._rights.until_ms(lease.author, agent.name)
+        )
 
     def _detach(self, agent: Agent, pulse: Pulse, instance_id: str, seen_ms: int) -> None:
         """`seen_ms` is the last KEEPALIVE that counts for the instance."""
@@ -240,7 +254,11 @@ class Liveness:
 def _silent_ms(agent: Agent, pulse: Pulse) -> int:
     """When the agent has missed its heartbeats."""
     since_ms = max(pulse.beat_ms, agent.last_seen_ms, pulse.resumed_ms)
-    silent_ms = agent.offline_ms if agent.offline_ms != NEVER_MS else since_ms + HEARTBEATS_MISSED_MAX * pulse.gap_ms
+    silent_ms = (
+        agent.offline_ms
+        if agent.offline_ms != NEVER_MS
+        else since_ms + HEARTBEATS_MISSED_MAX * pulse.gap_ms
+    )
     if max(pulse.beat_ms, agent.seen_ms) < pulse.loaded_ms:
         return min(silent_ms, pulse.resumed_ms + _RESUMED_MS_MAX)
     # the deadlines move only after the commit of a change
@@ -249,4 +267,8 @@ def _silent_ms(agent: Agent, pulse: Pulse) -> int:
 
 def _row_of(agent: Agent, pulse: Pulse, now_ms: int) -> PulseRow:
     leases = {instance_id: lease.key for instance_id, lease in pulse.leases.items()}
-    return PulseRow(leases) if now_ms < _silent_ms(agent, pulse) else PulseRow(leases, agent.seen_ms, pulse.resumed_ms)
+    return (
+        PulseRow(leases)
+        if now_ms < _silent_ms(agent, pulse)
+        else PulseRow(leases, agent.seen_ms, pulse.resumed_ms)
+    )

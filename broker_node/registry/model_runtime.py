@@ -18,4 +18,6 @@ def is_installed() -> bool:
 def warn_if_missing(warn: Callable[[str], None]) -> None:
     """For the start of a broker, or of the program that starts several ones and keeps their logs in files."""
     if not is_installed():
-        warn(f"{MISSING}: keyword search replaces the built-in model, and no message gets a score for prompt injection")
+        warn(
+            f"{MISSING}: keyword search replaces the built-in model, and no message gets a score for prompt injection"
+        )

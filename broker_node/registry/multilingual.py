@@ -54,7 +54,11 @@ class Multilingual:
         vectors = np.empty((len(texts), MINILM_DIMENSIONS), np.float32)
         for row, text in enumerate(texts):  # see MiniLm
             embeddings = tables.embeddings(tables.tokenizer.encode(text, TOKENS_MAX))[np.newaxis]
-            vectors[row] = run(session, "vectors", {"embeddings": embeddings, "mask": np.ones(embeddings.shape[:2], np.float32)})
+            vectors[row] = run(
+                session,
+                "vectors",
+                {"embeddings": embeddings, "mask": np.ones(embeddings.shape[:2], np.float32)},
+            )
         return vectors
 
     def _load(self) -> tuple[Any, _Tables]:
@@ -79,7 +83,9 @@ class _Tables:
     def embeddings(self, rows: list[int]) -> Vectors:
         """Each byte contains two numbers of 4 bits, and each group of numbers has a scale (models/build_model.py)."""
         packed, scales = self._levels[rows], self._scales[rows].astype(np.float32)
-        levels = np.stack((packed & 15, packed >> 4), axis=2).reshape(len(rows), scales.shape[1], -1)
+        levels = np.stack((packed & 15, packed >> 4), axis=2).reshape(
+            len(rows), scales.shape[1], -1
+        )
         embeddings: Vectors = (levels - np.float32(7.5)) * scales[:, :, np.newaxis]
         return embeddings.reshape(len(rows), MINILM_DIMENSIONS)
 
@@ -111,7 +117,9 @@ class LocalModel:
         except EmbeddingFailed as failure:
             self._others = None
             self._advice = f"a text seems not to be English, but {failure}; see the models in docs/start/install.md"
-        self.model_id = "+".join(model.model_id for model in (self._english, self._others) if model is not None)
+        self.model_id = "+".join(
+            model.model_id for model in (self._english, self._others) if model is not None
+        )
 
     def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
         if self._others is None:
@@ -123,7 +131,9 @@ class LocalModel:
         vectors = np.empty((len(texts), MINILM_DIMENSIONS), np.float32)
         for model, selected in ((self._english, is_english), (self._others, ~is_english)):
             if selected.any():
-                vectors[selected] = model.embed([texts[index] for index in np.flatnonzero(selected)])
+                vectors[selected] = model.embed(
+                    [texts[index] for index in np.flatnonzero(selected)]
+                )
         return vectors
 
     def close(self) -> None:

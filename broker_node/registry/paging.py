@@ -61,8 +61,16 @@ class Ranking(Generic[Entry]):
     def extend(self, deeper: Ranking[Entry]) -> Ranking[Entry]:
         """This ranking with the further hits of a deeper one, except agents that are newer than this ranking."""
         known = {agent for agent, _ in self.hits}
-        hits = self.hits + [hit for hit in deeper.hits if hit[0] not in known and hit[0].order <= self.newest]
-        return replace(self, hits=hits, complete=deeper.complete, total=deeper.total, partial=self.partial or deeper.partial)
+        hits = self.hits + [
+            hit for hit in deeper.hits if hit[0] not in known and hit[0].order <= self.newest
+        ]
+        return replace(
+            self,
+            hits=hits,
+            complete=deeper.complete,
+            total=deeper.total,
+            partial=self.partial or deeper.partial,
+        )
 
 
 class RankingCache(Generic[Entry]):
@@ -83,16 +91,22 @@ class RankingCache(Generic[Entry]):
             self._drop(key)
             self._rankings[key] = ranking
             self._hits += len(ranking.hits)
-        while len(self._rankings) > 2 * KEPT_RANKINGS or self._hits > 2 * KEPT_RANKINGS * KEPT_DEPTH:
+        while (
+            len(self._rankings) > 2 * KEPT_RANKINGS or self._hits > 2 * KEPT_RANKINGS * KEPT_DEPTH
+        ):
             self._drop(next(iter(self._rankings)))
 
     def _drop(self, key: RankingKey) -> None:
         dropped = self._rankings.pop(key, None)
         self._hits -= len(dropped.hits) if dropped is not None else 0
 
-    def find(self, connection_id: int, params: DiscoverParams, now_ms: int) -> Ranking[Entry] | None:
+    def find(
+        self, connection_id: int, params: DiscoverParams, now_ms: int
+    ) -> Ranking[Entry] | None:
         """The ranking that a later page continues, if the cache still has it."""
-        ranking = self._rankings.get(_key(connection_id, params)) or self._rankings.get(_key(ANY_CONNECTION, params))
+        ranking = self._rankings.get(_key(connection_id, params)) or self._rankings.get(
+            _key(ANY_CONNECTION, params)
+        )
         return ranking if ranking is not None and now_ms - ranking.made_ms <= KEPT_MS else None
 
 

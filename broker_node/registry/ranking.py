@@ -31,7 +31,9 @@ VECTORS_MAX: Final = 1 + SKILL_TEXTS_MAX
 # characters of a query that are embedded; the model reads 128 tokens of each clause
 QUERY_CHARS_MAX: Final = 8192
 
-_CLAUSE_END: Final = re.compile(r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+")
+_CLAUSE_END: Final = re.compile(
+    r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+"
+)
 _DENIAL: Final = re.compile(
     r"(?:^|(?<=[.!?;,(\n])|\bbut\b) ?(?:(?:but|and|it|I|this agent) ){0,2}"
     r"(?:does not|doesn['\u2019]t|(?<=I )do not|do not use|cannot|can['\u2019]t|will not"
@@ -61,10 +63,16 @@ def meaning_texts(card: CardText) -> dict[str, Source]:
     arguments. Examples are requests in the words of a user, so they are embedded without additions.
     """
     name = split_camel_case(card.title or card.name)
-    about = " ".join(part for part in (affirmed(card.description), ", ".join(card.tags)) if part) or card.other
+    about = (
+        " ".join(part for part in (affirmed(card.description), ", ".join(card.tags)) if part)
+        or card.other
+    )
     texts = {f"{name}: {about}" if about else name: Source("", about or name)}
     for skill in card.skills:
-        texts.setdefault(skill_text(card, skill), Source(skill.name, first_sentence(skill.description) or skill.name))
+        texts.setdefault(
+            skill_text(card, skill),
+            Source(skill.name, first_sentence(skill.description) or skill.name),
+        )
     for skill in card.skills:
         for example in skill.examples:
             texts.setdefault(example, Source(skill.name, example))
@@ -84,7 +92,9 @@ def query_texts(query: str) -> list[str]:
     """
     whole = query[:QUERY_CHARS_MAX].strip()
     clauses = [clause.strip() for clause in _CLAUSE_END.split(whole)]
-    clauses = [clause for clause in dict.fromkeys(clauses) if word_count(clause) >= CLAUSE_WORDS_MIN]
+    clauses = [
+        clause for clause in dict.fromkeys(clauses) if word_count(clause) >= CLAUSE_WORDS_MIN
+    ]
     return [whole, *clauses[:CLAUSES_MAX]] if len(clauses) > 1 else [whole]
 
 
@@ -93,4 +103,6 @@ def meaning(best: Vectors) -> Vectors:
     whole: Vectors = best[:, 0]
     if best.shape[1] == 1:
         return whole
-    return np.asarray((1 - CLAUSE_SHARE) * whole + CLAUSE_SHARE * best[:, 1:].max(axis=1), np.float32)
+    return np.asarray(
+        (1 - CLAUSE_SHARE) * whole + CLAUSE_SHARE * best[:, 1:].max(axis=1), np.float32
+    )

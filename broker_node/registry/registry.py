@@ -29,7 +29,13 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import OFFLINE, Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
-from broker_node.registry.clients import NOBODY, AgentSpace, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.clients import (
+    NOBODY,
+    AgentSpace,
+    MailboxOwner,
+    OnMailboxOwner,
+    Registrant,
+)
 from broker_node.registry.commits import Commit, CommitOf, log_failure
 from broker_node.registry.discovery import Discovery, OnReply
 from broker_node.registry.fit.query import FitQuery, OnFit
@@ -42,7 +48,15 @@ from broker_node.registry.liveness import Liveness, Rights
 from broker_node.registry.parked_documents import ParkedDocuments
 from broker_node.registry.pauses import Pauses
 from broker_node.registry.pulses import Pulse, Renewal
-from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, pulse_key, report_key
+from broker_node.registry.records import (
+    ACTIVE,
+    Hold,
+    Registration,
+    Report,
+    pack,
+    pulse_key,
+    report_key,
+)
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
 from broker_node.registry.roster import Instance, label_in
 from broker_node.registry.rows import (
@@ -153,13 +167,20 @@ class Registry:
             current=self._current,
         )
         self.liveness = Liveness(
-            self.table, clock, host.rights, pauses=self.pauses, refresh=self._refresh, call_soon=call_soon_threadsafe
+            self.table,
+            clock,
+            host.rights,
+            pauses=self.pauses,
+            refresh=self._refresh,
+            call_soon=call_soon_threadsafe,
         )
         self.table.on_removed = self.liveness.forget
         self.table.on_due = self._postpone
         self._may_keep_pulses = host.may_keep_pulses
         self._space = host.space
-        self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
+        self.background = Background(
+            store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder
+        )
         self.discovery = Discovery(self.table, store, clock, self.background)
         # in a cluster: the loaded slots, each with the number of its load
         self.slots: dict[int, int] = {}
@@ -200,7 +221,10 @@ class Registry:
         self._slot_count = slot_count
 
     def load_shard(
-        self, slots: Iterable[int], on_damaged: OnDamaged = ignore_result, has_intact_replica: Callable[[], bool] = lambda: False
+        self,
+        slots: Iterable[int],
+        on_damaged: OnDamaged = ignore_result,
+        has_intact_replica: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the agents of the slots that this broker leads from now on, in steps. Slots that are loaded stay as they are.
 
@@ -209,7 +233,9 @@ class Registry:
         """
         for slot in slots:
             if slot not in self.slots:
-                self._moves.arriving[slot] = partial(self._load_slot, slot, on_damaged, has_intact_replica)
+                self._moves.arriving[slot] = partial(
+                    self._load_slot, slot, on_damaged, has_intact_replica
+                )
         self._moves.step()
 
     def unload_shard(self, slots: Iterable[int], *, may_return: bool = False) -> None:
@@ -228,14 +254,25 @@ class Registry:
             if self.slots.pop(slot, None) is not None:
                 self._moves.leaving.add(slot)
         leaving = self._moves.leaving
-        self._staged = {name: change for name, change in self._staged.items() if self._slot_of(name) not in leaving}
-        for pending in [pending for pending in self._in_progress if self._slot_of(pending.agent.name) in leaving]:
+        self._staged = {
+            name: change
+            for name, change in self._staged.items()
+            if self._slot_of(name) not in leaving
+        }
+        for pending in [
+            pending for pending in self._in_progress if self._slot_of(pending.agent.name) in leaving
+        ]:
             self._abandon(pending)
             pending.is_cancelled = True
-            pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
+            pending.done(
+                error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"),
+                "",
+            )
         self._moves.step()
 
-    def _load_slot(self, slot: int, on_damaged: OnDamaged, has_intact_replica: Callable[[], bool]) -> int:
+    def _load_slot(
+        self, slot: int, on_damaged: OnDamaged, has_intact_replica: Callable[[], bool]
+    ) -> int:
         """Returns the number of its agents."""
         if slot in self._moves.leaving:
             self._drop_slot(slot)
@@ -261,7 +298,9 @@ class Registry:
         prefix = _U16.pack(slot)
         agents = self.table.drop_slot(prefix)
         self.held.drop_slot(prefix)
-        self._expired = {name: agent for name, agent in self._expired.items() if not agent.key.startswith(prefix)}
+        self._expired = {
+            name: agent for name, agent in self._expired.items() if not agent.key.startswith(prefix)
+        }
         self._remove_documents(self._parked.park(slot, agents))
         return len(agents)
 
@@ -279,9 +318,14 @@ class Registry:
         """A command needs the agent with this name now. Raises UNAVAILABLE."""
         slot = self._slot_of(name)
         if slot in self._moves.arriving and not self._moves.load_now(slot):
-            raise error("UNAVAILABLE", reason="the broker is loading the agents of this slot, retry")
+            raise error(
+                "UNAVAILABLE", reason="the broker is loading the agents of this slot, retry"
+            )
         if slot in self._damaged:
-            raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
+            raise error(
+                "UNAVAILABLE",
+                reason="the slot of this agent is moving to a broker with an intact copy, retry",
+            )
 
     def _load(self, loaded: Loaded) -> None:
         agents, now_ms = loaded.agents, self.expire()
@@ -290,7 +334,9 @@ class Registry:
         for agent in agents:
             agent.doc = agent.doc or next(self._docs)
             self.liveness.resume(agent, now_ms)
-            since_ms = max(agent.last_seen_ms, now_ms if agent.pulse is None else agent.pulse.resumed_ms)
+            since_ms = max(
+                agent.last_seen_ms, now_ms if agent.pulse is None else agent.pulse.resumed_ms
+            )
             agent.expect_instances(since_ms)
             self._set_deadlines(agent, since_ms, now_ms)
             self._last_order = max(self._last_order, agent.order)
@@ -311,7 +357,11 @@ class Registry:
         """Store who is silent, delete expired agents, and verify cards, a limited number of each. Call it often."""
         self._settle_due(self.expire())
         names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
-        commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
+        commits = {
+            id(commit): commit
+            for name in names
+            if (commit := self._delete_expired(name)) is not None
+        }
         for commit in commits.values():
             commit.then(log_failure)
         self.unknown_keys.tick(is_changing=self._staged.__contains__)
@@ -328,8 +378,13 @@ class Registry:
         staged = self._staged.get(body.name)
         if staged is None and self.table.registered(body.name) is None:
             self._check_room(client.account)
-        if not (self._pending.has_room(client.account) and self._pending_bytes.has_room(client.account, len(payload))):
-            raise error("LIMIT_EXCEEDED", reason=f"{len(self._in_progress)} registrations are waiting")
+        if not (
+            self._pending.has_room(client.account)
+            and self._pending_bytes.has_room(client.account, len(payload))
+        ):
+            raise error(
+                "LIMIT_EXCEEDED", reason=f"{len(self._in_progress)} registrations are waiting"
+            )
         current = self._current(body.name)
         if current is not None:
             self._check_owner(body, current, client)
@@ -345,14 +400,22 @@ class Registry:
             claim = claim._replace(name_order=name_order(current))
         elif hold is not None and is_back:
             claim = claim._replace(name_order=hold.order)
-        registration = make_registration(body, claim, current, self._state(body.name), client, now_ms)
+        registration = make_registration(
+            body, claim, current, self._state(body.name), client, now_ms
+        )
         agent = self._agent_for(body.name, now_ms)
         change = self._change(agent, commit, now_ms)
         is_primary = self.instances.register(change, registration, current, client.presence)
         if is_back:
             self.held.stage_release(commit.batch, agent.key)
         if agent.pulse is not None or is_heartbeat(registration, current):
-            self._beat(change._replace(staged=registration), body, client, registration.heartbeat_s, registration.owner_hash)
+            self._beat(
+                change._replace(staged=registration),
+                body,
+                client,
+                registration.heartbeat_s,
+                registration.owner_hash,
+            )
         if is_primary:
             agent.presence = client.presence
             self._stage(change, registration, current, done)
@@ -360,7 +423,13 @@ class Registry:
         else:
             self._settle_then(change, lambda failure: done(failure, registration.mailbox))
 
-    def _stage(self, change: Change, registration: Registration, current: Registration | None, done: OnRegistered) -> None:
+    def _stage(
+        self,
+        change: Change,
+        registration: Registration,
+        current: Registration | None,
+        done: OnRegistered,
+    ) -> None:
         """Store and index the next registration of an agent."""
         agent, commit = change.agent, change.commit
         staged = self._staged.get(agent.name)
@@ -375,7 +444,9 @@ class Registry:
         self._in_progress.add(pending)
         self._pending.add(registration.account)
         self._pending_bytes.add(registration.account, registration.size_bytes)
-        has_same_card = staged is None and current is not None and is_same_card(registration, current)
+        has_same_card = (
+            staged is None and current is not None and is_same_card(registration, current)
+        )
         if is_same or (has_same_card and self.background.is_ready):
             # the card has not changed, so its document in the indexes is still valid
             pending.doc = agent.doc
@@ -384,7 +455,9 @@ class Registry:
             self._index(pending, upsert=has_vectors)
         (change if is_same else commit).then(self._on_stored, pending)
 
-    def report(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
+    def report(
+        self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY
+    ) -> None:
         """Refresh an agent, and store its report if it has changed.
 
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
@@ -413,7 +486,10 @@ class Registry:
         if instance is None or (roster := agent.roster) is None:
             self._stage_report(change, report, done)
             return
-        is_due = self.instances.renew(change, instance, report, client.presence) or roster.due_ms <= now_ms
+        is_due = (
+            self.instances.renew(change, instance, report, client.presence)
+            or roster.due_ms <= now_ms
+        )
         if is_due and self._settle(change, done):
             done = log_failure
         if (shown := roster.shown or instance) is instance:
@@ -428,12 +504,26 @@ class Registry:
         now_ms = self.expire()
         return [self.liveness.renew(each, now_ms) for each in renewals]
 
-    def _beat(self, change: Change, body: AgentBody, client: Registrant, heartbeat_s: int, owner_hash: bytes) -> None:
+    def _beat(
+        self,
+        change: Change,
+        body: AgentBody,
+        client: Registrant,
+        heartbeat_s: int,
+        owner_hash: bytes,
+    ) -> None:
         """A KEEPALIVE checks only the grant for the name. So a lease cannot replace the owner token."""
         if self._may_keep_pulses():
             instance_id = label_in(body.fields, "instance")
-            may_lease = instance_id and heartbeat_s and body.has_name and owner_hash in (b"", body.owner_hash)
-            self.liveness.beat(change, instance_id, (client.lease_key or None) if may_lease else b"")
+            may_lease = (
+                instance_id
+                and heartbeat_s
+                and body.has_name
+                and owner_hash in (b"", body.owner_hash)
+            )
+            self.liveness.beat(
+                change, instance_id, (client.lease_key or None) if may_lease else b""
+            )
 
     def _report_of(self, agent: Agent, primary: Instance, state: str) -> Report:
         """The last report of the primary, with the state that another instance has given to the agent."""
@@ -451,13 +541,17 @@ class Registry:
         agent, pending = change.agent, self._staged.get(change.agent.name)
         is_settled = pending is None and not agent.writes and agent.pulse is not None
         stored = read_report(self._store, agent.key) if is_settled else None
-        if stored is None or report != msgspec.structs.replace(stored, last_seen_ms=report.last_seen_ms):
+        if stored is None or report != msgspec.structs.replace(
+            stored, last_seen_ms=report.last_seen_ms
+        ):
             change.write(report_key(agent.key), report)
         if pending is not None:
             pending.report = report
         change.then(self._on_reported, agent, report, done)
 
-    def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
+    def unregister(
+        self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY
+    ) -> None:
         """End an instance, or remove the agent and hold or release its name.
 
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
@@ -467,7 +561,11 @@ class Registry:
         by_mailbox = not name and not body.has_name
         name = name or body.name
         is_release = not body.mailbox or body.fields.get("release") is True
-        if is_release and (hold := self.hold_of(name)) is not None and self._current(hold.name) is None:
+        if (
+            is_release
+            and (hold := self.hold_of(name)) is not None
+            and self._current(hold.name) is None
+        ):
             self._release_as_owner(hold, body, client, done)
             return
         if "instance" not in body.fields and (stopped := self._stopped(name)) is not None:
@@ -488,17 +586,32 @@ class Registry:
                 return
         current = self._current(agent.name)
         new_hold = self.held.hold_for(current, now_ms) if current is not None else None
-        self.held.stage_end(commit.batch, agent.key, new_hold, lambda hold: is_release and is_owner(hold, body, client))
+        self.held.stage_end(
+            commit.batch,
+            agent.key,
+            new_hold,
+            lambda hold: is_release and is_owner(hold, body, client),
+        )
         state = self._state(agent.name)
         if current is None or is_release or not self.instances.stop(change, body, current):
             self._remove(agent, commit, done)
             return
         self.liveness.forget(agent)
         change.write(pulse_key(agent.key), None)
-        last = Report(now_ms, ttl_s=current.ttl_s, heartbeat_s=0, state=state, status=OFFLINE, body=b"{}", is_stopped=True)
+        last = Report(
+            now_ms,
+            ttl_s=current.ttl_s,
+            heartbeat_s=0,
+            state=state,
+            status=OFFLINE,
+            body=b"{}",
+            is_stopped=True,
+        )
         self._stage_report(change, last, done)
 
-    def _release_as_owner(self, hold: Hold, body: AgentBody, client: Registrant, done: Done) -> None:
+    def _release_as_owner(
+        self, hold: Hold, body: AgentBody, client: Registrant, done: Done
+    ) -> None:
         if not is_owner(hold, body, client):
             raise refusal(hold)
         self.release(hold, done)
@@ -516,7 +629,12 @@ class Registry:
         stage_removal(commit.batch, agent, revision, keeps_vectors=keeps_vectors)
 
     def discover(
-        self, payload: bytes, connection_id: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC
+        self,
+        payload: bytes,
+        connection_id: int,
+        done: OnReply,
+        account: str = "",
+        visibility: Visibility = PUBLIC,
     ) -> None:
         """Find agents: `done(None, reply)`. Later pages on the same connection continue its first page."""
         params = parse_discover(payload, visibility)
@@ -552,7 +670,9 @@ class Registry:
         hold = self.hold_of(body.name)
         if hold is None or is_owner(hold, body, client):
             return None
-        is_same_mailbox = not body.owner_hash and body.address(self._settings.naming) == hold.mailbox
+        is_same_mailbox = (
+            not body.owner_hash and body.address(self._settings.naming) == hold.mailbox
+        )
         return None if is_same_mailbox and client.account == hold.account else hold
 
     def release(self, hold: Hold, done: Done = ignore_result) -> None:
@@ -572,7 +692,9 @@ class Registry:
             hold = self.held.hold_for(current, 0, has_expired=True)
         return hold is not None and hold.mailbox != name
 
-    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+    def find_mailbox_owner(
+        self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None
+    ) -> None:
         """Who owns the mailbox at `address`, which does not exist.
 
         `done` receives None if no agent has registered it, or if the clients were not allowed to create it. Only a cluster calls
@@ -597,7 +719,9 @@ class Registry:
                 self._expired[agent.name] = agent
         return now_ms
 
-    def _check_owner(self, body: AgentBody, registered: Agent | Registration, client: Registrant) -> None:
+    def _check_owner(
+        self, body: AgentBody, registered: Agent | Registration, client: Registrant
+    ) -> None:
         """Raise FORBIDDEN if the agent has an owner token that this body does not contain, and no grant replaces it."""
         if not client.is_granted or body.address(self._settings.naming) != registered.mailbox:
             body.check_owner(registered.owner_hash)
@@ -612,7 +736,12 @@ class Registry:
 
     def _change(self, agent: Agent, commit: Commit, now_ms: int) -> Change:
         pending = self._staged.get(agent.name)
-        return Change(agent=agent, commit=commit, now_ms=now_ms, staged=pending.registration if pending is not None else None)
+        return Change(
+            agent=agent,
+            commit=commit,
+            now_ms=now_ms,
+            staged=pending.registration if pending is not None else None,
+        )
 
     def _settle_due(self, now_ms: int) -> None:
         for agent in list(islice(self.table.upkeep.pop_due(now_ms), limits.RECLAIM_PER_TICK)):
@@ -637,7 +766,9 @@ class Registry:
         if card is not None:
             card = self.liveness.ask_for_report(agent, card)
             current = self._current(agent.name)
-            restored = restore_registration(card, current or card, self._state(agent.name), self._next_order(change.now_ms))
+            restored = restore_registration(
+                card, current or card, self._state(agent.name), self._next_order(change.now_ms)
+            )
             self._stage(change, restored, current, lambda failure, _: on_replaced(failure))
         self.liveness.store(self._change(agent, change.commit, change.now_ms))
         return card is not None
@@ -648,13 +779,18 @@ class Registry:
         is_full = self.table.shares.used + len(self._staged) >= self._settings.max_agents
         if is_full or not self.table.shares.has_room(account, 1 + self._pending.of(account)):
             share = "" if is_full else f", and {account} has its share of them"
-            raise error("LIMIT_EXCEEDED", reason=f"{self._settings.max_agents} agents can be registered{share}")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{self._settings.max_agents} agents can be registered{share}",
+            )
 
     def _check_space(self, account: str) -> None:
         """Raise STORAGE_FULL or LIMIT_EXCEEDED if the account has used up its space."""
         code = self._space.full.get(account) if self._space is not None else None
         if code is not None:
-            raise error(code, reason=f"bytes of {account}; retry when messages or agents are removed")
+            raise error(
+                code, reason=f"bytes of {account}; retry when messages or agents are removed"
+            )
 
     def _slot_of(self, name: str) -> int:
         return slot_of(name.encode(), self._slot_count)
@@ -693,11 +829,20 @@ class Registry:
     def _successor(self, expired: Agent, now_ms: int) -> Agent:
         """For an agent that has expired during a registration, and therefore keeps its rows."""
         agent = self._new_agent(expired.name, now_ms)
-        agent.presence, agent.roster, agent.roster_bytes = expired.presence, expired.roster, expired.roster_bytes
-        agent.is_stopped, agent.pulse = expired.is_stopped, Pulse() if self._may_keep_pulses() else None
+        agent.presence, agent.roster, agent.roster_bytes = (
+            expired.presence,
+            expired.roster,
+            expired.roster_bytes,
+        )
+        agent.is_stopped, agent.pulse = (
+            expired.is_stopped,
+            Pulse() if self._may_keep_pulses() else None,
+        )
         return agent
 
-    def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
+    def _claim(
+        self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int
+    ) -> Claim:
         """The address for a new registration. `client.may_create` is for the one in the body, or made from the name."""
         mailbox = body.address(self._settings.naming)
         may_create = client.may_create or body.is_hashed_address(mailbox)
@@ -752,7 +897,14 @@ class Registry:
             if agent is not None:
                 return agent, self._staged.get(agent.name)
             changes = self._staged.values() if by_mailbox else ()
-            pending = next((each for each in changes if each is not None and each.registration.mailbox == name), None)
+            pending = next(
+                (
+                    each
+                    for each in changes
+                    if each is not None and each.registration.mailbox == name
+                ),
+                None,
+            )
         if pending is None or pending.agent.is_stopped:
             raise error("AGENT_NOT_FOUND")
         return pending.agent, pending
@@ -768,7 +920,15 @@ class Registry:
             self._complete(pending)
 
         agent, card = pending.agent, pending.registration
-        job = IndexJob(pending.doc, agent.key, agent.name, card.body, upsert, on_indexed, tenant_prefix=card.tenant_prefix)
+        job = IndexJob(
+            pending.doc,
+            agent.key,
+            agent.name,
+            card.body,
+            upsert,
+            on_indexed,
+            tenant_prefix=card.tenant_prefix,
+        )
         self.background.in_progress[job.doc] = job
         self.background.submit(job)
 
@@ -817,7 +977,9 @@ class Registry:
         if pending.report is not None:
             agent.apply_report(pending.report)
         size_bytes = size_of(self._store, agent.key) if not self._is_closed else agent.size_bytes
-        self.table.resize(agent, size_bytes, len(pending.report.body) if pending.report is not None else 0)
+        self.table.resize(
+            agent, size_bytes, len(pending.report.body) if pending.report is not None else 0
+        )
         self._refresh(agent)
         self._finish(pending)
         self.unknown_keys.add([agent])  # its key may have arrived during the commit
@@ -831,10 +993,15 @@ class Registry:
         self._pending_bytes.add(pending.registration.account, -pending.registration.size_bytes)
         if self._staged.get(pending.agent.name) is pending:
             del self._staged[pending.agent.name]
-        if pending.agent.name not in self._staged and self.table.by_name.get(pending.agent.name) is not pending.agent:
+        if (
+            pending.agent.name not in self._staged
+            and self.table.by_name.get(pending.agent.name) is not pending.agent
+        ):
             self.liveness.forget(pending.agent)  # it has never become active
 
-    def _on_reported(self, failure: Mq9Error | None, agent: Agent, report: Report, done: Done) -> None:
+    def _on_reported(
+        self, failure: Mq9Error | None, agent: Agent, report: Report, done: Done
+    ) -> None:
         if failure is None and self.table.by_name.get(agent.name) is agent:
             agent.apply_report(report)
             self.table.resize(agent, agent.size_bytes, len(report.body))
@@ -843,8 +1010,13 @@ class Registry:
 
     def _refresh(self, agent: Agent) -> None:
         if self.table.by_name.get(agent.name) is agent:
-            shown, now_ms = agent.roster.shown if agent.roster is not None else None, self._clock.wall_ms()
-            self._set_deadlines(agent, agent.last_seen_ms if shown is None else shown.since_ms, now_ms)
+            shown, now_ms = (
+                agent.roster.shown if agent.roster is not None else None,
+                self._clock.wall_ms(),
+            )
+            self._set_deadlines(
+                agent, agent.last_seen_ms if shown is None else shown.since_ms, now_ms
+            )
             self.table.refresh(agent, now_ms)
 
     def _postpone(self, agent: Agent) -> None:
@@ -884,7 +1056,9 @@ class Registry:
         if commit is not None:
             del self._expired[name]
             registration = read_registration(self._store, key)
-            hold = registration and self.held.hold_for(registration, self._clock.wall_ms(), has_expired=True)
+            hold = registration and self.held.hold_for(
+                registration, self._clock.wall_ms(), has_expired=True
+            )
             if hold and not agent.is_stopped:
                 self.held.stage(commit.batch, key, hold)
             stage_removal(commit.batch, agent, agent.revision)

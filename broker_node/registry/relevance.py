@@ -39,7 +39,9 @@ _analyzer: Final = make_analyzer(WORD_FILTERS)
 
 def words_of(text: str) -> bytes:
     """The hashes of the words of a text. Only one thread may call this."""
-    return array("I", [crc32(word.encode()) for word in _analyzer.analyze(widen(text))[:WORDS_MAX]]).tobytes()
+    return array(
+        "I", [crc32(word.encode()) for word in _analyzer.analyze(widen(text))[:WORDS_MAX]]
+    ).tobytes()
 
 
 def embed(embedder: Embedder, query: str, texts: list[str]) -> TextVectors | None:
@@ -67,7 +69,11 @@ def scores(
     total = np.float32(WORDS_WEIGHT) * _standard(_bm25(words, earlier_words))
     known = [index for index, each in enumerate(earlier_vectors) if each] if vector else []
     if known:
-        rows = np.frombuffer(b"".join(earlier_vectors), "<f2").reshape(len(known), -1).astype(np.float32)
+        rows = (
+            np.frombuffer(b"".join(earlier_vectors), "<f2")
+            .reshape(len(known), -1)
+            .astype(np.float32)
+        )
         total[known] += _standard(rows @ np.frombuffer(vector, "<f2").astype(np.float32))
     shared = np.float32(neighbour_weight) * np.maximum(total, 0)
     total[1:] += shared[:-1]
@@ -90,9 +96,15 @@ def _bm25(words: bytes, earlier: Sequence[bytes]) -> Vectors:
     with_word = np.count_nonzero(frequencies, axis=0)
     rarity = np.log1p((count - with_word + 0.5) / (with_word + 0.5))
     saturation = _K1 * (1 - _B + _B * lengths / lengths.mean())
-    return np.asarray((frequencies * (_K1 + 1) / (frequencies + saturation[:, np.newaxis])) @ rarity, np.float32)
+    return np.asarray(
+        (frequencies * (_K1 + 1) / (frequencies + saturation[:, np.newaxis])) @ rarity, np.float32
+    )
 
 
 def _standard(values: Vectors) -> Vectors:
     deviation = float(values.std()) if len(values) else 0.0
-    return (values - values.mean()) / np.float32(deviation) if deviation > 1e-6 else np.zeros_like(values)
+    return (
+        (values - values.mean()) / np.float32(deviation)
+        if deviation > 1e-6
+        else np.zeros_like(values)
+    )

@@ -38,7 +38,9 @@ class AgentView:
     @property
     def body_bytes(self) -> int:
         """Size of the registered body and the report."""
-        return self.registration.size_bytes + (len(self.report.body) if self.report is not None else 0)
+        return self.registration.size_bytes + (
+            len(self.report.body) if self.report is not None else 0
+        )
 
 
 def discover_reply(views: Iterable[AgentView], now_ms: int, **fields: Any) -> bytes:
@@ -55,15 +57,25 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
     """The registered body with the fields of the broker, which replace fields of the same name."""
     body: dict[str, Any] = msgspec.json.decode(view.registration.body)
     card = card_of(body)
-    item = {**body, **_common(view, now_ms), "payload": _payload(body), "description": _description(body, card)}
+    item = {
+        **body,
+        **_common(view, now_ms),
+        "payload": _payload(body),
+        "description": _description(body, card),
+    }
     if card is not None:
         item["agent_card"] = card
     item["agent_info"] = view.registration.body.decode()
     if view.report is not None:
         item["report"] = msgspec.json.decode(view.report.body)
     if view.registration.restricted:
-        entries, owner = msgspec.json.decode(view.registration.restricted), view.registration.account
-        if shown := {who: fields for who, fields in entries.items() if view.visibility.may_read(who, owner)}:
+        entries, owner = (
+            msgspec.json.decode(view.registration.restricted),
+            view.registration.account,
+        )
+        if shown := {
+            who: fields for who, fields in entries.items() if view.visibility.may_read(who, owner)
+        }:
             item[RESTRICTED] = shown
     return item
 
@@ -75,7 +87,13 @@ def short_item(view: AgentView, now_ms: int) -> dict[str, Any]:
     """
     body: dict[str, Any] = msgspec.json.decode(view.registration.body)
     description = _description(body, card_of(body))[:DESCRIPTION_CHARS_MAX]
-    return {**_common(view, now_ms), "payload": "", "description": description, "agent_info": "{}", "truncated": True}
+    return {
+        **_common(view, now_ms),
+        "payload": "",
+        "description": description,
+        "agent_info": "{}",
+        "truncated": True,
+    }
 
 
 def _common(view: AgentView, now_ms: int) -> dict[str, Any]:

@@ -96,13 +96,20 @@ class AgentBody:
         if registered and _is_valid(check_public_address, registered):
             return registered
         candidates = (self.mailbox, self.name, self.names.full(address_of(self.short_name)))
-        named = (address for address in candidates if address and _is_valid(check_address, address, naming))
+        named = (
+            address
+            for address in candidates
+            if address and _is_valid(check_address, address, naming)
+        )
         return next(named, None) or address_of(self.name)
 
     def check_owner(self, owner_hash: bytes) -> None:
         """Raise FORBIDDEN if the agent was registered with an owner token that this body does not contain."""
         if owner_hash and not hmac.compare_digest(owner_hash, self.owner_hash):
-            raise error("FORBIDDEN", reason="another client owns this agent; the owner sends its complete address as `mailbox`")
+            raise error(
+                "FORBIDDEN",
+                reason="another client owns this agent; the owner sends its complete address as `mailbox`",
+            )
 
 
 class DiscoverRequest(msgspec.Struct):
@@ -157,7 +164,14 @@ class DiscoverParams:
     def has_filter(self) -> bool:
         """Whether the request has any filter."""
         return bool(
-            self.tags or self.statuses or self.name or self.prefix or self.state or self.version or self.owner or self.verified
+            self.tags
+            or self.statuses
+            or self.name
+            or self.prefix
+            or self.state
+            or self.version
+            or self.owner
+            or self.verified
         )
 
     @property
@@ -180,7 +194,10 @@ def parse_agent(payload: bytes, *, name_only: bool = False, names: Names = NO_TE
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=limits.AGENT_RECORD_BYTES_MAX)
     # also those in texts, which can be JSON
     if payload.count(b"{") + payload.count(b"[") > limits.AGENT_RECORD_OBJECTS_MAX:
-        raise error("INVALID_REQUEST", reason=f"more than {limits.AGENT_RECORD_OBJECTS_MAX} objects and lists")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"more than {limits.AGENT_RECORD_OBJECTS_MAX} objects and lists",
+        )
     fields = _decode_object(payload)
     address = _read_address(_string(fields, "mailbox"))
     given_name = " ".join(_LINES.split(_string(fields, "name")))
@@ -222,17 +239,25 @@ def _take_restricted(fields: dict[str, Any]) -> bytes:
     """Remove the restricted fields from a body. A wrong form or place is an error, because everybody would see them."""
     restricted = fields.pop(RESTRICTED, None) or {}
     is_valid = isinstance(restricted, dict) and all(
-        (who == "anyone" or is_name(who.removeprefix("group:"))) and isinstance(each, dict) for who, each in restricted.items()
+        (who == "anyone" or is_name(who.removeprefix("group:"))) and isinstance(each, dict)
+        for who, each in restricted.items()
     )
     if not is_valid or any(RESTRICTED in card for card in cards_of(fields)):
         example = '{"alice": {"price": 3}, "group:finance": {"cost": 2}}'
-        raise error("INVALID_REQUEST", reason=f"write {RESTRICTED} beside the card, not in it, and like {example}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"write {RESTRICTED} beside the card, not in it, and like {example}",
+        )
     return _encode(restricted) if restricted else b""
 
 
 def _read_address(uri: str) -> _Address:
     public, _, token = uri.partition("~")
-    return _Address(public, public[len(URI_PREFIX) :].partition("/")[2] if public.startswith(URI_PREFIX) else public, token)
+    return _Address(
+        public,
+        public[len(URI_PREFIX) :].partition("/")[2] if public.startswith(URI_PREFIX) else public,
+        token,
+    )
 
 
 def address_in_card(fields: dict[str, Any]) -> _Address:
@@ -241,7 +266,9 @@ def address_in_card(fields: dict[str, Any]) -> _Address:
         uri = card.get("mailbox")
         if isinstance(uri, str) and uri.isprintable():
             address = _read_address(uri.strip())
-            if _is_valid(check_public_address, address.mailbox) and (not address.token or _is_valid(check_token, address.token)):
+            if _is_valid(check_public_address, address.mailbox) and (
+                not address.token or _is_valid(check_token, address.token)
+            ):
                 return address
     return _NO_ADDRESS
 
@@ -276,18 +303,26 @@ def parse_discover(payload: bytes, visibility: Visibility = PUBLIC) -> DiscoverP
     body = decode(_discover, payload)
     for field in ("text", "semantic"):
         if len(getattr(body, field) or "") > QUERY_TEXT_CHARS_MAX:
-            raise error("INVALID_REQUEST", reason=f"{field} is longer than {QUERY_TEXT_CHARS_MAX} characters")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{field} is longer than {QUERY_TEXT_CHARS_MAX} characters",
+            )
     semantic, text = _stripped(body.semantic), _stripped(body.text)
     name, prefix = _stripped(body.name), _stripped(body.prefix)
     if name.endswith("*"):
         name, prefix = "", name[:-1]
-    if body.check_grant and not all(rule.is_for_mailboxes or rule.permits(name) for rule in visibility.rules):
+    if body.check_grant and not all(
+        rule.is_for_mailboxes or rule.permits(name) for rule in visibility.rules
+    ):
         raise error("AGENT_NOT_FOUND")
-    limit = bounded("limit", body.limit, limits.DISCOVER_LIMIT_DEFAULT, 1, limits.DISCOVER_LIMIT_MAX)
+    limit = bounded(
+        "limit", body.limit, limits.DISCOVER_LIMIT_DEFAULT, 1, limits.DISCOVER_LIMIT_MAX
+    )
     page = bounded("page", body.page, 1, 1, limits.DISCOVER_DEPTH_MAX + 1) - 1
     if page * limit >= limits.DISCOVER_DEPTH_MAX:
         raise error(
-            "INVALID_REQUEST", reason=f"pages contain the first {limits.DISCOVER_DEPTH_MAX} agents; use filters for others"
+            "INVALID_REQUEST",
+            reason=f"pages contain the first {limits.DISCOVER_DEPTH_MAX} agents; use filters for others",
         )
     if body.min_score is not None and not 0 <= body.min_score <= 1:
         raise error("INVALID_REQUEST", reason="min_score must be 0 to 1")
@@ -353,7 +388,9 @@ def _seconds(fields: dict[str, Any], key: str, maximum: int) -> int | None:
     if value is None or isinstance(value, (dict, list)):
         return None
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-        raise error("INVALID_REQUEST", reason=f"{key} must be a whole number of seconds from 0 to {maximum}")
+        raise error(
+            "INVALID_REQUEST", reason=f"{key} must be a whole number of seconds from 0 to {maximum}"
+        )
     return value
 
 

@@ -34,7 +34,11 @@ def label_in(fields: Mapping[str, Any], name: str) -> str:
 
 def stored_label(record: Registration | Report, name: str) -> str:
     """`label_in` for a stored body."""
-    return label_in(msgspec.json.decode(record.body), name) if f'"{name}"'.encode() in record.body else ""
+    return (
+        label_in(msgspec.json.decode(record.body), name)
+        if f'"{name}"'.encode() in record.body
+        else ""
+    )
 
 
 def instance_of(registration: Registration) -> str:
@@ -100,7 +104,11 @@ class Roster:
     @property
     def primary(self) -> Instance | None:
         """The one whose card the agent must have."""
-        return max(self.registered, key=lambda each: (each.status not in UNAVAILABLE, each.place), default=None)
+        return max(
+            self.registered,
+            key=lambda each: (each.status not in UNAVAILABLE, each.place),
+            default=None,
+        )
 
     @property
     def size_bytes(self) -> int:
@@ -116,5 +124,9 @@ class Roster:
 
     def on_connection(self, presence: Presence) -> Instance | None:
         """The newest instance of this connection."""
-        own = (each for each in self.registered if each.presence is presence and presence is not DISCONNECTED)
+        own = (
+            each
+            for each in self.registered
+            if each.presence is presence and presence is not DISCONNECTED
+        )
         return max(own, key=lambda each: each.place, default=None)

@@ -75,7 +75,9 @@ def read_roster(store: Store, agent: bytes) -> Roster | None:
     """The stored instances of an agent, if it has several."""
     roster, prefix = None, instance_prefix(agent)
     try:
-        for key, value in store.scan(Table.AGENT, prefix, prefix + b"\xff", limits.AGENT_INSTANCES_MAX):
+        for key, value in store.scan(
+            Table.AGENT, prefix, prefix + b"\xff", limits.AGENT_INSTANCES_MAX
+        ):
             roster = _with_instance(roster or Roster(), key, value)
     except StorageError as failure:
         log.warning("a record of an agent is ignored: %s", failure)
@@ -116,7 +118,9 @@ def _read(store: Store, decoder: msgspec.msgpack.Decoder[Record], key: bytes) ->
 def size_of(store: Store, agent: bytes) -> int:
     """The bytes of all registrations of an agent on the disk."""
     registration = store.get(Table.AGENT, agent) or b""
-    return len(registration) + sum(len(row) for _, row in store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1))
+    return len(registration) + sum(
+        len(row) for _, row in store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1)
+    )
 
 
 class Loaded(NamedTuple):
@@ -139,7 +143,12 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
             try:
                 if is_registration(key):
                     registration = decode(registration_decoder, key, value)
-                    agent = Agent(registration.name, key, doc=0, order=order_at(registration.created_ms, len(agents)))
+                    agent = Agent(
+                        registration.name,
+                        key,
+                        doc=0,
+                        order=order_at(registration.created_ms, len(agents)),
+                    )
                     agent.apply_registration(registration)
                     agent.size_bytes = len(value)
                     agents.append(agent)
@@ -174,7 +183,12 @@ class Claim(NamedTuple):
 
 
 def make_registration(
-    body: AgentBody, claim: Claim, current: Registration | None, state: str, client: Registrant, now_ms: int
+    body: AgentBody,
+    claim: Claim,
+    current: Registration | None,
+    state: str,
+    client: Registrant,
+    now_ms: int,
 ) -> Registration:
     """The record of a REGISTER.
 
@@ -218,7 +232,10 @@ def is_repeated(new: Registration, stored: Registration | None) -> bool:
     """Whether only the time of a REGISTER is new."""
     if stored is None or name_order(new) != name_order(stored):
         return False
-    return msgspec.structs.replace(new, updated_ms=stored.updated_ms, name_order=stored.name_order) == stored
+    return (
+        msgspec.structs.replace(new, updated_ms=stored.updated_ms, name_order=stored.name_order)
+        == stored
+    )
 
 
 def is_same_card(new: Registration, current: Registration) -> bool:
@@ -226,7 +243,9 @@ def is_same_card(new: Registration, current: Registration) -> bool:
     return new.body == current.body and new.tenant_prefix == current.tenant_prefix
 
 
-def restore_registration(card: Registration, current: Registration, state: str, next_order: int) -> Registration:
+def restore_registration(
+    card: Registration, current: Registration, state: str, next_order: int
+) -> Registration:
     """The record with which the card of another instance replaces `current`. `next_order` is for another mailbox."""
     return msgspec.structs.replace(
         card,
@@ -237,17 +256,23 @@ def restore_registration(card: Registration, current: Registration, state: str, 
     )
 
 
-def stage_registration(batch: Batch, key: bytes, new: Registration, current: Registration | None) -> None:
+def stage_registration(
+    batch: Batch, key: bytes, new: Registration, current: Registration | None
+) -> None:
     """Add the rows of a registration to a batch. `current` is the one that it replaces, whose restricted fields end."""
     if current is not None and current.revision != new.revision:
         previous = version_key(key, current.revision)
-        batch.put(Table.AGENT, previous, pack(previous, msgspec.structs.replace(current, restricted=b"")))
+        batch.put(
+            Table.AGENT, previous, pack(previous, msgspec.structs.replace(current, restricted=b""))
+        )
         batch.delete(Table.AGENT, version_key(key, max(0, current.revision - VERSIONS_KEPT)))
     batch.put(Table.AGENT, key, pack(key, new))
     batch.delete(Table.AGENT, report_key(key))
 
 
-def stage_removal(batch: Batch, agent: Agent, revision: int, *, keeps_vectors: bool = False) -> None:
+def stage_removal(
+    batch: Batch, agent: Agent, revision: int, *, keeps_vectors: bool = False
+) -> None:
     """Delete the rows of an agent with this newest revision."""
     key = agent.key
     for instance in agent.roster.by_id.values() if agent.roster is not None else ():

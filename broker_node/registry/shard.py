@@ -73,9 +73,14 @@ class RegistryShard:
         engine = self._registry.background.engine
         return engine.text.frequencies(query) if engine is not None else Frequencies(0, ())
 
-    def weigh(self, params: DiscoverParams, user: str, done: Callable[[Frequencies | None], None]) -> None:
+    def weigh(
+        self, params: DiscoverParams, user: str, done: Callable[[Frequencies | None], None]
+    ) -> None:
         """`term_frequencies` of the agents that the client sees, at once or later. None: there are none to count."""
-        visible, background = self._registry.table.visible(params.visibility), self._registry.background
+        visible, background = (
+            self._registry.table.visible(params.visibility),
+            self._registry.background,
+        )
         if visible is None:
             done(self.term_frequencies(params.query))
         elif visible and background.engine is not None:
@@ -83,7 +88,9 @@ class RegistryShard:
         else:
             done(None)
 
-    def rank(self, request: RankRequest, done: Callable[[ShardRanking], None], on_failure: OnFailure) -> None:
+    def rank(
+        self, request: RankRequest, done: Callable[[ShardRanking], None], on_failure: OnFailure
+    ) -> None:
         """Rank the agents of this broker.
 
         Calls one of the callbacks, either immediately or after the search.
@@ -94,10 +101,16 @@ class RegistryShard:
         newer = registry.table.count_newer(request.newest) if request.newest else 0
 
         def on_ranked(ranking: Ranking[Agent]) -> None:
-            hits = [(AgentRef(agent.name, agent.order), score) for agent, score in ranking.hits if not agent.gone]
+            hits = [
+                (AgentRef(agent.name, agent.order), score)
+                for agent, score in ranking.hits
+                if not agent.gone
+            ]
             if request.newest:
                 hits = [hit for hit in hits if hit[0].order <= request.newest]
-            covered = frozenset(slot for slot, load_id in slots.items() if registry.slots.get(slot) == load_id)
+            covered = frozenset(
+                slot for slot, load_id in slots.items() if registry.slots.get(slot) == load_id
+            )
             done(
                 ShardRanking(
                     hits=hits,
@@ -113,7 +126,9 @@ class RegistryShard:
         deeper = replace(request, needed=request.needed + newer, depth=request.depth + newer)
         registry.discovery.rank(deeper, on_ranked, on_failure)
 
-    def items(self, params: DiscoverParams, agents: Sequence[tuple[str, float]], *, brief: bool = False) -> list[Item]:
+    def items(
+        self, params: DiscoverParams, agents: Sequence[tuple[str, float]], *, brief: bool = False
+    ) -> list[Item]:
         """The agents with these names and scores, as JSON.
 
         The result ends early if it would be too large for one reply, but it has at least one agent.
@@ -159,7 +174,11 @@ def merge(rankings: Collection[ShardRanking], mode: str, now_ms: int) -> Ranking
         for agent, score in ranking.hits:
             # If a slot moves during the search, two rankings can contain the same agent.
             hits.setdefault(agent.name, (_position(agent, score, mode), agent, score))
-    ends = [_position(*ranking.hits[-1], mode) for ranking in rankings if ranking.hits and not ranking.complete]
+    ends = [
+        _position(*ranking.hits[-1], mode)
+        for ranking in rankings
+        if ranking.hits and not ranking.complete
+    ]
     end = min(ends, default=None)
     merged = sorted(hit for hit in hits.values() if end is None or hit[0] <= end)
     return Ranking(

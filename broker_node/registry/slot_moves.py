@@ -17,7 +17,9 @@ AGENTS_AHEAD_MAX: Final = 2000
 class SlotMoves:
     """The slots whose agents the table lacks, or still has. Each function for a slot returns the number of its agents."""
 
-    def __init__(self, drop_slot: Callable[[int], int], call_soon: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self, drop_slot: Callable[[int], int], call_soon: Callable[[Callable[[], None]], object]
+    ) -> None:
         """`drop_slot` must remove the slot from `leaving`."""
         # slots that are not loaded yet, each with the function for that
         self.arriving: dict[int, Callable[[], int]] = {}
@@ -52,7 +54,11 @@ class SlotMoves:
     def step(self) -> None:
         """Move some slots now, and the others in the next turns."""
         while self.is_moving() and self._ahead < AGENTS_PER_TURN:
-            self._ahead += self.arriving.popitem()[1]() if self.arriving else self._drop_slot(min(self.leaving))
+            self._ahead += (
+                self.arriving.popitem()[1]()
+                if self.arriving
+                else self._drop_slot(min(self.leaving))
+            )
         if not self.is_moving():
             self._ahead = 0
         elif not self._has_next_turn:

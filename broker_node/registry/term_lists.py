@@ -21,7 +21,9 @@ K1: Final = 1.2  # both as in tantivy
 B: Final = 0.75
 _LOW_BITS: Final = (1 << 16) - 1
 # Tantivy stores the length of a field in one byte, and so rounds it down to one of these.
-_LENGTHS: Final = np.asarray([*range(40), *(24 + (digits << shift) for shift in range(1, 28) for digits in range(8, 16))])
+_LENGTHS: Final = np.asarray(
+    [*range(40), *(24 + (digits << shift) for shift in range(1, 28) for digits in range(8, 16))]
+)
 
 # the length of each field; the hashes of their terms; the words of the name, each after NUL
 TermList = tuple[bytes, bytes, str]
@@ -31,7 +33,11 @@ def term_list(terms: Terms) -> TermList:
     """The list for a document."""
     fields = terms.text.split(), terms.name.split(), terms.details.split()
     hashes = array("q", map(hash, chain(*fields)))
-    return array("q", map(len, fields)).tobytes(), hashes.tobytes(), "\0".join(("", *terms.prefix.split()))
+    return (
+        array("q", map(len, fields)).tobytes(),
+        hashes.tobytes(),
+        "\0".join(("", *terms.prefix.split())),
+    )
 
 
 class Corpus:
@@ -73,11 +79,15 @@ class Occurrences:
         self._lengths = _LENGTHS[np.searchsorted(_LENGTHS, lengths[text], side="right") - 1]
         with_term = np.bincount(self._columns, minlength=field_count * len(terms))
         sums = lengths.reshape(-1, field_count).sum(axis=0)
-        self.frequencies = Frequencies(len(corpus.docs), tuple(with_term.tolist()), tuple(sums.tolist()))
+        self.frequencies = Frequencies(
+            len(corpus.docs), tuple(with_term.tolist()), tuple(sums.tolist())
+        )
 
     def scores(self, weights: Sequence[float], totals: Frequencies) -> npt.NDArray[np.float64]:
         """The score of each document, with a weight for each column."""
         average = np.maximum(totals.lengths, 1)[self._fields] / max(totals.documents, 1)
-        saturated = self._counts * (K1 + 1) / (self._counts + K1 * (1 - B + B * self._lengths / average))
+        saturated = (
+            self._counts * (K1 + 1) / (self._counts + K1 * (1 - B + B * self._lengths / average))
+        )
         parts = np.asarray(weights)[self._columns] * saturated
         return np.bincount(self._documents, parts, self.frequencies.documents).astype(np.float64)

@@ -16,7 +16,13 @@ from typing import Final
 import numpy as np
 import tantivy
 
-from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen
+from broker_node.registry.analysis import (
+    PLAIN_FILTERS,
+    TERMS_MAX,
+    WORD_FILTERS,
+    make_analyzer,
+    widen,
+)
 from broker_node.registry.jobs import Frequencies
 from broker_node.registry.term_lists import Corpus, Occurrences, TermList
 from broker_node.registry.vector_records import Terms
@@ -50,7 +56,11 @@ def strength(bm25: float, population: int) -> float:
     The formula is bm25 / (bm25 + 3 ln(1 + N)). ln(1 + N) is the BM25 weight of a word that only one of N
     agents has, so the result is 0.5 if the agent matches about three such words.
     """
-    return bm25 / (bm25 + HALF_STRENGTH_IN_RARE_TERMS * math.log1p(max(population, 1))) if bm25 > 0 else 0.0
+    return (
+        bm25 / (bm25 + HALF_STRENGTH_IN_RARE_TERMS * math.log1p(max(population, 1)))
+        if bm25 > 0
+        else 0.0
+    )
 
 
 def rarity(with_term: int, documents: int) -> float:
@@ -105,7 +115,12 @@ class TextIndex:
         self._index.reload()
 
     def search(
-        self, query: str, limit: int, frequencies: Frequencies | None = None, *, prefixes: bool = False
+        self,
+        query: str,
+        limit: int,
+        frequencies: Frequencies | None = None,
+        *,
+        prefixes: bool = False,
     ) -> tuple[list[Hit], int]:
         """The best `limit` hits (at least 1), best first, and the number of all matching documents.
 
@@ -120,7 +135,11 @@ class TextIndex:
         # Tantivy allocates memory for `limit` hits, even if there are fewer documents.
         result = searcher.search(parsed, limit=max(min(limit, searcher.num_docs), 1), count=True)
         numbers = searcher.fast_field_values("doc", [address for _, address in result.hits])
-        hits = [(int(number), score) for number, (score, _) in zip(numbers, result.hits, strict=True) if number is not None]
+        hits = [
+            (int(number), score)
+            for number, (score, _) in zip(numbers, result.hits, strict=True)
+            if number is not None
+        ]
         return hits, int(getattr(result, "count", None) or len(hits))
 
     def frequencies(self, query: str) -> Frequencies:
@@ -128,20 +147,36 @@ class TextIndex:
         searcher = self._index.searcher()
         terms = self._terms(query)
         return Frequencies(
-            int(searcher.num_docs), tuple(int(searcher.doc_freq(field, term)) for field, _ in _FIELDS for term in terms)
+            int(searcher.num_docs),
+            tuple(int(searcher.doc_freq(field, term)) for field, _ in _FIELDS for term in terms),
         )
 
     def search_among(
-        self, visible: list[int], query: str, limit: int, frequencies: Frequencies | None, *, prefixes: bool
+        self,
+        visible: list[int],
+        query: str,
+        limit: int,
+        frequencies: Frequencies | None,
+        *,
+        prefixes: bool,
     ) -> tuple[list[Hit], int]:
         """`search` in an index that has only these documents."""
         corpus = self._corpus(visible)
         found = Occurrences(corpus, self._terms(query), len(_FIELDS))
         totals = found.frequencies
-        if frequencies is not None and frequencies.lengths and len(frequencies.with_term) == len(totals.with_term):
+        if (
+            frequencies is not None
+            and frequencies.lengths
+            and len(frequencies.with_term) == len(totals.with_term)
+        ):
             totals = frequencies
-        boosts = [boost for _, boost in _FIELDS for _ in range(len(totals.with_term) // len(_FIELDS))]
-        weights = [boost * rarity(count, totals.documents) for boost, count in zip(boosts, totals.with_term, strict=True)]
+        boosts = [
+            boost for _, boost in _FIELDS for _ in range(len(totals.with_term) // len(_FIELDS))
+        ]
+        weights = [
+            boost * rarity(count, totals.documents)
+            for boost, count in zip(boosts, totals.with_term, strict=True)
+        ]
         scores = found.scores(weights, totals)
         for word in self._prefix_words(query) if prefixes else ():
             scores[corpus.with_prefix(word)] += PREFIX_BOOST  # once, also for a repeated position
@@ -165,7 +200,11 @@ class TextIndex:
         """The words of the query that the text contains, in any form."""
         stems = set(self._analyzer.analyze(widen(text)))
         words = islice(dict.fromkeys(widen(query[:QUERY_CHARS_MAX]).split()), QUERY_WORDS_MAX)
-        return [word for word in words if len(word) > 1 and stems.intersection(self._analyzer.analyze(word))]
+        return [
+            word
+            for word in words
+            if len(word) > 1 and stems.intersection(self._analyzer.analyze(word))
+        ]
 
     @property
     def documents(self) -> int:
@@ -173,14 +212,25 @@ class TextIndex:
         return self._index.searcher().num_docs
 
     def _terms(self, query: str) -> list[str]:
-        return list(dict.fromkeys(self._analyzer.analyze(widen(query[:QUERY_CHARS_MAX]))))[:TERMS_MAX]
+        return list(dict.fromkeys(self._analyzer.analyze(widen(query[:QUERY_CHARS_MAX]))))[
+            :TERMS_MAX
+        ]
 
     def _prefix_words(self, query: str) -> list[str]:
-        words = dict.fromkeys(word for word in self._plain.analyze(query[:QUERY_CHARS_MAX]) if len(word) >= PREFIX_CHARS_MIN)
+        words = dict.fromkeys(
+            word
+            for word in self._plain.analyze(query[:QUERY_CHARS_MAX])
+            if len(word) >= PREFIX_CHARS_MIN
+        )
         return list(words)[:TERMS_MAX]
 
     def _build(
-        self, query: str, searcher: tantivy.Searcher, frequencies: Frequencies | None, *, prefixes: bool
+        self,
+        query: str,
+        searcher: tantivy.Searcher,
+        frequencies: Frequencies | None,
+        *,
+        prefixes: bool,
     ) -> tantivy.Query | None:
         terms = self._terms(query)
         weighted = [(field, term, boost) for field, boost in _FIELDS for term in terms]
@@ -189,15 +239,27 @@ class TextIndex:
             # indexes.
             for index, (field, term, boost) in enumerate(weighted):
                 weight = rarity(frequencies.with_term[index], frequencies.documents)
-                weighted[index] = (field, term, boost * weight / rarity(searcher.doc_freq(field, term), searcher.num_docs))
+                weighted[index] = (
+                    field,
+                    term,
+                    boost * weight / rarity(searcher.doc_freq(field, term), searcher.num_docs),
+                )
         parts = [self._term(*each) for each in weighted]
         if prefixes:
             parts += [self._prefix(word) for word in self._prefix_words(query)]
-        return tantivy.Query.boolean_query([(tantivy.Occur.Should, part) for part in parts]) if parts else None
+        return (
+            tantivy.Query.boolean_query([(tantivy.Occur.Should, part) for part in parts])
+            if parts
+            else None
+        )
 
     def _term(self, field: str, term: str, boost: float) -> tantivy.Query:
-        return tantivy.Query.boost_query(tantivy.Query.term_query(self._schema, field, term, index_option="freq"), boost)
+        return tantivy.Query.boost_query(
+            tantivy.Query.term_query(self._schema, field, term, index_option="freq"), boost
+        )
 
     def _prefix(self, word: str) -> tantivy.Query:
-        query = tantivy.Query.fuzzy_term_query(self._schema, "prefix", word, distance=0, prefix=True)
+        query = tantivy.Query.fuzzy_term_query(
+            self._schema, "prefix", word, distance=0, prefix=True
+        )
         return tantivy.Query.const_score_query(query, PREFIX_BOOST)

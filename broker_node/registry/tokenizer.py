@@ -86,7 +86,11 @@ def split_words(text: str) -> Iterator[str]:
     spaced = "".join(_clean(char) for char in text)
     # Remove accents before the conversion to lower case, like the reference. For a few capitals the order
     # matters.
-    stripped = "".join(char for char in unicodedata.normalize("NFD", spaced) if unicodedata.category(char) != _ACCENT)
+    stripped = "".join(
+        char
+        for char in unicodedata.normalize("NFD", spaced)
+        if unicodedata.category(char) != _ACCENT
+    )
     for word in stripped.lower().split():
         yield from _split_punctuation(word)
 

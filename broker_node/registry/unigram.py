@@ -68,7 +68,10 @@ class Unigram:
                 best[start + 1], last[start + 1] = score, (start, -1)
                 continue
             if score + self._unknown_score > best[start + 1]:
-                best[start + 1], last[start + 1] = score + self._unknown_score, (start, len(self._pieces) + UNKNOWN)
+                best[start + 1], last[start + 1] = (
+                    score + self._unknown_score,
+                    (start, len(self._pieces) + UNKNOWN),
+                )
             for end, row, piece_score in starts[start]:
                 if score + piece_score > best[end]:
                     best[end], last[end] = score + piece_score, (start, row)
@@ -92,7 +95,9 @@ class Unigram:
             rows = np.minimum(np.searchsorted(self._pieces, shorter), len(self._pieces) - 1)
             starts = np.flatnonzero(self._pieces[rows] == shorter)
             matching = rows[starts]
-            for start, row, score in zip(starts.tolist(), matching.tolist(), self._scores[matching].tolist(), strict=True):
+            for start, row, score in zip(
+                starts.tolist(), matching.tolist(), self._scores[matching].tolist(), strict=True
+            ):
                 found[start].append((start + length, row, score))
         return found
 

@@ -54,11 +54,19 @@ class UnknownKeys:
 
     def _verify_card(self, agent: Agent) -> None:
         commit, registration = self._commit_of(agent.key), read_registration(self._store, agent.key)
-        if commit is None or registration is None or registration.signing_keys != agent.signing_keys:
+        if (
+            commit is None
+            or registration is None
+            or registration.signing_keys != agent.signing_keys
+        ):
             return
         proofs = self._verify(registration)
         if proofs != registration.signing_keys:
-            commit.batch.put(Table.AGENT, agent.key, pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)))
+            commit.batch.put(
+                Table.AGENT,
+                agent.key,
+                pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)),
+            )
             commit.then(self._on_verified, agent, proofs)
 
     def _on_verified(self, failure: Mq9Error | None, agent: Agent, proofs: Proofs) -> None:

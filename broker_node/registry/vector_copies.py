@@ -34,7 +34,11 @@ class VectorCopies:
         fingerprint = hash(np.rint(vector * _STEPS).astype(np.int16).tobytes())
         if (node := self._recent.pop(fingerprint, None)) is not None:
             del self._fingerprints[node]
-            self._shared[fingerprint], self._rows[node], self._node_of[node] = node, {node: None}, node
+            self._shared[fingerprint], self._rows[node], self._node_of[node] = (
+                node,
+                {node: None},
+                node,
+            )
         node = self._shared.get(fingerprint)
         if node is not None and node in self._rows:
             self._rows[node][row], self._node_of[row] = None, node

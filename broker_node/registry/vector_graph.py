@@ -48,7 +48,10 @@ class VectorGraph:
     @property
     def is_outdated(self) -> bool:
         """Whether most rows are newer than the sample, and on other subjects."""
-        return self.rows > 2 * self._population and self._loss / self.rows > LOSS_GROWTH_MAX * self._expected_loss
+        return (
+            self.rows > 2 * self._population
+            and self._loss / self.rows > LOSS_GROWTH_MAX * self._expected_loss
+        )
 
     def can_search(self, query: Vectors) -> bool:
         """False for a subject that is so rare that the components omit it. `query` is one row."""
@@ -62,7 +65,9 @@ class VectorGraph:
             if stop > self._capacity:
                 self._capacity = stop + stop // 4
                 self._index.resize_index(self._capacity)
-            new = np.flatnonzero([self._copies.add(row, vector) for row, vector in enumerate(vectors, self.rows)])
+            new = np.flatnonzero(
+                [self._copies.add(row, vector) for row, vector in enumerate(vectors, self.rows)]
+            )
             if len(new):
                 self._index.add_items(projected[new], self.rows + new, num_threads=1)
             self._nodes += len(new)
@@ -83,8 +88,12 @@ class VectorGraph:
             nodes = min(count, self._nodes)
             try:
                 if nodes > 0 and len(queries):
-                    labels, _ = self._index.knn_query(queries @ self._components, k=nodes, num_threads=1)
-                    return np.concatenate([self._copies.rows_of(each, count) for each in labels.astype(np.int64)]), self.rows
+                    labels, _ = self._index.knn_query(
+                        queries @ self._components, k=nodes, num_threads=1
+                    )
+                    return np.concatenate(
+                        [self._copies.rows_of(each, count) for each in labels.astype(np.int64)]
+                    ), self.rows
             except RuntimeError as failure:  # hnswlib raises if it reaches fewer than `count` rows
                 log.debug("exact search, because the graph search failed: %s", failure)
         return np.empty(0, np.int64), 0

@@ -110,16 +110,28 @@ class VectorIndex:
             if self._removed_rows > max(ROWS_MIN, REMOVED_FRACTION_MAX * self._rows.count):
                 self._compact()
 
-    def scores(self, queries: Vectors, include: Sequence[int] = (), only: Docs | None = None, limit: int = 0) -> Scores:
+    def scores(
+        self,
+        queries: Vectors,
+        include: Sequence[int] = (),
+        only: Docs | None = None,
+        limit: int = 0,
+    ) -> Scores:
         """The highest similarity of each agent to each row of `queries`: a query, and its clauses.
 
         `only` restricts the search to these documents. `limit` is the number of best agents that the caller
         needs; 0 means all. The result always contains the documents of `include` and their positions.
         """
         with self._lock:
-            blocks = self._proposed(queries, include, limit) if only is None else np.sort(self._blocks_of(only.tolist()))
+            blocks = (
+                self._proposed(queries, include, limit)
+                if only is None
+                else np.sort(self._blocks_of(only.tolist()))
+            )
             rows: slice | Docs
-            if blocks is None or (only is not None and len(blocks) > COPIED_BLOCKS_MAX + self._block_count // 4):
+            if blocks is None or (
+                only is not None and len(blocks) > COPIED_BLOCKS_MAX + self._block_count // 4
+            ):
                 chosen = slice(self._block_count) if blocks is None else blocks
                 docs = np.full(self._block_count, _REMOVED, np.int64)
                 docs[chosen] = self._docs[chosen]
@@ -128,7 +140,9 @@ class VectorIndex:
             else:
                 docs = self._docs[blocks]
                 rows, starts = self._rows_of(blocks)
-                position_of = dict(zip(docs.tolist(), range(len(docs)), strict=True)) if include else {}
+                position_of = (
+                    dict(zip(docs.tolist(), range(len(docs)), strict=True)) if include else {}
+                )
                 positions = {doc: position_of[doc] for doc in include if doc in position_of}
             complete = blocks is None or only is not None
             if not len(docs):
@@ -166,16 +180,27 @@ class VectorIndex:
             library = importlib.import_module("hnswlib")
         except ImportError:
             self._is_graph_available = False
-            log.info("hnswlib is not installed (%s): each search compares all %d vectors", install_command("hnsw"), len(self))
+            log.info(
+                "hnswlib is not installed (%s): each search compares all %d vectors",
+                install_command("hnsw"),
+                len(self),
+            )
             return None
         count = self._rows.count
-        sample = np.random.default_rng(0).choice(count, min(count, GRAPH_SAMPLE_ROWS), replace=False)
+        sample = np.random.default_rng(0).choice(
+            count, min(count, GRAPH_SAMPLE_ROWS), replace=False
+        )
         return VectorGraph(library, self._rows.read(sample), population=count)
 
     def _proposed(self, queries: Vectors, include: Sequence[int], limit: int) -> Docs | None:
         """The blocks to compare with the queries. None means all blocks."""
         graph = self._graph
-        if graph is None or len(self) <= self._exact_max or not 0 < limit <= GRAPH_DEPTH_MAX or not graph.can_search(queries[:1]):
+        if (
+            graph is None
+            or len(self) <= self._exact_max
+            or not 0 < limit <= GRAPH_DEPTH_MAX
+            or not graph.can_search(queries[:1])
+        ):
             return None
         near, covered = graph.nearest(queries[:1], GRAPH_CANDIDATES)
         if not covered:
@@ -194,10 +219,15 @@ class VectorIndex:
         if self._rows.count - first <= GRAPH_CANDIDATES:
             return np.arange(first, self._rows.count, dtype=np.int64)
         products = self._rows.products(queries, slice(first, self._rows.count))
-        return first + np.argpartition(products, -GRAPH_CANDIDATES, axis=1)[:, -GRAPH_CANDIDATES:].ravel()
+        return (
+            first
+            + np.argpartition(products, -GRAPH_CANDIDATES, axis=1)[:, -GRAPH_CANDIDATES:].ravel()
+        )
 
     def _blocks_of(self, docs: Iterable[int]) -> Docs:
-        return np.asarray([block for block in map(self._block_of.get, docs) if block is not None], np.int64)
+        return np.asarray(
+            [block for block in map(self._block_of.get, docs) if block is not None], np.int64
+        )
 
     def _blocks_with(self, rows: Docs) -> Docs:
         return np.searchsorted(self._starts[: self._block_count], rows, side="right") - 1

@@ -41,7 +41,9 @@ class SpaceVectors(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def of(cls, space: str, digests: tuple[bytes, ...], vectors: Vectors) -> SpaceVectors:
         """The first vectors, as far as they fit. The others are embedded again after a restart."""
         count = min(len(vectors), SPACE_BYTES_MAX // (2 * vectors.shape[1]))
-        return cls(space, vectors.shape[1], digests[:count], vectors[:count].astype("<f2").tobytes())
+        return cls(
+            space, vectors.shape[1], digests[:count], vectors[:count].astype("<f2").tobytes()
+        )
 
     def vectors(self) -> Vectors:
         """The rows as float32."""
@@ -74,11 +76,15 @@ class VectorRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def in_space(self, model_id: str) -> SpaceVectors | None:
         """The vectors of a model, with any number of dimensions."""
-        return next((each for each in self.spaces if each.space.rpartition("/")[0] == model_id), None)
+        return next(
+            (each for each in self.spaces if each.space.rpartition("/")[0] == model_id), None
+        )
 
     def with_space(self, new: SpaceVectors) -> VectorRecord:
         """This record with `new` as its first space, and without the oldest spaces and the terms."""
-        return VectorRecord((new, *(each for each in self.spaces if each.space != new.space))[:SPACES_KEPT])
+        return VectorRecord(
+            (new, *(each for each in self.spaces if each.space != new.space))[:SPACES_KEPT]
+        )
 
 
 _decoder: Final = msgspec.msgpack.Decoder(VectorRecord)

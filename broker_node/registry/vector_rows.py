@@ -30,7 +30,9 @@ class VectorRows:
 
     def append(self, vectors: Vectors) -> None:
         if self._scales is None and self.count + len(vectors) > self._floats_max:
-            self._center = (self._values[: self.count].sum(axis=0) + vectors.sum(axis=0)) / np.float32(self.count + len(vectors))
+            self._center = (
+                self._values[: self.count].sum(axis=0) + vectors.sum(axis=0)
+            ) / np.float32(self.count + len(vectors))
             self._values, self._scales = _quantized(self._values[: self.count], self._center)
         start, stop = self.count, self.count + len(vectors)
         self._values = grown(self._values, start, stop)

@@ -28,7 +28,10 @@ def storage_errors(directory: Path) -> Iterator[None]:
     try:
         yield
     except lmdb.Error as failure:
-        raise error("STORAGE_FAILED", reason=f"{directory}: {failure}. It needs free space for twice the data") from failure
+        raise error(
+            "STORAGE_FAILED",
+            reason=f"{directory}: {failure}. It needs free space for twice the data",
+        ) from failure
 
 
 def moved(old: Row, key: bytes) -> bytes:
@@ -41,13 +44,17 @@ class FileReader:
     """The data file of a broker or a meta node. Raises STORAGE_FAILED if a newer release has written it."""
 
     def __init__(self, path: Path) -> None:
-        self._env = lmdb.Environment(str(path), subdir=False, readonly=True, lock=False, max_dbs=len(Table))
+        self._env = lmdb.Environment(
+            str(path), subdir=False, readonly=True, lock=False, max_dbs=len(Table)
+        )
         self._tables = existing_tables(self._env)
         self._txn = self._env.begin()
         self.is_broker = bool(self._tables)
         try:
             if self.is_broker:
-                check_format(read_format_row(self.get(Table.META, FORMAT_KEY), str(path)), "the backup")
+                check_format(
+                    read_format_row(self.get(Table.META, FORMAT_KEY), str(path)), "the backup"
+                )
         except BaseException:  # the file must not stay open after any error
             self.close()
             raise
@@ -74,7 +81,13 @@ class FileWriter:
 
     def __init__(self, path: Path) -> None:
         self._env = lmdb.Environment(
-            str(path), subdir=False, lock=False, sync=False, map_size=MAP_BYTES_INITIAL, max_dbs=len(Table), mode=0o600
+            str(path),
+            subdir=False,
+            lock=False,
+            sync=False,
+            map_size=MAP_BYTES_INITIAL,
+            max_dbs=len(Table),
+            mode=0o600,
         )
         self._tables = open_tables(self._env, Format(0, SLOTS, 0), commit=0)
         self._batch = Batch()
@@ -94,7 +107,12 @@ class FileWriter:
         while True:
             self.flush()
             with self._env.begin() as txn:
-                keys = [key for key, _ in islice(_between(txn.cursor(self._tables[table]), start, stop), _BATCH_ROWS)]
+                keys = [
+                    key
+                    for key, _ in islice(
+                        _between(txn.cursor(self._tables[table]), start, stop), _BATCH_ROWS
+                    )
+                ]
             if not keys:
                 return
             self._batch.update({table: dict.fromkeys(keys)})

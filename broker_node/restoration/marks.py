@@ -34,14 +34,20 @@ def mark_restored(path: Path, moment: str, now_ms: int, *, skips_ids: bool = Tru
     """
     size = 4 * path.stat().st_size + MAP_BYTES_INITIAL
     try:
-        with lmdb.Environment(str(path), subdir=False, lock=False, sync=False, map_size=size, max_dbs=len(Table)) as env:
+        with lmdb.Environment(
+            str(path), subdir=False, lock=False, sync=False, map_size=size, max_dbs=len(Table)
+        ) as env:
             tables = existing_tables(env)
-            return bool(tables) and _mark(env, tables, moment, now_ms, 1000 * now_ms if skips_ids else 0)
+            return bool(tables) and _mark(
+                env, tables, moment, now_ms, 1000 * now_ms if skips_ids else 0
+            )
     except lmdb.Error as failure:
         raise error("STORAGE_FAILED", reason=f"{path}: {failure}") from failure
 
 
-def _mark(env: lmdb.Environment, tables: list[lmdb._Database], moment: str, now_ms: int, floor: int) -> bool:
+def _mark(
+    env: lmdb.Environment, tables: list[lmdb._Database], moment: str, now_ms: int, floor: int
+) -> bool:
     start, has_more, is_member = b"\0", True, False
     while has_more:
         with env.begin(write=True) as txn:
@@ -59,7 +65,9 @@ def _mark(env: lmdb.Environment, tables: list[lmdb._Database], moment: str, now_
                 has_more, start = rows.next(), rows.key()
             if is_member := txn.get(CLUSTER_KEY, db=tables[Table.META]) is not None:
                 batch.put(Table.META, MOMENT_KEY, seal(MOMENT_KEY, moment.encode()))
-            write_rows(txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1])
+            write_rows(
+                txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1]
+            )
     return is_member
 
 

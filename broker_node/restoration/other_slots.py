@@ -79,8 +79,14 @@ def _of_pin(key: bytes) -> bytes:
 class _NewKeys:
     """The `SlotChange`. It knows the new id of each mailbox. `sequence` and `mailboxes` are the new counters."""
 
-    def __init__(self, source: FileReader, slots: int, step: int, extensions: Iterable[type[Extension]]) -> None:
-        counters = [COUNTERS.unpack(row) for slot in range(slots) if (row := source.payload(Table.META, sequence_key(slot)))]
+    def __init__(
+        self, source: FileReader, slots: int, step: int, extensions: Iterable[type[Extension]]
+    ) -> None:
+        counters = [
+            COUNTERS.unpack(row)
+            for slot in range(slots)
+            if (row := source.payload(Table.META, sequence_key(slot)))
+        ]
         self.sequence: int = max((last for last, _ in counters), default=0)
         self.mailboxes: int = sum(count for _, count in counters)
         self.step = step
@@ -95,7 +101,9 @@ class _NewKeys:
                 if key[8] == ObjectRow.HEAD:
                     head = decode_head(unseal(key, value))
                     self.new_id(head.mailbox, head.address)
-        self._rules = {table: rule for each in extensions for table, rule in each.key_rules(self).items()}
+        self._rules = {
+            table: rule for each in extensions for table, rule in each.key_rules(self).items()
+        }
 
     def addresses(self) -> Iterator[bytes]:
         """Those of all mailboxes."""
@@ -149,11 +157,26 @@ class _NewKeys:
         """The value of a row for its new key."""
         if table == Table.IDS:
             entries = ENTRY.iter_unpack(unseal(*row))
-            return seal(key, b"".join(ENTRY.pack(*entry[:3], entry[3] and self.new_id(entry[3])) for entry in entries))
+            return seal(
+                key,
+                b"".join(
+                    ENTRY.pack(*entry[:3], entry[3] and self.new_id(entry[3])) for entry in entries
+                ),
+            )
         if table == Table.MAILBOX:
             definition = _definitions.decode(unseal(*row))
-            return seal(key, msgspec.msgpack.encode(msgspec.structs.replace(definition, mailbox=self.new_id(definition.mailbox))))
+            return seal(
+                key,
+                msgspec.msgpack.encode(
+                    msgspec.structs.replace(definition, mailbox=self.new_id(definition.mailbox))
+                ),
+            )
         if table == Table.OBJECT and key[8] == ObjectRow.HEAD:
             head = decode_head(unseal(*row))
-            return seal(key, msgspec.msgpack.encode(msgspec.structs.replace(head, mailbox=self.new_id(head.mailbox))))
+            return seal(
+                key,
+                msgspec.msgpack.encode(
+                    msgspec.structs.replace(head, mailbox=self.new_id(head.mailbox))
+                ),
+            )
         return moved(row, key)

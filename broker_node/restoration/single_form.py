@@ -70,8 +70,15 @@ def write_single(source: FileReader, target: FileWriter, slots: int) -> None:
     _combine_audit_logs(source, target, slots)
     _combine_accounts(source, target)
     _keep_undelivered(source, target)
-    counters = [COUNTERS.unpack(found) for slot in range(slots) if (found := source.payload(Table.META, sequence_key(slot)))]
-    sequence, mailboxes = max((last for last, _ in counters), default=0), sum(count for _, count in counters)
+    counters = [
+        COUNTERS.unpack(found)
+        for slot in range(slots)
+        if (found := source.payload(Table.META, sequence_key(slot)))
+    ]
+    sequence, mailboxes = (
+        max((last for last, _ in counters), default=0),
+        sum(count for _, count in counters),
+    )
     target.put_payload(Table.META, SEQUENCE_KEY, COUNTERS.pack(sequence, mailboxes))
     if time := source.payload(Table.META, TIME_KEY):
         target.put_payload(Table.META, TIME_KEY, time)
@@ -101,35 +108,50 @@ def _combine_ids(source: FileReader, target: FileWriter, slots: int) -> None:
             _put_in_mailboxes(source, target, start, entries)
             entries, full_ms = [], max(until_ms for _, _, until_ms, _ in found)
         entries += [(0, 0, full_ms, 0)] if full_ms else []
-        _put_ids(target, pack_u64(ids_scope(None)) + start, b"".join(ENTRY.pack(*entry) for entry in entries))
+        _put_ids(
+            target,
+            pack_u64(ids_scope(None)) + start,
+            b"".join(ENTRY.pack(*entry) for entry in entries),
+        )
 
 
 def _start_of_ids(row: Row) -> bytes:
     return row[0][8:]
 
 
-def _put_in_mailboxes(source: FileReader, target: FileWriter, start: bytes, entries: list[tuple[int, ...]]) -> None:
+def _put_in_mailboxes(
+    source: FileReader, target: FileWriter, start: bytes, entries: list[tuple[int, ...]]
+) -> None:
     by_mailbox: dict[int, list[tuple[int, ...]]] = defaultdict(list)
     for entry in entries:
         by_mailbox[entry[3]].append(entry)
     for mailbox, some in by_mailbox.items():
         key = pack_u64(mailbox) + start
         some.extend(ENTRY.iter_unpack(source.payload(Table.IDS, key)))
-        newest = {entry[0]: ENTRY.pack(*entry) for entry in sorted(some, key=lambda entry: entry[2])}
+        newest = {
+            entry[0]: ENTRY.pack(*entry) for entry in sorted(some, key=lambda entry: entry[2])
+        }
         _put_ids(target, key, b"".join(newest.values()))
 
 
 def _put_ids(target: FileWriter, key: bytes, entries: bytes) -> None:
     if entries:
         target.put_payload(Table.IDS, key, entries)
-        target.put_payload(Table.EXPIRY, expiry_key(0, last_end_ms(entries), ExpiryKind.IDS, key), b"")
+        target.put_payload(
+            Table.EXPIRY, expiry_key(0, last_end_ms(entries), ExpiryKind.IDS, key), b""
+        )
 
 
 def _combine_audit_logs(source: FileReader, target: FileWriter, slots: int) -> None:
     """The offsets begin after those of partition 0. So a reader that continues there gets events again, and skips none."""
-    offset = max((unpack_audit_key(key)[1] + 1 for key, _ in source.rows(Table.AUDIT, *slot_range(0))), default=0)
+    offset = max(
+        (unpack_audit_key(key)[1] + 1 for key, _ in source.rows(Table.AUDIT, *slot_range(0))),
+        default=0,
+    )
     size = 0
-    for old in merge(*(source.rows(Table.AUDIT, *slot_range(slot)) for slot in range(slots)), key=time_of_row):
+    for old in merge(
+        *(source.rows(Table.AUDIT, *slot_range(slot)) for slot in range(slots)), key=time_of_row
+    ):
         row, offset = copy_row(unseal(*old), 0, offset, size)
         target.put(Table.AUDIT, *row)
         size += sum(map(len, row))
@@ -139,7 +161,9 @@ def _combine_accounts(source: FileReader, target: FileWriter) -> None:
     sums: dict[str, AccountRow] = {}
     for row in source.rows(Table.ACCOUNT):
         account = _accounts.decode(unseal(*row))
-        sums.setdefault(account.name, AccountRow(account.name, account.groups)).add(account.mailboxes, account.size_bytes)
+        sums.setdefault(account.name, AccountRow(account.name, account.groups)).add(
+            account.mailboxes, account.size_bytes
+        )
     for name, total in sums.items():
         target.put_payload(Table.ACCOUNT, account_key(name, None), msgspec.msgpack.encode(total))
 
@@ -152,9 +176,13 @@ def _keep_undelivered(source: FileReader, target: FileWriter) -> None:
         # only with another number of slots, both can be the same
         slot = (old_slot + (old_slot % SLOTS == other)) % SLOTS
         numbers[slot, other] += 1
-        target.put_payload(Table.TRANSFER, transfer_key(slot, Direction.OUT, other, numbers[slot, other]), payload)
+        target.put_payload(
+            Table.TRANSFER, transfer_key(slot, Direction.OUT, other, numbers[slot, other]), payload
+        )
     for (slot, other), last in numbers.items():
-        target.put_payload(Table.TRANSFER, transfer_key(slot, Direction.LAST_OUT, other, 0), pack_u64(last))
+        target.put_payload(
+            Table.TRANSFER, transfer_key(slot, Direction.LAST_OUT, other, 0), pack_u64(last)
+        )
 
 
 def _undelivered(source: FileReader) -> Iterator[tuple[int, bytes]]:
@@ -162,6 +190,8 @@ def _undelivered(source: FileReader) -> Iterator[tuple[int, bytes]]:
     for key, value in source.rows(Table.TRANSFER):
         slot, direction, other, number = unpack_transfer_key(key)
         if direction == Direction.OUT:
-            last_in = source.payload(Table.TRANSFER, transfer_key(other, Direction.LAST_IN, slot, 0))
+            last_in = source.payload(
+                Table.TRANSFER, transfer_key(other, Direction.LAST_IN, slot, 0)
+            )
             if not last_in or number > unpack_u64(last_in):
                 yield slot, unseal(key, value)

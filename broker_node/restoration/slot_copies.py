@@ -60,7 +60,10 @@ class SlotCopies:
         """Take the slots of which this broker has a newer copy. Raises DATA_DAMAGED."""
         incomplete = set[int]()
         for shard, row in _logs(source):
-            position = max((epoch for epoch, start in row.history if start <= row.last), default=0), row.last
+            position = (
+                max((epoch for epoch, start in row.history if start <= row.last), default=0),
+                row.last,
+            )
             if row.needs_snapshot:
                 incomplete.update(shard)
             else:
@@ -70,11 +73,17 @@ class SlotCopies:
             self._time = time
             self._target.put_payload(Table.META, TIME_KEY, time)
         self._target.flush()
-        return BrokerDisk(source.payload(Table.META, DISK_KEY), source.payload(Table.META, CLUSTER_KEY), frozenset(incomplete))
+        return BrokerDisk(
+            source.payload(Table.META, DISK_KEY),
+            source.payload(Table.META, CLUSTER_KEY),
+            frozenset(incomplete),
+        )
 
     def _take(self, source: FileReader, copy: Copy) -> None:
         """Brokers can have different shards, but the epoch of a slot only grows. So each slot is compared by itself."""
-        slots = {slot for slot in copy.shard if copy.position > self.newest.get(slot, NO_COPY).position}
+        slots = {
+            slot for slot in copy.shard if copy.position > self.newest.get(slot, NO_COPY).position
+        }
         for slot in slots & self.newest.keys():
             for rows in ranges_of(slot):
                 self._target.delete(*rows)
@@ -87,5 +96,8 @@ def _logs(source: FileReader) -> Iterator[tuple[range, SlotRow]]:
     """The shards of a broker, from the SLOT rows of shard_log.py."""
     for key, value in source.rows(Table.SLOT):
         if len(key) == 2:
-            slot, size = int.from_bytes(key), int.from_bytes(source.payload(Table.SLOT, key + b"\0")) or 1
+            slot, size = (
+                int.from_bytes(key),
+                int.from_bytes(source.payload(Table.SLOT, key + b"\0")) or 1,
+            )
             yield range(slot, slot + size), _slot_rows.decode(unseal(key, value))

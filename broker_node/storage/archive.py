@@ -118,7 +118,11 @@ class Content(NamedTuple):
     def record(self, key: bytes, msg_id: int) -> bytes:
         """The sealed value of the MESSAGE row `key`; empty, which is a damaged record, if the content is damaged."""
         position = self.positions.get(msg_id)
-        return b"" if position is None else seal(key, self.records[self.ends[position] : self.ends[position + 1]])
+        return (
+            b""
+            if position is None
+            else seal(key, self.records[self.ends[position] : self.ends[position + 1]])
+        )
 
     @property
     def memory_bytes(self) -> int:
@@ -139,16 +143,26 @@ def pack_content(mailbox: int, tier: int, ranges: tuple[int, ...], records: list
 def unpack_content(data: bytes, block: Block) -> Content:
     """The inverse of `pack_content`. Raises DATA_DAMAGED if `data` is not the content of the block, or too large."""
     if digest_of(data) != block.digest:
-        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has the wrong checksum")
+        raise error(
+            "DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has the wrong checksum"
+        )
     try:
         size = zstandard.frame_content_size(data)
         if not 0 <= size <= ARCHIVE_CONTENT_BYTES_MAX:
-            raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has {size} bytes after decompression")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"archived content {block.digest.hex()} has {size} bytes after decompression",
+            )
         content = _contents.decode(zstandard.ZstdDecompressor().decompress(data))
     except (zstandard.ZstdError, msgspec.MsgspecError) as failure:
-        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()}: {failure}") from None
+        raise error(
+            "DATA_DAMAGED", reason=f"archived content {block.digest.hex()}: {failure}"
+        ) from None
     if content.version != VERSION:
-        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has version {content.version}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"archived content {block.digest.hex()} has version {content.version}",
+        )
     positions = {msg_id: position for position, msg_id in enumerate(Block(content.ranges).ids())}
     return Content(positions, list(accumulate(content.sizes, initial=0)), content.records)
 
@@ -174,7 +188,9 @@ class ObjectStore(Protocol):
 class Contents:
     """The contents that were read last, and downloads of others. All mailboxes of a broker share it."""
 
-    def __init__(self, objects: ObjectStore | None = None, bytes_max: int = ARCHIVE_CACHE_BYTES) -> None:
+    def __init__(
+        self, objects: ObjectStore | None = None, bytes_max: int = ARCHIVE_CACHE_BYTES
+    ) -> None:
         self._downloads = Downloads(objects, self._on_read) if objects is not None else None
         self.bytes_max = bytes_max
         self._bytes = 0
@@ -207,7 +223,12 @@ class Contents:
     def _load(self, block: Block, done: OnLoaded, account: str) -> None:
         """Download the content of a block."""
         if self._downloads is None:
-            done(error("UNAVAILABLE", reason=f"the messages are in {block.object}, and the broker runs without --archive"))
+            done(
+                error(
+                    "UNAVAILABLE",
+                    reason=f"the messages are in {block.object}, and the broker runs without --archive",
+                )
+            )
         else:
             self._downloads.load(block, done, account)
 
@@ -220,7 +241,10 @@ class Contents:
                 # no replica has another copy, so this must not look like damage of this disk
                 problem = damage.text if data else "it does not exist"
                 log.error("damaged object %s: %s", block.object, problem)  # noqa: TRY400  # not a bug
-                failure = error("UNAVAILABLE", reason="archived messages are damaged; the log of the broker names their object")
+                failure = error(
+                    "UNAVAILABLE",
+                    reason="archived messages are damaged; the log of the broker names their object",
+                )
         return failure
 
 
@@ -246,7 +270,9 @@ class ArchiveReader:
             return self._content(block_key, block).record(key, msg_id) if msg_id in block else None
         return None
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         rows = self._store.scan(table, start, stop, limit, bytes_max)
         if table != Table.MESSAGE or limit <= 0:
             return rows
@@ -254,7 +280,9 @@ class ArchiveReader:
             stop = rows[-1][0]  # of the later messages, none belongs to the result
         return self._with_archived(dict(rows), start, stop, limit, bytes_max)
 
-    def _with_archived(self, found: dict[bytes, bytes], start: bytes, stop: bytes, limit: int, bytes_max: int) -> list[Row]:
+    def _with_archived(
+        self, found: dict[bytes, bytes], start: bytes, stop: bytes, limit: int, bytes_max: int
+    ) -> list[Row]:
         """The result of a scan that has `found` these messages outside the archive."""
         count = size = 0  # of the archived messages
         for block_key, block in self._blocks(start):
@@ -292,7 +320,9 @@ class ArchiveReader:
         for _, block in self._blocks(start):
             if block.first_id >= _id(stop) or len(archived) >= limit:
                 break
-            archived += (start[:-8] + _ID.pack(msg_id) for msg_id in block.ids(_id(start), _id(stop)))
+            archived += (
+                start[:-8] + _ID.pack(msg_id) for msg_id in block.ids(_id(start), _id(stop))
+            )
         return sorted({*archived, *keys})[:limit] if archived else keys
 
     def last_id(self, mailbox: int, until_id: int) -> int:
@@ -304,7 +334,9 @@ class ArchiveReader:
             blocks += islice(self._blocks(stop), 1)
             row = self._store.last(Table.ARCHIVE, start, stop)
             blocks += [(row[0], decode_block(*row))] if row is not None else []
-        return max((msg_id for _, block in blocks for msg_id in block.ids(stop=until_id + 1)), default=0)
+        return max(
+            (msg_id for _, block in blocks for msg_id in block.ids(stop=until_id + 1)), default=0
+        )
 
     def created_ms(self, key: bytes, compared_ms: int = 0) -> int:
         """A time that is as much before or after `compared_ms` as the create time of a message; 0 if it does not exist.

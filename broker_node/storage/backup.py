@@ -82,7 +82,11 @@ class DirectoryTarget:
         return True
 
     def folders(self) -> list[str]:
-        return sorted(path.name for path in self.folder.glob("*") if path.is_dir() and path.name not in OF_FILE_SYSTEM)
+        return sorted(
+            path.name
+            for path in self.folder.glob("*")
+            if path.is_dir() and path.name not in OF_FILE_SYSTEM
+        )
 
 
 class _Digest:
@@ -107,7 +111,9 @@ class S3Target:
         try:
             self._client = s3.create_client()
         except ImportError:
-            raise error("INVALID_REQUEST", reason=f"s3:// needs more packages: `{install_command('s3')}`") from None
+            raise error(
+                "INVALID_REQUEST", reason=f"s3:// needs more packages: `{install_command('s3')}`"
+            ) from None
         from boto3.exceptions import Boto3Error  # noqa: PLC0415  # of the extra `s3`
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 
@@ -122,12 +128,19 @@ class S3Target:
         path = self.folder / name
         self._call(self._client.upload_file, str(path), self._bucket, self._prefix + name)
         stored = _Digest()
-        if not self._call(self._client.download_fileobj, self._bucket, self._prefix + name, stored) or stored.result() != file:
-            raise error("UNAVAILABLE", reason=f"{self._url}: the store has not saved {name} as it was sent")
+        if (
+            not self._call(self._client.download_fileobj, self._bucket, self._prefix + name, stored)
+            or stored.result() != file
+        ):
+            raise error(
+                "UNAVAILABLE", reason=f"{self._url}: the store has not saved {name} as it was sent"
+            )
         path.unlink()
 
     def read(self, name: str, destination: Path) -> bool:
-        if not self._call(self._client.download_file, self._bucket, self._prefix + name, str(destination)):
+        if not self._call(
+            self._client.download_file, self._bucket, self._prefix + name, str(destination)
+        ):
             return False
         plain = destination.with_name(f"{destination.name}.plain")
         with destination.open("rb") as source, plain.open("wb") as sink:
@@ -143,7 +156,10 @@ class S3Target:
             for page in self._client.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=self._prefix, Delimiter="/"
             ):
-                names.extend(each["Prefix"].removeprefix(self._prefix).rstrip("/") for each in page.get("CommonPrefixes", ()))
+                names.extend(
+                    each["Prefix"].removeprefix(self._prefix).rstrip("/")
+                    for each in page.get("CommonPrefixes", ())
+                )
 
         self._call(read_pages)
         return names
@@ -157,7 +173,10 @@ class S3Target:
         path = self.folder / MANIFEST
         try:
             if self.read(MANIFEST, path):
-                raise error("INVALID_REQUEST", reason=f"{self._url} already contains a backup; use another prefix")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"{self._url} already contains a backup; use another prefix",
+                )
         except Forbidden:
             path.write_bytes(b"")
             self._call(self._client.upload_file, str(path), self._bucket, self._prefix + _PROBE)
@@ -175,7 +194,10 @@ class S3Target:
             if code in {"404", "NoSuchKey"}:  # the reply to a HEAD request has only a status
                 return False
             if code in {"403", "AccessDenied"}:
-                raise error("FORBIDDEN", reason=f"{self._url} does not exist, or the store denies access: {failure}") from failure
+                raise error(
+                    "FORBIDDEN",
+                    reason=f"{self._url} does not exist, or the store denies access: {failure}",
+                ) from failure
             raise error("UNAVAILABLE", reason=f"{self._url}: {failure}") from failure
         return True
 
@@ -184,7 +206,10 @@ def check_copy(folder: Path) -> int:
     """Read all records of a copied broker directory, and return its level. Raises DATA_DAMAGED."""
     report = verify_directory(folder)
     if not report.ok:
-        raise error("DATA_DAMAGED", reason=f"{report.summary()}; `mq9 verify` lists all damage of a stopped server")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"{report.summary()}; `mq9 verify` lists all damage of a stopped server",
+        )
     return read_format(folder / DATA_FILE).level
 
 
@@ -206,7 +231,12 @@ def back_up(url: str, copy: Callable[[Path], int], moment: str = "") -> Manifest
 def _store(target: Target, copy: Callable[[Path], int], moment: str) -> Manifest:
     created = int(time.time())
     level = copy(target.folder)
-    paths = [path for entry in own_entries(target.folder) for path in (entry, *sorted(entry.rglob("*"))) if path.is_file()]
+    paths = [
+        path
+        for entry in own_entries(target.folder)
+        for path in (entry, *sorted(entry.rglob("*")))
+        if path.is_file()
+    ]
     files = {path.relative_to(target.folder).as_posix(): File.of(path) for path in paths}
     manifest = Manifest(VERSION if level else 1, __version__, created, files, moment, level)
     for name, file in manifest.files.items():
@@ -218,7 +248,11 @@ def _store(target: Target, copy: Callable[[Path], int], moment: str) -> Manifest
 
 
 def _open(url: str, folder: Path) -> Target:
-    return S3Target(url, folder) if url.startswith(s3.SCHEME) else DirectoryTarget(Path(url).absolute())
+    return (
+        S3Target(url, folder)
+        if url.startswith(s3.SCHEME)
+        else DirectoryTarget(Path(url).absolute())
+    )
 
 
 class Backup:
@@ -232,7 +266,9 @@ class Backup:
 
     def read(self, name: str, destination: Path) -> None:
         """Copy one of its files, and check it. Raises DATA_DAMAGED."""
-        if not self._source.read(name, destination) or not self.manifest.files[name].matches(destination):
+        if not self._source.read(name, destination) or not self.manifest.files[name].matches(
+            destination
+        ):
             raise error("DATA_DAMAGED", reason=f"{name} in {self.url} is missing or has changed")
         if PurePosixPath(name).name == DATA_FILE:
             check_file(destination)
@@ -268,7 +304,10 @@ def find_backups(url: str, folder: Path, warn: Callable[[str], None]) -> list[Ba
                 raise
             problems.append(failure.text)
     if not backups:
-        raise error("INVALID_REQUEST", reason=f"{url} is not one backup: neither it nor one of its folders has a {MANIFEST}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{url} is not one backup: neither it nor one of its folders has a {MANIFEST}",
+        )
     for problem in problems:
         warn(f"warning: the restore continues without a part: {problem}")
     return backups
@@ -281,7 +320,9 @@ def _has_file(source: Target, name: str, folder: Path) -> bool:
     return False
 
 
-def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None = None) -> Manifest:
+def restore(
+    url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None = None
+) -> Manifest:
     """Copy the files of a backup to an empty directory, and check them. `mark` can change each data file before it is in place.
 
     Raises INVALID_REQUEST if there is no complete backup, or if the directory is not empty; DATA_DAMAGED if a file has changed.
@@ -310,7 +351,10 @@ def _read_manifest(source: Target, url: str, path: Path, advice: str) -> Manifes
     """The list of files of a backup. `path` is used for a temporary copy."""
     try:
         if not source.read(MANIFEST, path):
-            raise error("INVALID_REQUEST", reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}",
+            )
         return parse_manifest(path.read_bytes(), url)
     finally:
         path.unlink(missing_ok=True)
@@ -321,10 +365,15 @@ def parse_manifest(content: bytes, url: str) -> Manifest:
     try:
         fields = msgspec.json.decode(content, type=dict[str, Any])
         if fields["version"] > VERSION or fields.get("level", 0) > FEATURE_LEVEL:
-            raise error("STORAGE_FAILED", reason=f"{url} is a backup of mq9 {fields.get('release')}: use a newer mq9")
+            raise error(
+                "STORAGE_FAILED",
+                reason=f"{url} is a backup of mq9 {fields.get('release')}: use a newer mq9",
+            )
         manifest = msgspec.convert(fields, Manifest)
     except (ValueError, KeyError, TypeError) as failure:
-        raise error("DATA_DAMAGED", reason=f"{MANIFEST} in {url} cannot be read: {failure!r}") from None
+        raise error(
+            "DATA_DAMAGED", reason=f"{MANIFEST} in {url} cannot be read: {failure!r}"
+        ) from None
     _check_names(manifest.files)
     return manifest
 
@@ -340,5 +389,7 @@ def _check_names(names: Mapping[str, object]) -> None:
 def _make_empty(directory: Path) -> None:
     """Create a directory. Raises INVALID_REQUEST if it contains files."""
     if entries := own_entries(directory):
-        raise error("INVALID_REQUEST", reason=f"{directory} is not empty: it contains {entries[0].name}")
+        raise error(
+            "INVALID_REQUEST", reason=f"{directory} is not empty: it contains {entries[0].name}"
+        )
     make_directory(directory)

@@ -95,7 +95,23 @@ _INLINE_AGAIN: Final = 0.5
 _BUSY: Final = 0.5
 _BUSY_NO_MORE: Final = 0.4
 
-SYNC_BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+SYNC_BUCKETS_S: Final = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+)
 CHANGES_BUCKETS: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
 
 
@@ -208,7 +224,9 @@ class GroupCommit:
         self._to_thread: SimpleQueue[_Group | None] = SimpleQueue()
         self._from_thread: deque[tuple[_Group, Mq9Error | None]] = deque()
 
-    def set_hooks(self, before_seal: BeforeSeal = ignore_result, on_failure: OnFailure = ignore_result) -> None:
+    def set_hooks(
+        self, before_seal: BeforeSeal = ignore_result, on_failure: OnFailure = ignore_result
+    ) -> None:
         """See `Commit.set_hooks`. No constructor parameters, because their owner needs the commit first."""
         self._before_seal = before_seal
         self._on_failure = on_failure
@@ -297,7 +315,9 @@ class GroupCommit:
             self._finish(group, self._commit(group.batch))
             return
         if self._thread is None:
-            self._thread = threading.Thread(target=self._write_groups, name="mq9-commit", daemon=True)
+            self._thread = threading.Thread(
+                target=self._write_groups, name="mq9-commit", daemon=True
+            )
             self._thread.start()
         self._to_thread.put(group)
 
@@ -359,12 +379,16 @@ class GroupCommit:
         stats = self.stats
         now = self._clock.monotonic_s()
         if now > self._finished_s:
-            stats.busy_ewma += _EWMA_WEIGHT * (min(commit_s / (now - self._finished_s), 1.0) - stats.busy_ewma)
+            stats.busy_ewma += _EWMA_WEIGHT * (
+                min(commit_s / (now - self._finished_s), 1.0) - stats.busy_ewma
+            )
         self._finished_s = now
         busy = stats.busy_ewma if self._is_replicated else 0.0
         if stats.sync_ewma_s > limits.INLINE_COMMIT_S_MAX or busy > _BUSY:
             stats.inline = False
-        elif stats.sync_ewma_s < _INLINE_AGAIN * limits.INLINE_COMMIT_S_MAX and busy < _BUSY_NO_MORE:
+        elif (
+            stats.sync_ewma_s < _INLINE_AGAIN * limits.INLINE_COMMIT_S_MAX and busy < _BUSY_NO_MORE
+        ):
             stats.inline = True
 
     def _fail_staged(self, failure: Mq9Error, waiting: list[Completion]) -> None:

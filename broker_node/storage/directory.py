@@ -48,7 +48,9 @@ CRASH_FILE_OLD: Final = "crash.old.txt"
 # the line is padded to this length, so that nothing remains of a longer line
 _LINE_BYTES: Final = 256
 _LINE: Final = re.compile(rb"mq9 1 pid=(\d+) host=(\S*) phase=(\w+) (.*)")
-_PROGRESS: Final = re.compile(rb"(txn=(\d+) commit=(\d+) checkpoint=(\d+) journal=(\d+) data=(\w+)) crc=([0-9a-f]{8})")
+_PROGRESS: Final = re.compile(
+    rb"(txn=(\d+) commit=(\d+) checkpoint=(\d+) journal=(\d+) data=(\w+)) crc=([0-9a-f]{8})"
+)
 _OLD_PROGRESS: Final = re.compile(rb"txn=(\d+)")  # of releases up to feature level 3
 # the number of a commit, and the same XOR the number of its journal
 _COUNTER: Final = struct.Struct("<QQ")
@@ -85,15 +87,24 @@ def _read_holder(fd: int) -> Holder:
     if match is None:
         return _NO_HOLDER
     phase = match[3].decode()
-    return Holder(int(match[1]), match[2].decode("utf-8", "replace"), phase, _parse_progress(match[4].rstrip(), phase))
+    return Holder(
+        int(match[1]),
+        match[2].decode("utf-8", "replace"),
+        phase,
+        _parse_progress(match[4].rstrip(), phase),
+    )
 
 
 def _parse_progress(text: bytes, phase: str) -> Progress:
     """A damaged line states nothing."""
     if (match := _PROGRESS.fullmatch(text)) and crc32(match[1]) == int(match[7], 16):
-        return Progress(int(match[2]), int(match[3]), int(match[4]), int(match[5]), match[6].decode())
+        return Progress(
+            int(match[2]), int(match[3]), int(match[4]), int(match[5]), match[6].decode()
+        )
     if (match := _OLD_PROGRESS.fullmatch(text)) and int(match[1]):
-        return Progress(int(match[1]), data={"serving": "open", "closed": "complete"}.get(phase, "unknown"))
+        return Progress(
+            int(match[1]), data={"serving": "open", "closed": "complete"}.get(phase, "unknown")
+        )
     return Progress()
 
 
@@ -113,9 +124,13 @@ def _lock(fd: int, directory: Path) -> None:
     except BlockingIOError as failure:
         holder = _read_holder(fd)
         where = f"process {holder.pid}" + (f" on {holder.host}" if holder.host != _host() else "")
-        raise error("STORAGE_FAILED", reason=f"directory {directory} is in use by {where}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"directory {directory} is in use by {where}"
+        ) from failure
     except OSError as failure:  # a file system without locks
-        raise error("STORAGE_FAILED", reason=f"{directory / LOCK_FILE} cannot be locked: {failure.strerror}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{directory / LOCK_FILE} cannot be locked: {failure.strerror}"
+        ) from failure
 
 
 def sync_directory(path: Path) -> None:
@@ -140,7 +155,9 @@ def make_directory(path: Path) -> None:
         for folder in missing:
             sync_directory(folder.parent)
     except OSError as failure:
-        raise error("STORAGE_FAILED", reason=f"{path} cannot be created: {failure.strerror}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{path} cannot be created: {failure.strerror}"
+        ) from failure
 
 
 def check_no_restore(directory: Path) -> None:
@@ -148,7 +165,10 @@ def check_no_restore(directory: Path) -> None:
     patterns = (PARTIAL_FILE, f"broker[0-9]*/{PARTIAL_FILE}", f"meta[0-9]*/{PARTIAL_FILE}")
     if found := [path for pattern in patterns for path in directory.glob(pattern)]:
         reason = f"a restore to {directory} has not finished: it has left {found[0]}"
-        raise error("STORAGE_FAILED", reason=f"{reason}. If it does not run any more, empty the directory, and repeat it")
+        raise error(
+            "STORAGE_FAILED",
+            reason=f"{reason}. If it does not run any more, empty the directory, and repeat it",
+        )
 
 
 class DirectoryLock:
@@ -162,7 +182,9 @@ class DirectoryLock:
         try:
             self._fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as failure:
-            raise error("STORAGE_FAILED", reason=f"{directory / LOCK_FILE}: {failure.strerror}") from failure
+            raise error(
+                "STORAGE_FAILED", reason=f"{directory / LOCK_FILE}: {failure.strerror}"
+            ) from failure
         try:
             _lock(self._fd, directory)
         except Mq9Error:
@@ -181,7 +203,10 @@ class DirectoryLock:
     def advance(self, progress: Progress, *, sync: bool = False) -> None:
         """Write the progress, which costs one write to the page cache. If the write fails, the commit is still
         valid: an older number in the file is never wrong."""
-        text = b"txn=%d commit=%d checkpoint=%d journal=%d data=%s" % (*progress[:4], progress.data.encode())
+        text = b"txn=%d commit=%d checkpoint=%d journal=%d data=%s" % (
+            *progress[:4],
+            progress.data.encode(),
+        )
         line = b"%s%s %s crc=%08x" % (self._head, self._phase, text, crc32(text))
         try:
             os.pwrite(self._fd, line.ljust(_LINE_BYTES - 1) + b"\n", 0)
@@ -204,7 +229,9 @@ class CommitCounter:
         """If the disk has no room for the file, the counter is only in memory."""
         self._journal = journal
         try:
-            with open(directory / ACKNOWLEDGED_FILE, "w+b", buffering=0, opener=_open_private) as file:
+            with open(
+                directory / ACKNOWLEDGED_FILE, "w+b", buffering=0, opener=_open_private
+            ) as file:
                 file.write(bytes(_COUNTER.size))
                 self._map = mmap.mmap(file.fileno(), _COUNTER.size)
         except (OSError, ValueError) as failure:
@@ -241,7 +268,9 @@ def locked_for_reading(directory: Path) -> Iterator[None]:
         yield  # no broker has used this directory, or it is a copy of the data file alone
         return
     except OSError as failure:
-        raise error("STORAGE_FAILED", reason=f"{directory / LOCK_FILE}: {failure.strerror}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{directory / LOCK_FILE}: {failure.strerror}"
+        ) from failure
     try:
         _lock(fd, directory)
         yield

@@ -36,7 +36,11 @@ class _Download:
 class Downloads:
     """The downloads of one broker."""
 
-    def __init__(self, objects: ObjectStore, on_read: Callable[[Block, Mq9Error | None, bytes], Mq9Error | None]) -> None:
+    def __init__(
+        self,
+        objects: ObjectStore,
+        on_read: Callable[[Block, Mq9Error | None, bytes], Mq9Error | None],
+    ) -> None:
         """`on_read` gets the content of a block or an error, and returns the error for the requests."""
         self._objects = objects
         self._on_read = on_read
@@ -50,7 +54,9 @@ class Downloads:
         download = self._downloads.get(block.digest) or _Download(block)
         if account not in download.waiting:
             if not self._places.has_room(account):
-                done(error("UNAVAILABLE", reason="too many archived messages are being read, retry"))
+                done(
+                    error("UNAVAILABLE", reason="too many archived messages are being read, retry")
+                )
                 return
             self._places.add(account)
             self._downloads[block.digest] = download
@@ -71,7 +77,9 @@ class Downloads:
             if not download.is_started:
                 download.is_started = True
                 self._running += 1
-                self._objects.read(download.block.object, download.block.size, partial(self._on_end, download))
+                self._objects.read(
+                    download.block.object, download.block.size, partial(self._on_end, download)
+                )
 
     def _on_end(self, download: _Download, failure: Mq9Error | None, data: bytes) -> None:
         self._running -= 1

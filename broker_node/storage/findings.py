@@ -8,10 +8,23 @@ from broker_node.storage import layout
 from broker_node.storage.interface import Table
 from mq9.errors import StorageError
 
-_BY_MAILBOX = frozenset({
-    Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH, Table.ARCHIVE,
-    Table.SUBJECT, Table.CONSUMER, Table.OBJECT, Table.STEP,
-})
+_BY_MAILBOX = frozenset(
+    {
+        Table.STATE,
+        Table.MESSAGE,
+        Table.KEY,
+        Table.DEDUP,
+        Table.DELAYED,
+        Table.GROUP,
+        Table.ACKED,
+        Table.TRASH,
+        Table.ARCHIVE,
+        Table.SUBJECT,
+        Table.CONSUMER,
+        Table.OBJECT,
+        Table.STEP,
+    }
+)
 
 
 class Finding(msgspec.Struct, tag="finding", omit_defaults=True):
@@ -34,7 +47,9 @@ class Finding(msgspec.Struct, tag="finding", omit_defaults=True):
     @property
     def is_in_tree(self) -> bool:
         """Whether LMDB's own structure is damaged: then reads can miss rows, and writes can destroy more."""
-        return self.kind in ("file", "structure", "page") or (self.kind == "count" and self.mailbox is None)
+        return self.kind in ("file", "structure", "page") or (
+            self.kind == "count" and self.mailbox is None
+        )
 
     def __str__(self) -> str:
         parts = [self.kind]

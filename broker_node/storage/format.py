@@ -63,7 +63,9 @@ def read_format_row(value: bytes | None, where: str) -> Format:
     try:
         return msgspec.msgpack.decode(records.unseal(FORMAT_KEY, value), type=Format)
     except msgspec.MsgspecError as failure:
-        raise error("DATA_DAMAGED", reason=f"the format row of {where} cannot be read: {failure}") from failure
+        raise error(
+            "DATA_DAMAGED", reason=f"the format row of {where} cannot be read: {failure}"
+        ) from failure
 
 
 def meta_rows(path: Path, pages: MetaPages | None = None) -> dict[bytes, bytes]:
@@ -81,6 +83,12 @@ def read_format(path: Path) -> Format:
 def check_format(found: Format, where: str) -> None:
     """Raise STORAGE_FAILED, with advice, when this release cannot serve a directory of that format."""
     if found.version > FORMAT_VERSION or found.tables > TABLE_COUNT or found.level > FEATURE_LEVEL:
-        raise error("STORAGE_FAILED", reason=f"{where} has {found}; this release reads up to {FORMAT}: use a newer mq9")
+        raise error(
+            "STORAGE_FAILED",
+            reason=f"{where} has {found}; this release reads up to {FORMAT}: use a newer mq9",
+        )
     if found.slots != SLOTS:
-        raise error("STORAGE_FAILED", reason=f"{where} was made with {found.slots} slots; this program has {SLOTS}")
+        raise error(
+            "STORAGE_FAILED",
+            reason=f"{where} was made with {found.slots} slots; this program has {SLOTS}",
+        )

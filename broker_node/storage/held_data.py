@@ -49,7 +49,9 @@ class HeldData:
     def _open(self) -> None:
         self._file = (self.directory / DATA_FILE).stat()
         # A read behind the end of a file that is cut short would end this process.
-        check = _check_meta_node_file if (self.directory / META_NODE_LOCK_FILE).exists() else check_file
+        check = (
+            _check_meta_node_file if (self.directory / META_NODE_LOCK_FILE).exists() else check_file
+        )
         check(self.directory / DATA_FILE)
         self._map_bytes = self._file.st_size + _MAP_GROWTH
         self.env = lmdb.Environment(
@@ -89,13 +91,20 @@ class HeldData:
             if key in batch.tables.get(Table.META, ()):
                 return batch.tables[Table.META][key] is not None
         with self._errors():
-            return self.is_broker and self.txn.get(key, db=self.env.open_db(Table.META.name.encode(), self.txn)) is not None
+            return (
+                self.is_broker
+                and self.txn.get(key, db=self.env.open_db(Table.META.name.encode(), self.txn))
+                is not None
+            )
 
     def is_unchanged(self) -> bool:
         """Whether the server has committed nothing since `hold`."""
         with self._errors():
             last = [number for number, _ in read_commits(self.directory)[-1:]]
-            return last == [number for number, _ in self._commits[-1:]] and self.env.info()["last_txnid"] == self.txn.id()
+            return (
+                last == [number for number, _ in self._commits[-1:]]
+                and self.env.info()["last_txnid"] == self.txn.id()
+            )
 
     def copy(self, folder: Path) -> None:
         """Create a data file in a new folder. It lacks the free pages, so a restored server uses only the space that it needs."""
@@ -130,7 +139,10 @@ class HeldData:
         try:
             yield
         except (OSError, lmdb.Error) as failure:
-            raise error("STORAGE_FAILED", reason=f"{self.directory / DATA_FILE} cannot be {action}: {failure}") from failure
+            raise error(
+                "STORAGE_FAILED",
+                reason=f"{self.directory / DATA_FILE} cannot be {action}: {failure}",
+            ) from failure
 
 
 def _check_meta_node_file(path: Path) -> None:

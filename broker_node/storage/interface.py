@@ -124,11 +124,16 @@ class Batch:
         rows.
         """
         if rows and max(rows) >= TABLE_COUNT:
-            raise error("STORAGE_FAILED", reason=f"rows of table {max(rows)} came from a newer release: upgrade this broker")
+            raise error(
+                "STORAGE_FAILED",
+                reason=f"rows of table {max(rows)} came from a newer release: upgrade this broker",
+            )
         tables = self.tables
         for table, changes in rows.items():
             tables[table].update(changes)
-            self.bytes_staged += sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
+            self.bytes_staged += sum(map(len, changes)) + sum(
+                map(len, filter(None, changes.values()))
+            )
 
     def add(self, later: Batch) -> None:
         """Stage the changes of another batch."""
@@ -180,7 +185,9 @@ class Store(Protocol):
     def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
         """The values of all keys at one moment: no commit happens between the reads."""
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         """Copies of the rows with start <= key < stop, in key order. The result ends after `limit` rows, or
         after the row with which the values reach `bytes_max` together."""
 

@@ -91,7 +91,11 @@ def _read_frame(data: bytes, position: int, seed: bytes = b"") -> bytes | None:
     if end > len(data):
         return None
     content = data[position + _FRAME.size : end]
-    return content if content and crc32(content, crc32(seed)) == _FRAME.unpack_from(data, position)[1] else None
+    return (
+        content
+        if content and crc32(content, crc32(seed)) == _FRAME.unpack_from(data, position)[1]
+        else None
+    )
 
 
 def _frame_end(data: bytes, position: int) -> int:
@@ -103,7 +107,13 @@ def decode_commit(content: bytes) -> Batch:
     """The changes in a record. Raises msgspec.DecodeError or STORAGE_FAILED if it is damaged."""
     tables = _tables.decode(content)
     batch = Batch()
-    batch.update({table: rows for table, rows in (tables.items() if isinstance(tables, dict) else enumerate(tables)) if rows})
+    batch.update(
+        {
+            table: rows
+            for table, rows in (tables.items() if isinstance(tables, dict) else enumerate(tables))
+            if rows
+        }
+    )
     return batch
 
 
@@ -127,11 +137,18 @@ class JournalFile:
         with suppress(FileNotFoundError), (directory / JOURNAL_FILE).open("rb") as file:
             self._data = file.read(size_max)
         sectors = [self._data[start : start + _HEADER_BYTES] for start in (0, _HEADER_BYTES, _COPY)]
-        headers = [_checkpoints.decode(content) if (content := _read_frame(sector, 0)) else None for sector in sectors]
-        self.checkpoint = max(filter(None, headers), key=lambda checkpoint: checkpoint.number, default=None)
+        headers = [
+            _checkpoints.decode(content) if (content := _read_frame(sector, 0)) else None
+            for sector in sectors
+        ]
+        self.checkpoint = max(
+            filter(None, headers), key=lambda checkpoint: checkpoint.number, default=None
+        )
         # older releases write none
         self._has_copy = self.checkpoint is not None and headers[2] == self.checkpoint
-        self.is_certain = self._has_copy or all(headers[index] or not any(sectors[index]) for index in (0, 1))
+        self.is_certain = self._has_copy or all(
+            headers[index] or not any(sectors[index]) for index in (0, 1)
+        )
 
     def records_after(self, checkpoint: Checkpoint) -> tuple[list[Record], bool]:
         """The commits that follow the checkpoint without a gap, and whether the file shows that they end too early."""
@@ -152,7 +169,9 @@ class JournalFile:
         end = _frame_end(self._data, start)
         is_cut = self._has_copy and len(self._data) < min(end, _START + checkpoint.ring_bytes)
         # `search` does not find the records of older releases.
-        has_next = _read_frame(self._data, end, _SEED.pack(checkpoint.journal, number + 1)) is not None
+        has_next = (
+            _read_frame(self._data, end, _SEED.pack(checkpoint.journal, number + 1)) is not None
+        )
         return records, is_cut or has_next
 
     def search(self, journal: int, after: int) -> Iterator[Record]:
@@ -165,7 +184,11 @@ class JournalFile:
                 # msgpack begins a small or a large map
                 start = at - _FRAME.size - (1 if data[at - 1] & 0x80 else 3)
                 content = _read_frame(data, start, _SEED.pack(journal, number))
-                yield Record(number, content or data[start + _FRAME.size : _frame_end(data, start)], content is not None)
+                yield Record(
+                    number,
+                    content or data[start + _FRAME.size : _frame_end(data, start)],
+                    content is not None,
+                )
 
 
 def read_headers(directory: Path) -> JournalFile:
@@ -266,7 +289,11 @@ class Journal:
         """Allocate the file. Returns the size of the ring, which is that of the last start if it is larger than the first one."""
         disk = os.fstatvfs(self._fd)
         known = os.fstat(self._fd).st_size - _START
-        ring_bytes = min(max(known, _RING_BYTES_FIRST), self.ring_bytes_max, disk.f_blocks * disk.f_frsize // _DISK_SHARE)
+        ring_bytes = min(
+            max(known, _RING_BYTES_FIRST),
+            self.ring_bytes_max,
+            disk.f_blocks * disk.f_frsize // _DISK_SHARE,
+        )
         try:
             allocate(self._fd, 0, _START + ring_bytes)
         except OSError:
@@ -296,7 +323,9 @@ class Journal:
     def append(self, batch: Batch) -> None:
         """Make the changes of the next commit durable. Also raises what `apply` raises."""
         number = self.commit + 1
-        content = _encode({-self.id: _NO_CHANGES, _COMMIT_TAG - number: _NO_CHANGES, **batch.tables})
+        content = _encode(
+            {-self.id: _NO_CHANGES, _COMMIT_TAG - number: _NO_CHANGES, **batch.tables}
+        )
         record = _frame(content, _SEED.pack(self.id, number))
         if self._is_after_transaction and self.is_checkpoint_due:
             self._start_checkpoint()
@@ -309,7 +338,11 @@ class Journal:
             if self._running is None:
                 self._grow()
             self._finish_checkpoint()
-        finished = self._running if self._running is not None and not self._running.thread.is_alive() else None
+        finished = (
+            self._running
+            if self._running is not None and not self._running.thread.is_alive()
+            else None
+        )
         if finished is not None:
             self._check_thread()
             _write_header(self._fd, finished.checkpoint)  # one sync for the header and the record
@@ -360,7 +393,9 @@ class Journal:
         """
         self._applied, self._is_after_transaction = self._applying, True
         self._copied_bytes = max(copied_bytes, int(_COPIES_FADING * self._copied_bytes))
-        self._written_bytes += self._copied_bytes if self._copied_bytes > CHECKPOINT_BYTES // 2 else _TRANSACTION_BYTES
+        self._written_bytes += (
+            self._copied_bytes if self._copied_bytes > CHECKPOINT_BYTES // 2 else _TRANSACTION_BYTES
+        )
 
     def prepare_checkpoint(self) -> None:
         """Begin to write the pages of a large transaction. If a checkpoint wrote those of many, commits would wait behind it."""
@@ -403,7 +438,9 @@ class Journal:
 
     # --- Checkpoints --------------------------------------------------------------------------------------------
 
-    def _describe(self, transaction: lmdb.Transaction[bytes], *, is_closed: bool = False) -> Checkpoint:
+    def _describe(
+        self, transaction: lmdb.Transaction[bytes], *, is_closed: bool = False
+    ) -> Checkpoint:
         """The last committed transaction, which `transaction` reads, as the next checkpoint."""
         self._number += 1
         pages = read_meta_pages(self._data_fd)

@@ -68,9 +68,28 @@ archive_mailbox_key = _U64.pack
 ID_POSITIONS: Final = {
     **dict.fromkeys(
         (
-            Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH,
-            Table.DELIVERY, Table.TASK, Table.TASK_ORDER, Table.ARCHIVE, Table.IDS, Table.SCHEDULE, Table.FAIR_KEY,
-            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER, Table.OBJECT, Table.STEP,
+            Table.STATE,
+            Table.MESSAGE,
+            Table.KEY,
+            Table.DEDUP,
+            Table.DELAYED,
+            Table.GROUP,
+            Table.ACKED,
+            Table.TRASH,
+            Table.DELIVERY,
+            Table.TASK,
+            Table.TASK_ORDER,
+            Table.ARCHIVE,
+            Table.IDS,
+            Table.SCHEDULE,
+            Table.FAIR_KEY,
+            Table.TASK_GROUP,
+            Table.DELAY_ID,
+            Table.WEBHOOK,
+            Table.SUBJECT,
+            Table.CONSUMER,
+            Table.OBJECT,
+            Table.STEP,
         ),
         0,
     ),
@@ -326,7 +345,9 @@ def without_owner(idempotency_id: bytes) -> bytes:
     return idempotency_id[_OWNER_BYTES:] if idempotency_id.startswith(_OWNER) else idempotency_id
 
 
-def ownerless_ids_ranges(scope: int, kind: int = 0) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
+def ownerless_ids_ranges(
+    scope: int, kind: int = 0
+) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
     """(start, stop) of the IDS rows that may contain ids without an owner. A digest does not show its owner."""
     start, stop = ids_range(scope, kind)
     return (start, start + _OWNER), (start + b"\3", stop)

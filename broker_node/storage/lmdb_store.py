@@ -43,7 +43,13 @@ from broker_node.storage.directory import (
     Progress,
     make_directory,
 )
-from broker_node.storage.format import COMMIT_KEY, FORMAT, KEY_BYTES_MAX, check_format, read_format_row
+from broker_node.storage.format import (
+    COMMIT_KEY,
+    FORMAT,
+    KEY_BYTES_MAX,
+    check_format,
+    read_format_row,
+)
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
 from broker_node.storage.journal import Journal
 from broker_node.storage.lmdb_tables import (
@@ -167,7 +173,10 @@ class LmdbStore:
         meta = check_file(path)
         self._page_bytes = meta.page_bytes
         used = (meta.last_page + 1) * meta.page_bytes
-        while self._map_bytes < used + 2 * limits.MAP_RESERVE_BYTES and self._map_bytes < limits.MAP_BYTES_MAX:
+        while (
+            self._map_bytes < used + 2 * limits.MAP_RESERVE_BYTES
+            and self._map_bytes < limits.MAP_BYTES_MAX
+        ):
             self._map_bytes *= 2
         try:
             self._env = open_environment(self.directory, self._map_bytes, sync=False)
@@ -181,7 +190,11 @@ class LmdbStore:
                 commit = self._check_commit_row(txn.get(COMMIT_KEY))
             if self._sync:
                 self._journal = self.journal_type(
-                    self.directory, commit, self._lock.previous.progress.checkpoint, self._env.begin, self._apply
+                    self.directory,
+                    commit,
+                    self._lock.previous.progress.checkpoint,
+                    self._env.begin,
+                    self._apply,
                 )
             self._tables = open_tables(self._env, found, commit)
             if self._journal is not None and found != FORMAT:
@@ -204,7 +217,10 @@ class LmdbStore:
         newest = self._env.info()["last_txnid"]
         written, commit = read_commit_row(row)
         if written != newest:
-            raise error("DATA_DAMAGED", reason=f"{DATA_FILE} names transaction {newest} but holds transaction {written}")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"{DATA_FILE} names transaction {newest} but holds transaction {written}",
+            )
         return commit
 
     # --- Reading ------------------------------------------------------------------------------------------------
@@ -249,13 +265,20 @@ class LmdbStore:
         except lmdb.Error as failure:
             raise self._read_failure(failure, table) from failure
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         rows: list[Row] = []
         if limit <= 0:
             return rows
         try:
-            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
-                stored = cursor.iternext(keys=True, values=True) if cursor.set_range(start) else iter(())
+            with (
+                self._map_lock,
+                (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor,
+            ):
+                stored = (
+                    cursor.iternext(keys=True, values=True) if cursor.set_range(start) else iter(())
+                )
                 size = 0
                 for row in islice(self._recent.merge(table, stored, start, stop), limit):
                     if row[0] >= stop:
@@ -272,8 +295,15 @@ class LmdbStore:
         if limit <= 0:
             return []
         try:
-            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
-                stored = cursor.iternext(keys=True, values=False) if cursor.set_range(start) else iter(())
+            with (
+                self._map_lock,
+                (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor,
+            ):
+                stored = (
+                    cursor.iternext(keys=True, values=False)
+                    if cursor.set_range(start)
+                    else iter(())
+                )
                 rows = self._recent.merge(table, zip(stored, repeat(b"")), start, stop)
                 return list(takewhile(stop.__gt__, islice(map(itemgetter(0), rows), limit)))
         except lmdb.Error as failure:
@@ -281,7 +311,10 @@ class LmdbStore:
 
     def last(self, table: Table, start: bytes, stop: bytes) -> Row | None:
         try:
-            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
+            with (
+                self._map_lock,
+                (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor,
+            ):
                 exists = cursor.prev() if cursor.set_range(stop) else cursor.last()
                 stored = cursor.iterprev(keys=True, values=True) if exists else iter(())
                 row = self._recent.last(table, stored, start, stop)
@@ -309,7 +342,9 @@ class LmdbStore:
             try:
                 self._journal.append(batch)
             except (OSError, lmdb.Error) as failure:
-                raise self._classify_failure(failure, self._needed_bytes(batch.bytes_staged)) from failure
+                raise self._classify_failure(
+                    failure, self._needed_bytes(batch.bytes_staged)
+                ) from failure
             self.sync_s = time.perf_counter() - started_s
         with self._map_lock:
             self._recent.add(batch)
@@ -349,15 +384,23 @@ class LmdbStore:
         if not self._has_room(batch) or journal is None or batch.bytes_staged > self._recent_limit:
             self._apply()
             return False
-        if is_due and (len(self._recent) < self.spread_rows_min or self._write_s < self.spread_s_min):
+        if is_due and (
+            len(self._recent) < self.spread_rows_min or self._write_s < self.spread_s_min
+        ):
             self._apply()
         elif is_due:
             self._begin_transaction()
-            self._spread = SpreadWrite(self._recent, partial(self._write, journal.commit), journal.prepare_checkpoint)
+            self._spread = SpreadWrite(
+                self._recent, partial(self._write, journal.commit), journal.prepare_checkpoint
+            )
         if self._spread is not None:
             self._spread.allow(batch.bytes_staged)
         else:
-            left_bytes = min(self._room_bytes, self._recent_limit) - self._recent.bytes_staged - batch.bytes_staged
+            left_bytes = (
+                min(self._room_bytes, self._recent_limit)
+                - self._recent.bytes_staged
+                - batch.bytes_staged
+            )
             self._unchecked_bytes = min(left_bytes, _UNCHECKED_BYTES)
         return True
 
@@ -388,17 +431,31 @@ class LmdbStore:
         if self._spread is not None:  # the file and the map must not change while it writes
             self._end_transaction()
         disk = os.statvfs(self.directory)
-        is_roomy = disk.f_bavail * disk.f_frsize >= self._reserve_of(disk) + limits.RECENT_FREE_BYTES
-        self._recent_limit = self.recent_bytes_max if is_roomy else min(self.recent_bytes_max, limits.RECENT_BYTES_MIN)
+        is_roomy = (
+            disk.f_bavail * disk.f_frsize >= self._reserve_of(disk) + limits.RECENT_FREE_BYTES
+        )
+        self._recent_limit = (
+            self.recent_bytes_max
+            if is_roomy
+            else min(self.recent_bytes_max, limits.RECENT_BYTES_MIN)
+        )
         needed = self._needed_bytes(batch.bytes_staged + self._recent_limit)
         used = self._end_bytes()
         self._ballast.top_up(used, needed)
-        if self._ballast.is_low(used) and _put_bytes(batch) > self._small_bytes and not self.stat().writable:
+        if (
+            self._ballast.is_low(used)
+            and _put_bytes(batch) > self._small_bytes
+            and not self.stat().writable
+        ):
             raise self._full(needed)  # the rest of the ballast is for deletes and acknowledgements
         if self._map_bytes - used < limits.MAP_RESERVE_BYTES + needed:
             self._grow(used + limits.MAP_RESERVE_BYTES + needed)
-        has_room = self._is_writable and not self._ballast.starved and self._map_bytes - used > needed
-        self._room_bytes = self._recent.bytes_staged + batch.bytes_staged + self._recent_limit if has_room else 0
+        has_room = (
+            self._is_writable and not self._ballast.starved and self._map_bytes - used > needed
+        )
+        self._room_bytes = (
+            self._recent.bytes_staged + batch.bytes_staged + self._recent_limit if has_room else 0
+        )
         return has_room
 
     def _apply(self) -> None:
@@ -417,7 +474,11 @@ class LmdbStore:
         """Wait for the spread write; without one, write all recent changes. After a failure, they all stay in memory."""
         spread, self._spread = self._spread, None
         try:
-            self._txn = self._write(self._progress().commit, [self._recent]) if spread is None else spread.result()
+            self._txn = (
+                self._write(self._progress().commit, [self._recent])
+                if spread is None
+                else spread.result()
+            )
         except lmdb.MapFullError as failure:
             # Rare: the changes need many more pages than their size suggests. Nothing is written: grow the map, retry.
             if not self._grow(2 * self._map_bytes):
@@ -446,7 +507,9 @@ class LmdbStore:
             # LMDB can use its free pages only after a checkpoint, and there are no others
             self._checkpoint()
 
-    def _write(self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause) -> int:
+    def _write(
+        self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause
+    ) -> int:
         """Write the batches, which end with this commit, in one transaction of LMDB. Returns its number."""
         started_s, txn = time.thread_time(), self._env.begin(write=True)
         try:
@@ -502,7 +565,9 @@ class LmdbStore:
             # test the size first.
             mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
         except (OSError, ValueError):
-            log.exception("the map of %s cannot grow to %d bytes of address space", self.directory, size)
+            log.exception(
+                "the map of %s cannot grow to %d bytes of address space", self.directory, size
+            )
             return False
         self._checkpoint()
         with self._map_lock:
@@ -525,7 +590,11 @@ class LmdbStore:
         fatal = isinstance(failure, (lmdb.PanicError, *DAMAGE))
         code = failure.errno if isinstance(failure, OSError) else getattr(failure, "code", 0)
         free = os.statvfs(self.directory)
-        no_room = self._ballast.starved or code in DISK_FULL_ERRNOS or free.f_bavail * free.f_frsize < needed_bytes
+        no_room = (
+            self._ballast.starved
+            or code in DISK_FULL_ERRNOS
+            or free.f_bavail * free.f_frsize < needed_bytes
+        )
         if no_room and not fatal:
             return self._full(needed_bytes)
         if fatal:
@@ -534,7 +603,9 @@ class LmdbStore:
 
     def _on_damage(self, failure: Exception) -> None:
         if self.damage is None:
-            self.damage = error("DATA_DAMAGED", reason=f"LMDB cannot use {self.directory / DATA_FILE}: {failure}")
+            self.damage = error(
+                "DATA_DAMAGED", reason=f"LMDB cannot use {self.directory / DATA_FILE}: {failure}"
+            )
             self._crash.report(self.damage.text)
 
     def _fail(self, failure: Exception) -> Mq9Error:
@@ -547,7 +618,9 @@ class LmdbStore:
         """Reject new data until there is more free space than now."""
         stat = self.stat()
         self._room_needed = stat.disk_free_bytes + stat.file_bytes - stat.used_bytes + needed_bytes
-        log.warning("storage full: %s has %d bytes free on disk", self.directory, stat.disk_free_bytes)
+        log.warning(
+            "storage full: %s has %d bytes free on disk", self.directory, stat.disk_free_bytes
+        )
         return error("STORAGE_FULL")
 
     def stat(self) -> StoreStat:
@@ -570,13 +643,24 @@ class LmdbStore:
         enough = (free >= reserve and not starved) or inside >= self._reuse_bytes
         failed = self._failure is not None
         self._is_writable = enough and not self._room_needed and not failed
-        self._last_stat = StoreStat(used, file, free, total, writable=self._is_writable, failed=failed, reserve_bytes=reserve)
+        self._last_stat = StoreStat(
+            used,
+            file,
+            free,
+            total,
+            writable=self._is_writable,
+            failed=failed,
+            reserve_bytes=reserve,
+        )
         return self._last_stat
 
     def _reserve_of(self, disk: os.statvfs_result) -> int:
         if self._reserve_bytes >= 0:
             return self._reserve_bytes
-        return max(int(disk.f_blocks * disk.f_frsize * limits.DISK_RESERVE_FRACTION), limits.DISK_RESERVE_BYTES)
+        return max(
+            int(disk.f_blocks * disk.f_frsize * limits.DISK_RESERVE_FRACTION),
+            limits.DISK_RESERVE_BYTES,
+        )
 
     def _used_bytes(self) -> int:
         """Bytes of the pages with rows; 0 when LMDB allows no more reads, for example after a failed write of
@@ -605,13 +689,17 @@ class LmdbStore:
             with suppress(OSError, lmdb.Error):  # the store has failed already
                 self._spread.result()
         is_complete = self._failure is None and not self._recent.bytes_staged
-        self._failure = self._failure or error("STORAGE_FAILED", reason=f"{self.directory} is closed")
+        self._failure = self._failure or error(
+            "STORAGE_FAILED", reason=f"{self.directory} is closed"
+        )
         is_complete = self._close_files(is_complete=is_complete)
         if self._counter is not None:
             self._counter.close()
         self._ballast.close()
         self._crash.disarm()
-        self._lock.mark(b"closed", self._progress("complete" if is_complete else "open"), sync=self._sync)
+        self._lock.mark(
+            b"closed", self._progress("complete" if is_complete else "open"), sync=self._sync
+        )
         self._lock.release()
 
     def _close_files(self, *, is_complete: bool) -> bool:
@@ -623,7 +711,9 @@ class LmdbStore:
                 # StorageError: the disk has damaged a meta page
                 is_complete = False
                 log.warning(
-                    "%s: the next start repeats the last commits, because this one cannot end: %s", self.directory, failure
+                    "%s: the next start repeats the last commits, because this one cannot end: %s",
+                    self.directory,
+                    failure,
                 )
         with self._map_lock:
             self._end_reading()
@@ -632,7 +722,12 @@ class LmdbStore:
 
 
 def _put_bytes(batch: Batch) -> int:
-    return sum(len(value) for changes in batch.tables.values() for value in changes.values() if value is not None)
+    return sum(
+        len(value)
+        for changes in batch.tables.values()
+        for value in changes.values()
+        if value is not None
+    )
 
 
 def _pages(stat: lmdb._StatDict) -> int:

@@ -27,7 +27,13 @@ _RUN_ROWS: Final = 200
 _STEP_ROWS: Final = 128
 _SMALL_ROW_BYTES: Final = 320
 # LMDB reports a bad transaction when an earlier call in it has read a damaged page.
-DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.BadTxnError)
+DAMAGE: Final = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.InvalidError,
+    lmdb.VersionMismatchError,
+    lmdb.BadTxnError,
+)
 
 
 def open_environment(folder: Path, map_bytes: int, *, sync: bool) -> lmdb.Environment:
@@ -85,7 +91,9 @@ def open_tables(env: lmdb.Environment, found: Format, commit: int) -> list[lmdb.
     is the number of the last commit.
     """
     with env.begin(write=True) as txn:
-        tables = [env.open_db(table.name.encode(), txn, create=table >= found.tables) for table in Table]
+        tables = [
+            env.open_db(table.name.encode(), txn, create=table >= found.tables) for table in Table
+        ]
         if found != FORMAT:
             txn.put(layout.FORMAT_KEY, FORMAT_ROW, db=tables[Table.META])
             txn.put(COMMIT_KEY, commit_row(txn.id(), commit), db=tables[Table.META])
@@ -110,7 +118,9 @@ def write_rows(
     txn.put(COMMIT_KEY, commit_row(txn.id(), commit), db=tables[Table.META])
 
 
-def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]) -> Iterator[int]:
+def _apply(
+    txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]
+) -> Iterator[int]:
     """Apply the changes of one table in steps, and yield the number of rows of each."""
     cursor = txn.cursor(table)
     if all(changes.values()):  # takes a third of the time of a search for None
@@ -126,7 +136,9 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     beyond = bisect_right(keys, cursor.key()) if cursor.last() else 0
     if beyond > _RUN_ROWS and _is_run_of_small_rows(keys, beyond, changes):
         inner = keys[:beyond]
-        keys[:beyond] = chain(compress(inner, cycle(_FIRST_PASS)), compress(inner, cycle(map(not_, _FIRST_PASS))))
+        keys[:beyond] = chain(
+            compress(inner, cycle(_FIRST_PASS)), compress(inner, cycle(map(not_, _FIRST_PASS)))
+        )
     rows = cast("Iterator[Row]", zip(keys, map(changes.__getitem__, keys), strict=True))
     for count, is_beyond in ((beyond, False), (len(keys) - beyond, True)):
         for left in range(count, 0, -_STEP_ROWS):
@@ -148,10 +160,15 @@ def _delete(cursor: lmdb.Cursor[bytes], changes: dict[bytes, bytes | None]) -> I
         yield len(step)
 
 
-def _is_run_of_small_rows(keys: list[bytes], count: int, changes: dict[bytes, bytes | None]) -> bool:
+def _is_run_of_small_rows(
+    keys: list[bytes], count: int, changes: dict[bytes, bytes | None]
+) -> bool:
     """Whether the middle of the first keys belongs to one mailbox. Large rows have too few neighbours in a page."""
     first = (count - _RUN_ROWS) // 2
-    return keys[first][:8] == keys[first + _RUN_ROWS][:8] and len(changes[keys[first]] or b"") <= _SMALL_ROW_BYTES
+    return (
+        keys[first][:8] == keys[first + _RUN_ROWS][:8]
+        and len(changes[keys[first]] or b"") <= _SMALL_ROW_BYTES
+    )
 
 
 def finish(txn: lmdb.Transaction[bytes]) -> None:

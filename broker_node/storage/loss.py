@@ -21,7 +21,14 @@ from broker_node.storage.directory import LOCK_FILE, Progress, read_acknowledged
 from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY, check_format, meta_rows, read_format_row
 from broker_node.storage.interface import Table
-from broker_node.storage.journal import JOURNAL_FILE, Checkpoint, JournalFile, Record, decode_commit, read_headers
+from broker_node.storage.journal import (
+    JOURNAL_FILE,
+    Checkpoint,
+    JournalFile,
+    Record,
+    decode_commit,
+    read_headers,
+)
 from broker_node.storage.lmdb_tables import read_commit_row
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, MetaPages, check_file
@@ -47,9 +54,18 @@ class Examination:
         """Raise DATA_DAMAGED if commits are lost."""
         if self.findings:
             reason, *mailboxes = self.findings
-            named = [f"mailbox {each.address} loses {each.detail}" for each in mailboxes[:_NAMED_MAX]]
-            more = [f"and {len(mailboxes) - _NAMED_MAX} more mailboxes"] if len(mailboxes) > _NAMED_MAX else []
-            raise error("DATA_DAMAGED", reason="; ".join([reason.detail, *named, *more, advice(self.directory)]))
+            named = [
+                f"mailbox {each.address} loses {each.detail}" for each in mailboxes[:_NAMED_MAX]
+            ]
+            more = (
+                [f"and {len(mailboxes) - _NAMED_MAX} more mailboxes"]
+                if len(mailboxes) > _NAMED_MAX
+                else []
+            )
+            raise error(
+                "DATA_DAMAGED",
+                reason="; ".join([reason.detail, *named, *more, advice(self.directory)]),
+            )
 
 
 def advice(directory: Path) -> str:
@@ -64,7 +80,10 @@ def examine(directory: Path) -> Examination:
     progress, acknowledged = read_progress(directory), read_acknowledged(directory)
     path = directory / DATA_FILE
     if not path.exists():
-        raise error("DATA_DAMAGED", reason=f"{path} is missing; the store had committed transaction {progress.txn}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"{path} is missing; the store had committed transaction {progress.txn}",
+        )
     headers = read_headers(directory)
     checkpoint, problem = _usable_checkpoint(headers, progress, path)
     journal = JournalFile(directory) if checkpoint or problem else headers
@@ -84,7 +103,11 @@ def examine(directory: Path) -> Examination:
     lacks_commits = is_early or last > found.last_commit or txn < progress.txn
     if lacks_commits and not problem:
         is_older_file = checkpoint is None
-        problem = _older_file(path, txn, progress) if is_older_file else f"{directory / JOURNAL_FILE} is damaged or incomplete"
+        problem = (
+            _older_file(path, txn, progress)
+            if is_older_file
+            else f"{directory / JOURNAL_FILE} is damaged or incomplete"
+        )
     if problem:
         _describe(found, problem, last, later)
     return found
@@ -95,7 +118,10 @@ def _last_proven(later: list[Record], last_commit: int) -> int:
 
     Only the last write can be incomplete: the store begins a record when the one before it is durable.
     """
-    return max((record.number for record in later if record.is_intact and record.number > last_commit + 1), default=0)
+    return max(
+        (record.number for record in later if record.is_intact and record.number > last_commit + 1),
+        default=0,
+    )
 
 
 def _older_file(path: Path, txn: int, progress: Progress) -> str:
@@ -105,15 +131,24 @@ def _older_file(path: Path, txn: int, progress: Progress) -> str:
     )
 
 
-def _usable_checkpoint(journal: JournalFile, progress: Progress, path: Path) -> tuple[Checkpoint | None, str]:
+def _usable_checkpoint(
+    journal: JournalFile, progress: Progress, path: Path
+) -> tuple[Checkpoint | None, str]:
     """The checkpoint to which the data file `path` must return, or why the journal has none although it should."""
     checkpoint, name = journal.checkpoint, path.with_name(JOURNAL_FILE)
-    if progress.data == "complete" and not (checkpoint and journal.is_certain and checkpoint.number > progress.checkpoint):
+    if progress.data == "complete" and not (
+        checkpoint and journal.is_certain and checkpoint.number > progress.checkpoint
+    ):
         return None, ""  # the store was closed, so the journal does not matter
     if not journal.is_certain:
         return None, f"a header of {name} fails its checksum"
     if checkpoint is None:
-        return None, f"{name} is missing or empty, and the store was not closed" if progress.data == "open" else ""
+        return (
+            None,
+            f"{name} is missing or empty, and the store was not closed"
+            if progress.data == "open"
+            else "",
+        )
     is_other = checkpoint.number == progress.checkpoint and checkpoint.journal != progress.journal
     if checkpoint.number < progress.checkpoint or is_other:
         return None, f"{name} is an older copy, or belongs to another directory"
@@ -148,7 +183,12 @@ def _describe(found: Examination, problem: str, last: int, later: list[Record]) 
     """Add the findings. `last` is the last commit that is known, and `later` are the remains of the lost ones."""
     first = found.last_commit + 1
     lost = f"the commits {first} to {last} are lost" if last > first else f"commit {first} is lost"
-    found.findings.append(Finding("loss", f"{problem}: {lost if last >= first else f'commits from {first} on may be lost'}"))
+    found.findings.append(
+        Finding(
+            "loss",
+            f"{problem}: {lost if last >= first else f'commits from {first} on may be lost'}",
+        )
+    )
     first_ids: dict[int, int] = {}
     addresses: dict[int, bytes] = {}
     for record in later:
@@ -165,6 +205,15 @@ def _describe(found: Examination, problem: str, last: int, later: list[Record]) 
                     first_ids[mailbox] = min(msg_id, first_ids.get(mailbox, msg_id))
     for mailbox, last_id in found.last_ids.items():
         first_id = first_ids.get(mailbox, last_id + 1)
-        detail = f"the messages {first_id} to {last_id}" if first_id < last_id else f"message {last_id}"
+        detail = (
+            f"the messages {first_id} to {last_id}" if first_id < last_id else f"message {last_id}"
+        )
         address = addresses[mailbox].decode("utf-8", "replace")
-        found.findings.append(Finding("loss", detail if first_id <= last_id else "changes", mailbox=mailbox, address=address))
+        found.findings.append(
+            Finding(
+                "loss",
+                detail if first_id <= last_id else "changes",
+                mailbox=mailbox,
+                address=address,
+            )
+        )

@@ -72,7 +72,9 @@ class MemoryStore:
         with self._lock:
             return [self._tables[table].get(key) for table, key in keys]
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         rows: list[Row] = []
         size = 0
         with self._lock:
@@ -89,7 +91,11 @@ class MemoryStore:
 
     def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
         with self._lock:
-            return list(islice(self._tables[table].irange(start, stop, inclusive=(True, False)), max(limit, 0)))
+            return list(
+                islice(
+                    self._tables[table].irange(start, stop, inclusive=(True, False)), max(limit, 0)
+                )
+            )
 
     def last(self, table: Table, start: bytes, stop: bytes) -> Row | None:
         with self._lock:
@@ -136,7 +142,9 @@ class MemoryStore:
             content, position = self._tables[table], ID_POSITIONS.get(Table(table))
             for key, value in changes.items():
                 if position is not None:
-                    payer = new_payer = charges.get(key[position : position + _ID_BYTES]) or nobody[key[:2]]
+                    payer = new_payer = (
+                        charges.get(key[position : position + _ID_BYTES]) or nobody[key[:2]]
+                    )
                 elif table == Table.MAILBOX:
                     payer = charges.get(key) or nobody[key[:2]]
                     new_payer = self._new_charges.get(key, payer)
@@ -151,7 +159,9 @@ class MemoryStore:
 
     def _pay(self, growth: dict[_Charge, int], batch: Batch) -> None:
         """The batch is stored: count its bytes."""
-        for key, value in batch.tables[Table.MAILBOX].items() if Table.MAILBOX in batch.tables else ():
+        for key, value in (
+            batch.tables[Table.MAILBOX].items() if Table.MAILBOX in batch.tables else ()
+        ):
             payer = self._new_charges.pop(key, None)
             if value is None:
                 self._charges.pop(key, None)
@@ -167,7 +177,9 @@ class MemoryStore:
         total = int(self._budget.shares.limit)
         free = max(total - self._budget.shares.used, 0)
         reserve = total // 20
-        return StoreStat(self._used, self._used, free, total, writable=free > reserve, reserve_bytes=reserve)
+        return StoreStat(
+            self._used, self._used, free, total, writable=free > reserve, reserve_bytes=reserve
+        )
 
     def drop(self, shard: range) -> None:
         """Delete all rows of these slots, much faster than a commit does."""
@@ -176,7 +188,11 @@ class MemoryStore:
             if not any(start <= slot < stop for slot in self._nobody):
                 return  # a slot with mailboxes also has a row that counts them
             for table, content in enumerate(self._tables):
-                first, last = (sequence_key(shard.start), sequence_key(shard.stop)) if table == Table.META else (start, stop)
+                first, last = (
+                    (sequence_key(shard.start), sequence_key(shard.stop))
+                    if table == Table.META
+                    else (start, stop)
+                )
                 del content.keys()[content.bisect_left(first) : content.bisect_left(last)]
             for charges in (self._nobody, self._charges, self._new_charges):
                 self._refund([charges.pop(key) for key in list(charges) if start <= key < stop])

@@ -85,7 +85,10 @@ decode_upload: Final = msgspec.msgpack.Decoder(UploadLink).decode
 
 def object_digest(address: bytes, object_id: bytes) -> bytes:
     """What names an object in keys. It begins with the slot that a broker outside a cluster uses, as in the id of a mailbox."""
-    return slot_of(address).to_bytes(2) + blake2b(b"%b %b" % (address, object_id), digest_size=16).digest()
+    return (
+        slot_of(address).to_bytes(2)
+        + blake2b(b"%b %b" % (address, object_id), digest_size=16).digest()
+    )
 
 
 def _scope(slot: int | None, digest: bytes) -> int:
@@ -114,7 +117,9 @@ def link_key(mailbox: int, kind: int, owner: bytes) -> bytes:
 
 def message_link_key(mailbox: int, msg_id: int) -> bytes:
     """`link_key` for a message. The `msg_id` of a delayed message is its negative delay id."""
-    return link_key(mailbox, ObjectRow.MESSAGE if msg_id > 0 else ObjectRow.DELAYED, pack_u64(abs(msg_id)))
+    return link_key(
+        mailbox, ObjectRow.MESSAGE if msg_id > 0 else ObjectRow.DELAYED, pack_u64(abs(msg_id))
+    )
 
 
 def step_link_key(step_key: bytes) -> bytes:

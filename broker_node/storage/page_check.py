@@ -28,7 +28,9 @@ def check_pages(directory: Path, limit_s: float) -> bool:
 
     path, end_s = directory / DATA_FILE, time.monotonic() + limit_s
     with closing(PageReader(path, check_file(path))) as reader:
-        for name, tree in sorted(reader.tables(on_bad_page).items(), key=lambda table: table[1].entries):
+        for name, tree in sorted(
+            reader.tables(on_bad_page).items(), key=lambda table: table[1].entries
+        ):
             rows = 0
             for count in reader.row_counts(tree, on_bad_page):
                 rows += count

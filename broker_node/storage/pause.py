@@ -67,7 +67,11 @@ class Pauses:
     """The side of the broker."""
 
     def __init__(
-        self, store: LmdbStore, commit: GroupCommit, clock: Clock, call_later: Callable[[float, Callable[[], None]], object]
+        self,
+        store: LmdbStore,
+        commit: GroupCommit,
+        clock: Clock,
+        call_later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._store = store
         self._commit = commit
@@ -114,7 +118,10 @@ class Pauses:
         os.close(self._fd)
         self._fd = None
         self._commit.resume()
-        log.info("commits have paused for %.0f ms for a backup", 1000 * (self._clock.monotonic_s() - self._begun_s))
+        log.info(
+            "commits have paused for %.0f ms for a backup",
+            1000 * (self._clock.monotonic_s() - self._begun_s),
+        )
 
     def _reply(self, state: bytes) -> None:
         assert self._fd is not None, "only a request gets a reply"

@@ -34,7 +34,9 @@ class WithoutPurged:
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self._store.get(table, key) if self._start(table, key) == key else None
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         return self._store.scan(table, self._start(table, start), stop, limit, bytes_max)
 
     def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:

@@ -38,7 +38,9 @@ def split_receipts(directory: Path, target: Path) -> None:
     data = path.read_bytes() if path.exists() else b""
     by_slot: dict[int, list[bytes]] = {}
     for start in range(0, len(data) - len(data) % _RECORD_BYTES, _RECORD_BYTES):
-        by_slot.setdefault(int.from_bytes(data[start : start + 2]), []).append(data[start : start + _RECORD_BYTES])
+        by_slot.setdefault(int.from_bytes(data[start : start + 2]), []).append(
+            data[start : start + _RECORD_BYTES]
+        )
     for slot, receipts in by_slot.items():
         (target / (RECEIPTS_FILE % f"-{slot}")).write_bytes(b"".join(receipts))
 
@@ -62,7 +64,11 @@ class PushReceipts:
     def __init__(self, store: Store, slot: int | None) -> None:
         """The file is in the directory of `store`. A store in memory needs no receipts."""
         directory: Path | None = getattr(store, "directory", None)
-        self._path = None if directory is None else directory / (RECEIPTS_FILE % ("" if slot is None else f"-{slot}"))
+        self._path = (
+            None
+            if directory is None
+            else directory / (RECEIPTS_FILE % ("" if slot is None else f"-{slot}"))
+        )
         self._fd = -1
         self._offset = 0  # of the next receipt
         self._uncommitted = 0  # changes whose commit will replace receipts
@@ -90,7 +96,9 @@ class PushReceipts:
             log.warning("%s cannot be read: %s", self._path, failure)
             return []
         self._offset = len(data) - len(data) % _RECORD_BYTES
-        records = (data[start : start + _RECORD_BYTES] for start in range(0, self._offset, _RECORD_BYTES))
+        records = (
+            data[start : start + _RECORD_BYTES] for start in range(0, self._offset, _RECORD_BYTES)
+        )
         return [
             Receipt._make(_RECEIPT.unpack_from(record))
             for record in records

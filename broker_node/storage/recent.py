@@ -23,19 +23,30 @@ class RecentChanges(Batch):
         # in order; sorting them for each read would take long
         self._keys: dict[Table, list[bytes]] = {}
 
-    def merge(self, table: Table, stored: Iterator[Row], start: bytes, stop: bytes) -> Iterator[Row]:
+    def merge(
+        self, table: Table, stored: Iterator[Row], start: bytes, stop: bytes
+    ) -> Iterator[Row]:
         """The rows from LMDB with the changes to keys in start <= key < stop. `stored` is in key order, and so is the result."""
         if table not in self.tables:
             return stored
         keys, places = self._keys_between(table, start, stop)
-        return _merge(stored, self.tables[table], map(keys.__getitem__, places)) if places else stored
+        return (
+            _merge(stored, self.tables[table], map(keys.__getitem__, places)) if places else stored
+        )
 
     def last(self, table: Table, stored: Iterator[Row], start: bytes, stop: bytes) -> Row | None:
         """The row with the greatest key. `stored` begins with the greatest one."""
         changes = self.tables.get(table, {})
         row = next((row for row in stored if row[0] not in changes), None)
         keys, places = self._keys_between(table, start, stop)
-        new = next(((keys[place], value) for place in reversed(places) if (value := changes[keys[place]]) is not None), None)
+        new = next(
+            (
+                (keys[place], value)
+                for place in reversed(places)
+                if (value := changes[keys[place]]) is not None
+            ),
+            None,
+        )
         return max((each for each in (row, new) if each is not None), default=None)
 
     def _keys_between(self, table: Table, start: bytes, stop: bytes) -> tuple[list[bytes], range]:

@@ -38,7 +38,10 @@ def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:
     if checksum != crc32(payload, crc32(key)):
         raise error("DATA_DAMAGED", reason=f"record {label(key)} fails its checksum")
     if stored_version != version:
-        raise error("DATA_DAMAGED", reason=f"record {label(key)} has version {stored_version}, this release reads {version}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"record {label(key)} has version {stored_version}, this release reads {version}",
+        )
     return payload
 
 
@@ -50,7 +53,9 @@ def label(key: bytes) -> str:
 def pack_message(key: bytes, message: StoredMessage) -> bytes:
     """The sealed record of `message` under the row key `key`."""
     create_ms, expires_ms, header, mq9_key, tags, reply, payload = message
-    head = MESSAGE.pack(create_ms, expires_ms, min(len(header), LONG_HEADER), len(mq9_key), len(tags), len(reply))
+    head = MESSAGE.pack(
+        create_ms, expires_ms, min(len(header), LONG_HEADER), len(mq9_key), len(tags), len(reply)
+    )
     if len(header) >= LONG_HEADER:
         head += _LONG_SIZE.pack(len(header))
     return seal(key, b"".join((head, header, mq9_key, tags, reply, payload)))
@@ -59,7 +64,9 @@ def pack_message(key: bytes, message: StoredMessage) -> bytes:
 def message_size(message: StoredMessage) -> int:
     """The size of the sealed record of `message`, in bytes."""
     size = _SEAL_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))
-    return size if size < LONG_HEADER or len(message.header) < LONG_HEADER else size + _LONG_SIZE.size
+    return (
+        size if size < LONG_HEADER or len(message.header) < LONG_HEADER else size + _LONG_SIZE.size
+    )
 
 
 def _long_header(body: bytes) -> tuple[int, int]:

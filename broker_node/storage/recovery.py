@@ -11,7 +11,13 @@ import lmdb
 from broker_node.storage.directory import LOCK_FILE, CrashMarker, DirectoryLock
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
-from broker_node.storage.journal import JOURNAL_FILE, Record, close_journal, decode_commit, unfinished_checkpoint
+from broker_node.storage.journal import (
+    JOURNAL_FILE,
+    Record,
+    close_journal,
+    decode_commit,
+    unfinished_checkpoint,
+)
 from broker_node.storage.lmdb_tables import (
     existing_tables,
     open_environment,
@@ -87,7 +93,11 @@ def read_commits(directory: Path) -> list[tuple[int, Batch]]:
 
 def add_commits(folder: Path, commits: list[tuple[int, Batch]]) -> None:
     """Add the commits that a copy of the data file lacks. Raises OSError or lmdb.Error."""
-    size = (folder / DATA_FILE).stat().st_size + 16 * sum(batch.bytes_staged for _, batch in commits) + MAP_BYTES_INITIAL
+    size = (
+        (folder / DATA_FILE).stat().st_size
+        + 16 * sum(batch.bytes_staged for _, batch in commits)
+        + MAP_BYTES_INITIAL
+    )
     with open_environment(folder, size, sync=False) as env:
         if not _repeat(env, commits):
             _renumber(env)
@@ -123,8 +133,12 @@ def repeat_commits(directory: Path, records: list[Record]) -> None:
     size = (directory / DATA_FILE).stat().st_size + 16 * journal_bytes + MAP_BYTES_INITIAL
     try:
         with open_environment(directory, size, sync=False) as env, env.begin():  # as in journal.py
-            count = _repeat(env, ((record.number, decode_commit(record.content)) for record in records))
+            count = _repeat(
+                env, ((record.number, decode_commit(record.content)) for record in records)
+            )
             env.sync(force=True)
     except (OSError, lmdb.Error) as failure:
         raise open_failure(failure, directory / DATA_FILE) from failure
-    log.info("repeated %d commits of the journal, because the last process did not close the data", count)
+    log.info(
+        "repeated %d commits of the journal, because the last process did not close the data", count
+    )

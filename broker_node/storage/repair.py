@@ -31,7 +31,13 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.journal import JOURNAL_FILE
-from broker_node.storage.lmdb_tables import existing_tables, open_environment, open_failure, read_commit_row, write_rows
+from broker_node.storage.lmdb_tables import (
+    existing_tables,
+    open_environment,
+    open_failure,
+    read_commit_row,
+    write_rows,
+)
 from broker_node.storage.loss import examine
 from broker_node.storage.receipts import RECEIPTS_FILE
 from broker_node.storage.recovery import repeat_commits
@@ -55,7 +61,9 @@ class Repair(NamedTuple):
     folder: Path | None
 
 
-def accept_loss(directory: Path, id_owners: IdOwners | None, *, tolerated: Container[str] = USABLE) -> Repair:
+def accept_loss(
+    directory: Path, id_owners: IdOwners | None, *, tolerated: Container[str] = USABLE
+) -> Repair:
     """Return to the newest state that the files contain completely.
 
     `id_owners`: this is the only copy of the data, so these mailboxes must skip the ids that may be lost. `tolerated`:
@@ -72,8 +80,15 @@ def accept_loss(directory: Path, id_owners: IdOwners | None, *, tolerated: Conta
         found = examine(directory)
         folder = _new_folder(directory)
         # The newer states in the data file may contain lost messages, and the recovery overwrites them.
-        has_room = shutil.disk_usage(directory).free > (directory / DATA_FILE).stat().st_size + DISK_RESERVE_BYTES
-        _copy(directory, folder, (JOURNAL_FILE, *([DATA_FILE] if has_room and id_owners is not None else [])))
+        has_room = (
+            shutil.disk_usage(directory).free
+            > (directory / DATA_FILE).stat().st_size + DISK_RESERVE_BYTES
+        )
+        _copy(
+            directory,
+            folder,
+            (JOURNAL_FILE, *([DATA_FILE] if has_room and id_owners is not None else [])),
+        )
         if found.checkpoint is not None:
             write_meta_pages(directory / DATA_FILE, found.checkpoint.meta_pages)
             repeat_commits(directory, found.records)
@@ -110,7 +125,9 @@ def _is_tolerable(finding: Finding, tolerated: Container[str]) -> bool:
 @contextmanager
 def _locked(directory: Path) -> Iterator[DirectoryLock]:
     if not any((directory / name).exists() for name in (DATA_FILE, LOCK_FILE)):
-        raise error("STORAGE_FAILED", reason=f"{directory} is not a data directory: it has no {DATA_FILE}")
+        raise error(
+            "STORAGE_FAILED", reason=f"{directory} is not a data directory: it has no {DATA_FILE}"
+        )
     lock = DirectoryLock(directory)
     try:
         yield lock
@@ -169,8 +186,12 @@ def _skip_ids(directory: Path, id_owners: IdOwners, last_ids: Mapping[int, int])
                     # the mailbox is in memory, or it gives out no ids because its row is damaged
                     continue
                 last_id = max(state.last_id, last_ids.get(mailbox, 0)) + LOST_IDS_MAX
-                batch.put(Table.STATE, key, records.pack_state(key, state._replace(last_id=last_id)))
-            write_rows(txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1])
+                batch.put(
+                    Table.STATE, key, records.pack_state(key, state._replace(last_id=last_id))
+                )
+            write_rows(
+                txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1]
+            )
 
 
 def _intact_payloads(rows: lmdb.Cursor[bytes]) -> Iterator[bytes]:

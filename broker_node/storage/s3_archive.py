@@ -59,7 +59,9 @@ class _Client:
         with self._lock:
             if self._client is None:
                 retries = {"total_max_attempts": _ATTEMPTS, "mode": "standard"}
-                self._client = s3.create_client(connect_timeout=self._connect_s, read_timeout=_READ_S, retries=retries)
+                self._client = s3.create_client(
+                    connect_timeout=self._connect_s, read_timeout=_READ_S, retries=retries
+                )
                 self._created_s = self._clock.monotonic_s()
             return self._client
 
@@ -100,10 +102,15 @@ class _Threads:
 class S3Objects:
     """An `ObjectStore` (broker_node/storage/archive.py). All public methods run on the thread of the event loop."""
 
-    def __init__(self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]
+    ) -> None:
         """`url` is `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if boto3 is not installed."""
         if find_spec("boto3") is None:
-            raise error("INVALID_REQUEST", reason=f"--archive needs more packages: `{install_command('s3')}`")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"--archive needs more packages: `{install_command('s3')}`",
+            )
         self.url = url.rstrip("/")
         self.problem = ""  # the last failure; empty while the store works
         self.uploads_waiting = 0
@@ -118,11 +125,16 @@ class S3Objects:
         self._next_refusal_s = 0.0
         self._is_closed = False
         readers, writer = _Client(clock, _READER_CONNECT_S), _Client(clock, _WRITER_CONNECT_S)
-        self._readers = _Threads("mq9-archive-read", ARCHIVE_DOWNLOADS_MAX, partial(self._run, readers))
+        self._readers = _Threads(
+            "mq9-archive-read", ARCHIVE_DOWNLOADS_MAX, partial(self._run, readers)
+        )
         self._writer = _Threads("mq9-archive-write", 1, partial(self._run, writer))
 
     def is_ready(self) -> bool:
-        return self.uploads_waiting < ARCHIVE_UPLOADS_WAITING_MAX and self._clock.monotonic_s() >= self._ready_at_s
+        return (
+            self.uploads_waiting < ARCHIVE_UPLOADS_WAITING_MAX
+            and self._clock.monotonic_s() >= self._ready_at_s
+        )
 
     def read(self, url: str, size: int, done: OnEnd) -> None:
         def on_end(failure: Mq9Error | None, data: bytes) -> None:
@@ -142,7 +154,9 @@ class S3Objects:
             now_s = self._clock.monotonic_s()
             if refused and now_s >= self._next_refusal_s:
                 url, reason = next(iter(refused.items()))
-                log.warning("the archive refuses to delete objects, for example %s: %s", url, reason)
+                log.warning(
+                    "the archive refuses to delete objects, for example %s: %s", url, reason
+                )
                 self._next_refusal_s = now_s + _REFUSALS_S
             done(deleted, set(refused))
 
@@ -196,7 +210,12 @@ class S3Objects:
         self.failures += bool(problem)
         self.problem = problem
         # Clients do not learn the reason: it may contain addresses and names.
-        done(error("UNAVAILABLE", reason="the archive cannot be reached, retry") if problem else None, data)
+        done(
+            error("UNAVAILABLE", reason="the archive cannot be reached, retry")
+            if problem
+            else None,
+            data,
+        )
 
 
 # --- Jobs, which run on the threads -----------------------------------------------------------------------------------
@@ -245,7 +264,11 @@ def _delete(urls: Sequence[str], deleted: set[str], refused: dict[str, str], cli
             client.delete_object(Bucket=bucket, Key=key)
         except client.exceptions.ClientError as failure:
             status = _status(failure)
-            if status >= 500 or status == _TOO_MANY or isinstance(failure, client.exceptions.NoSuchBucket):
+            if (
+                status >= 500
+                or status == _TOO_MANY
+                or isinstance(failure, client.exceptions.NoSuchBucket)
+            ):
                 raise
             if status != 404:  # some stores report an object that does not exist
                 refused[url] = str(failure)

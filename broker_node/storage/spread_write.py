@@ -38,7 +38,9 @@ class SpreadWrite:
         self._result: int | Exception = 0
         copy = Batch()
         copy.add(changes)
-        self._thread = threading.Thread(target=self._run, args=(write, copy), name="mq9-lmdb", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(write, copy), name="mq9-lmdb", daemon=True
+        )
         self._thread.start()
 
     @property
@@ -79,4 +81,6 @@ class SpreadWrite:
             if self._written >= self._allowed:
                 self._changed.notify()
                 if self._written < inf and not self._is_alone:
-                    self._is_alone = not self._changed.wait_for(lambda: self._written < self._allowed, _IDLE_S)
+                    self._is_alone = not self._changed.wait_for(
+                        lambda: self._written < self._allowed, _IDLE_S
+                    )

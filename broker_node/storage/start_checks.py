@@ -45,4 +45,8 @@ def check_small_file(directory: Path) -> None:
     if in_tree and not is_damage_accepted(directory):
         raise error("DATA_DAMAGED", reason=f"{DATA_FILE}: {in_tree[0]}; {advice(directory)}")
     if findings:
-        log.warning("%s has damaged or missing rows, first in table %s: run `mq9 verify`", DATA_FILE, findings[0].table)
+        log.warning(
+            "%s has damaged or missing rows, first in table %s: run `mq9 verify`",
+            DATA_FILE,
+            findings[0].table,
+        )

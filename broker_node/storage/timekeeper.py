@@ -42,7 +42,9 @@ class Jumps(NamedTuple):
 def boot_id() -> bytes:
     """A different id after each start of the machine; zeros if the system has none."""
     try:
-        return UUID(Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()).bytes
+        return UUID(
+            Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        ).bytes
     except (OSError, ValueError):  # not Linux, or a container without /proc
         return bytes(16)
 
@@ -62,13 +64,19 @@ class SavedTime(NamedTuple):
 
 def open_timekeeper(store: Store, clock: Clock, settings: Settings) -> Timekeeper | None:
     """The timekeeper of a broker; None for the clock of a test, which follows no machine."""
-    return Timekeeper(store, clock, is_member=bool(settings.node_id)) if isinstance(clock, SystemClock) else None
+    return (
+        Timekeeper(store, clock, is_member=bool(settings.node_id))
+        if isinstance(clock, SystemClock)
+        else None
+    )
 
 
 class Timekeeper:
     """Sets the clock of a broker when the broker starts, and then watches it. Call `tick` a few times a second."""
 
-    def __init__(self, store: Store, clock: SystemClock, *, is_member: bool, boot: bytes | None = None) -> None:
+    def __init__(
+        self, store: Store, clock: SystemClock, *, is_member: bool, boot: bytes | None = None
+    ) -> None:
         """`is_member`: the broker belongs to a cluster, which tells it the time later. `boot` is for tests."""
         self._clock = clock
         self._boot_id = boot_id() if boot is None else boot
@@ -84,7 +92,10 @@ class Timekeeper:
             try:
                 self._resume(SavedTime(*_ROW.unpack_from(unseal(TIME_KEY, row))))
             except (StorageError, struct.error) as failure:
-                log.warning("the saved time is damaged, and the broker uses the clock of the machine: %s", failure)
+                log.warning(
+                    "the saved time is damaged, and the broker uses the clock of the machine: %s",
+                    failure,
+                )
         # the first time that the cluster tells is no correction
         self._is_new_member = is_member and not self.is_continued
         self._shift_ms = clock.shift_ms  # the last one in the log
@@ -95,7 +106,9 @@ class Timekeeper:
         """Continue the broker time of the process that saved this."""
         clock = self._clock
         if any(self._boot_id) and self._boot_id == saved.boot_id:
-            time_ms = saved.time_ms + max(0, round(clock.since_boot_s() * 1000) - saved.since_boot_ms)
+            time_ms = saved.time_ms + max(
+                0, round(clock.since_boot_s() * 1000) - saved.since_boot_ms
+            )
         else:
             time_ms = max(saved.time_ms, clock.machine_ms() - saved.shift_ms)
             self.doubt_ms = time_ms - saved.time_ms
@@ -117,7 +130,9 @@ class Timekeeper:
 
         A single broker knows no other clock, so the result is 0.
         """
-        return self._clock.machine_ms() - self._clock.real_ms() if self._clock.has_cluster_time else 0
+        return (
+            self._clock.machine_ms() - self._clock.real_ms() if self._clock.has_cluster_time else 0
+        )
 
     @property
     def problem(self) -> str:
@@ -137,16 +152,22 @@ class Timekeeper:
         if abs(changed_ms) > SMALL_MS and not self._is_new_member:
             log.warning(
                 "%s changed by %+.1f s. No message expires because of this. Access tokens are compared with the new time",
-                "the clocks of most machines have" if clock.has_cluster_time else "the clock of this machine has",
+                "the clocks of most machines have"
+                if clock.has_cluster_time
+                else "the clock of this machine has",
                 changed_ms / 1000,
             )
         self._is_new_member = False
         self._warn(now_s)
         if self._must_save():
-            self._saved = SavedTime(clock.wall_ms(), clock.shift_ms, round(clock.since_boot_s() * 1000), self._boot_id)
+            self._saved = SavedTime(
+                clock.wall_ms(), clock.shift_ms, round(clock.since_boot_s() * 1000), self._boot_id
+            )
             batch.put(Table.META, TIME_KEY, seal(TIME_KEY, self._saved.pack()))
         before, self._offsets = self._offsets, self._offsets_ms()
-        return Jumps(*(abs(new - old) > SMALL_MS for new, old in zip(self._offsets, before, strict=True)))
+        return Jumps(
+            *(abs(new - old) > SMALL_MS for new, old in zip(self._offsets, before, strict=True))
+        )
 
     def _offsets_ms(self) -> tuple[float, float]:
         """Broker time and real time, compared with a clock that never jumps."""
@@ -172,5 +193,8 @@ class Timekeeper:
         if saved is None:
             return clock.has_cluster_time or not self._is_member
         passed_ms = clock.since_boot_s() * 1000 - saved.since_boot_ms
-        is_moved = abs(saved.time_ms + passed_ms - clock.wall_ms()) > _MOVED_MS or saved.shift_ms != clock.shift_ms
+        is_moved = (
+            abs(saved.time_ms + passed_ms - clock.wall_ms()) > _MOVED_MS
+            or saved.shift_ms != clock.shift_ms
+        )
         return is_moved or passed_ms >= SAVE_S * 1000

@@ -50,7 +50,11 @@ class Report:
     def summary(self) -> str:
         """The result in one line."""
         if self.ok:
-            later = f"; the next start adds the journal (commits: {self.commits})" if self.commits else ""
+            later = (
+                f"; the next start adds the journal (commits: {self.commits})"
+                if self.commits
+                else ""
+            )
             return f"{sum(self.rows.values())} rows of {self.mailboxes} mailboxes are intact{later}"
         more = len(self.findings) - 1 + self.findings_dropped
         return f"{self.findings[0]}" + (f" (and {more} more)" if more else "")
@@ -61,7 +65,10 @@ class Report:
         if self.findings_dropped:
             lines.append(f"and {self.findings_dropped} more findings")
         count = len(self.findings) + self.findings_dropped
-        return [*lines, self.summary() if self.ok else f"{count} findings: {self.directory} is damaged"]
+        return [
+            *lines,
+            self.summary() if self.ok else f"{count} findings: {self.directory} is damaged",
+        ]
 
 
 def verify_directory(directory: Path | str, *, locked: bool = False) -> Report:
@@ -72,7 +79,9 @@ def verify_directory(directory: Path | str, *, locked: bool = False) -> Report:
     """
     path = Path(directory).absolute()
     if not (path / DATA_FILE).is_file() and not (path.is_dir() and read_progress(path).txn):
-        raise error("STORAGE_FAILED", reason=f"{path} is not a data directory: it has no {DATA_FILE}")
+        raise error(
+            "STORAGE_FAILED", reason=f"{path} is not a data directory: it has no {DATA_FILE}"
+        )
     with contextlib.nullcontext() if locked else locked_for_reading(path):
         return _run_child(path)
 
@@ -84,13 +93,21 @@ def _run_child(path: Path) -> Report:
     decoder = msgspec.json.Decoder(Finding | Done)
     done = False
     with subprocess.Popen(  # noqa: S603 - this interpreter, this package, one path as an argument of its own
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": search_path}
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": search_path},
     ) as child:
         assert child.stdout is not None
         for line in child.stdout:
             item = decoder.decode(line)
             if isinstance(item, Done):
-                report.rows, report.mailboxes, report.commits, done = item.rows, item.mailboxes, item.commits, True
+                report.rows, report.mailboxes, report.commits, done = (
+                    item.rows,
+                    item.mailboxes,
+                    item.commits,
+                    True,
+                )
             elif len(report.findings) < FINDINGS_MAX:
                 report.findings.append(item)
             else:
@@ -98,7 +115,11 @@ def _run_child(path: Path) -> Report:
     if report.findings and report.findings[-1].kind == "format":
         raise from_reply("STORAGE_FAILED", report.findings[-1].detail)
     if not done or child.returncode:
-        report.findings.append(Finding("process", f"the process reading {path / DATA_FILE} {_ending(child.returncode)}"))
+        report.findings.append(
+            Finding(
+                "process", f"the process reading {path / DATA_FILE} {_ending(child.returncode)}"
+            )
+        )
     return report
 
 

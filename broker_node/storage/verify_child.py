@@ -92,7 +92,9 @@ class _Checker:
         for finding in found.findings[:1]:
             self._report(finding)
         reader = PageReader(self._path, meta)
-        trees = reader.tables(lambda page: self._report(Finding("page", f"page {page.page} (tables): {page.reason}")))
+        trees = reader.tables(
+            lambda page: self._report(Finding("page", f"page {page.page} (tables): {page.reason}"))
+        )
         self._txn = meta.txnid
         for table in Table:
             tree = trees.get(table.name.encode())
@@ -100,7 +102,9 @@ class _Checker:
                 self._check_table(table, reader, tree)
             elif table < self._format.tables:
                 # a directory of an older release lacks the later tables
-                self._report(Finding("file", f"{DATA_FILE} has no table {table.name}", table=table.name))
+                self._report(
+                    Finding("file", f"{DATA_FILE} has no table {table.name}", table=table.name)
+                )
             check_format(self._format, DATA_FILE)  # META, the first table, contains the format
         self._check_counts()
         reader.close()
@@ -129,7 +133,13 @@ class _Checker:
         for problem in problems[:_STRUCTURE_MAX]:
             self._report(Finding("structure", problem))
         if len(problems) > _STRUCTURE_MAX:
-            self._report(Finding("structure", f"and {len(problems) - _STRUCTURE_MAX} more", count=len(problems) - _STRUCTURE_MAX))
+            self._report(
+                Finding(
+                    "structure",
+                    f"and {len(problems) - _STRUCTURE_MAX} more",
+                    count=len(problems) - _STRUCTURE_MAX,
+                )
+            )
 
     # --- Tables -------------------------------------------------------------------------------------------------
 
@@ -160,7 +170,12 @@ class _Checker:
             missing = tree.entries - count
             word = "missing" if missing > 0 else "too many"
             self._report(
-                Finding("count", f"{abs(missing)} of {tree.entries} rows are {word}", table=table.name, count=abs(missing))
+                Finding(
+                    "count",
+                    f"{abs(missing)} of {tree.entries} rows are {word}",
+                    table=table.name,
+                    count=abs(missing),
+                )
             )
 
     def _on_damaged_record(self, table: Table, key: bytes, failure: Exception) -> None:
@@ -175,8 +190,14 @@ class _Checker:
             return
         self._flush()
         where = describe_key(table, key)
-        detail = failure.text.removeprefix("damaged data: ") if isinstance(failure, Mq9Error) else str(failure)
-        self._damaged = Finding("record", detail, table=table.name, mailbox=mailbox, first=where, last=where)
+        detail = (
+            failure.text.removeprefix("damaged data: ")
+            if isinstance(failure, Mq9Error)
+            else str(failure)
+        )
+        self._damaged = Finding(
+            "record", detail, table=table.name, mailbox=mailbox, first=where, last=where
+        )
 
     def _flush(self) -> None:
         if self._damaged is not None:
@@ -195,7 +216,12 @@ class _Checker:
         elif key == COMMIT_KEY:
             number, _ = read_commit_row(value)
             if number != self._txn:
-                self._report(Finding("file", f"{DATA_FILE} names transaction {self._txn} but holds transaction {number}"))
+                self._report(
+                    Finding(
+                        "file",
+                        f"{DATA_FILE} names transaction {self._txn} but holds transaction {number}",
+                    )
+                )
 
     def _on_state(self, key: bytes, value: bytes) -> None:
         self._states[layout.unpack_u64(key)] = records.unpack_state(key, value)
@@ -207,7 +233,9 @@ class _Checker:
         self._counts.setdefault(mailbox, [0] * (layout.TIERS + 1))[tier] += 1
 
     def _on_delayed(self, key: bytes, value: bytes) -> None:
-        self._counts.setdefault(layout.unpack_delayed_key(key)[0], [0] * (layout.TIERS + 1))[layout.TIERS] += 1
+        self._counts.setdefault(layout.unpack_delayed_key(key)[0], [0] * (layout.TIERS + 1))[
+            layout.TIERS
+        ] += 1
 
     def _on_trash(self, key: bytes, value: bytes) -> None:
         self._trash.add(layout.unpack_u64(key))
@@ -250,33 +278,63 @@ class _Checker:
         for key in self._contents:
             where = describe_key(Table.ARCHIVE, key)
             mailbox = mailbox_of(Table.ARCHIVE, key)
-            self._report(Finding("record", "the content is missing", table=Table.ARCHIVE.name, mailbox=mailbox, first=where))
+            self._report(
+                Finding(
+                    "record",
+                    "the content is missing",
+                    table=Table.ARCHIVE.name,
+                    mailbox=mailbox,
+                    first=where,
+                )
+            )
         for start, missing in self._parts.items():
             if missing:
                 detail = f"{missing} parts of an object are missing"
-                finding = Finding("count", detail, Table.OBJECT.name, mailbox_of(Table.OBJECT, start), count=missing)
+                finding = Finding(
+                    "count",
+                    detail,
+                    Table.OBJECT.name,
+                    mailbox_of(Table.OBJECT, start),
+                    count=missing,
+                )
                 self._add_address(finding)
                 self._report(finding)
         for mailbox, state in self._states.items():
             counts = self._counts.pop(mailbox, [0] * (layout.TIERS + 1))
-            for tier, (count, expected) in enumerate(zip(counts, (*state.counts, state.delayed), strict=True)):
+            for tier, (count, expected) in enumerate(
+                zip(counts, (*state.counts, state.delayed), strict=True)
+            ):
                 if count != expected:
                     self._report_count(mailbox, tier, count, expected)
             for count in set(self._indexed.get(mailbox, ())) - {sum(state.counts)}:
-                finding = Finding("count", f"the index has {count} messages of {sum(state.counts)}", Table.SUBJECT.name, mailbox)
+                finding = Finding(
+                    "count",
+                    f"the index has {count} messages of {sum(state.counts)}",
+                    Table.SUBJECT.name,
+                    mailbox,
+                )
                 self._add_address(finding)
                 self._report(finding)
         if self._is_state_damaged:
             return
         for mailbox, counts in self._counts.items():
             if mailbox not in self._trash:
-                self._report(Finding("count", "messages of a mailbox that has no STATE row", mailbox=mailbox, count=sum(counts)))
+                self._report(
+                    Finding(
+                        "count",
+                        "messages of a mailbox that has no STATE row",
+                        mailbox=mailbox,
+                        count=sum(counts),
+                    )
+                )
 
     def _report_count(self, mailbox: int, tier: int, count: int, expected: int) -> None:
         table = Table.DELAYED if tier == layout.TIERS else Table.MESSAGE
         kind = "delayed messages" if table == Table.DELAYED else f"messages of tier {tier}"
         detail = f"{count} {kind} of {expected}"
-        finding = Finding("count", detail, table=table.name, mailbox=mailbox, count=abs(expected - count))
+        finding = Finding(
+            "count", detail, table=table.name, mailbox=mailbox, count=abs(expected - count)
+        )
         self._add_address(finding)
         self._report(finding)
 
@@ -292,7 +350,14 @@ def _bad_page(table: Table, page: BadPage) -> Finding:
     mailbox = mailbox_of(table, page.low) if page.low else None
     if page.high is None or mailbox_of(table, page.high) != mailbox:
         mailbox = None  # the page contained rows of several mailboxes
-    return Finding("page", f"page {page.page}: {page.reason}", table=table.name, mailbox=mailbox, first=first, last=last)
+    return Finding(
+        "page",
+        f"page {page.page}: {page.reason}",
+        table=table.name,
+        mailbox=mailbox,
+        first=first,
+        last=last,
+    )
 
 
 def check_directory(directory: Path, report: Report) -> Done:

@@ -65,7 +65,12 @@ class DirectorySubscriber:
         return self.is_complete and not self.unlisted
 
     def send_event(self, mailbox: dict[str, Any], event: str) -> None:
-        body = {"event": event, "mail_id": mailbox["mail_address"], "desc": mailbox["desc"], "ttl": mailbox["ttl"]}
+        body = {
+            "event": event,
+            "mail_id": mailbox["mail_address"],
+            "desc": mailbox["desc"],
+            "ttl": mailbox["ttl"],
+        }
         self.client.receive(self.sub, PUBLIC_LIST, b"", b"", msgspec.json.encode(body))
 
 
@@ -73,7 +78,9 @@ class DirectorySubscriber:
 class PublicDirectory:
     """The subscribers of the public directory on one broker."""
 
-    def __init__(self, list_public: Callable[[Page, Listed], None], *, may_miss_events: bool) -> None:
+    def __init__(
+        self, list_public: Callable[[Page, Listed], None], *, may_miss_events: bool
+    ) -> None:
         """Without `may_miss_events`, the directory does not have to remember which mailboxes it announced."""
         self.list_public = list_public
         self.may_miss_events = may_miss_events
@@ -83,7 +90,9 @@ class PublicDirectory:
 
     def subscribe(self, client: Client, sub: Subscription) -> None:
         """Start to send the list to a new subscriber."""
-        self.subscribers[sub] = subscriber = DirectorySubscriber(client, sub, {} if self.may_miss_events else None)
+        self.subscribers[sub] = subscriber = DirectorySubscriber(
+            client, sub, {} if self.may_miss_events else None
+        )
         self._send_pages(subscriber)
 
     def unsubscribe(self, sub: Subscription) -> None:
@@ -136,13 +145,20 @@ class PublicDirectory:
                 continue
             after = subscriber.after
             subscriber.is_page_requested = True
-            self.list_public(Page(after, b"", PAGE, full=False, owner=subscriber.client.id), partial(self._on_page, subscriber))
+            self.list_public(
+                Page(after, b"", PAGE, full=False, owner=subscriber.client.id),
+                partial(self._on_page, subscriber),
+            )
             if subscriber.after == after and not subscriber.is_complete:
                 break  # the page arrives later, or the request has failed
         subscriber.is_sending = False
 
     def _on_page(
-        self, subscriber: DirectorySubscriber, failure: Mq9Error | None, mailboxes: list[dict[str, Any]], next_page: bytes
+        self,
+        subscriber: DirectorySubscriber,
+        failure: Mq9Error | None,
+        mailboxes: list[dict[str, Any]],
+        next_page: bytes,
     ) -> None:
         subscriber.is_page_requested = False
         if failure is not None:
@@ -166,7 +182,9 @@ class PublicDirectory:
 
     # --- Announced mailboxes --------------------------------------------------------------------------------------
 
-    def _on_listed(self, subscriber: DirectorySubscriber, mailbox: dict[str, Any], *, is_event: bool = True) -> None:
+    def _on_listed(
+        self, subscriber: DirectorySubscriber, mailbox: dict[str, Any], *, is_event: bool = True
+    ) -> None:
         """A mailbox was created (`is_event`), or a page contains it."""
         assert subscriber.announced is not None
         name, desc, ttl = mailbox["mail_address"], mailbox["desc"], mailbox["ttl"]
@@ -179,7 +197,9 @@ class PublicDirectory:
                 subscriber.announced[name] = known._replace(generation=subscriber.generation)
                 return
             # The known mailbox has expired, and another one was created with its address.
-            subscriber.send_event({"mail_address": name, "desc": known.desc, "ttl": known.ttl}, "expired")
+            subscriber.send_event(
+                {"mail_address": name, "desc": known.desc, "ttl": known.ttl}, "expired"
+            )
         subscriber.send_event(mailbox, "created")
         self._remember(subscriber, name, _Announced(sys.intern(desc), ttl, subscriber.generation))
 
@@ -191,7 +211,9 @@ class PublicDirectory:
         if known is not None and not known.is_expired:
             subscriber.send_event(mailbox, "expired")
         if not subscriber.is_complete:
-            self._remember(subscriber, name, _Announced("", 0, subscriber.generation, is_expired=True))
+            self._remember(
+                subscriber, name, _Announced("", 0, subscriber.generation, is_expired=True)
+            )
         elif known is not None:
             self._drop(subscriber, name)
 
@@ -200,11 +222,15 @@ class PublicDirectory:
         names, subscriber.unlisted = subscriber.unlisted[:PAGE], subscriber.unlisted[PAGE:]
         for name in names:
             known = subscriber.announced.get(name) if subscriber.announced is not None else None
-            if known is None or (known.generation == subscriber.generation and not known.is_expired):
+            if known is None or (
+                known.generation == subscriber.generation and not known.is_expired
+            ):
                 continue  # an event arrived in the meantime
             self._drop(subscriber, name)
             if not known.is_expired:
-                subscriber.send_event({"mail_address": name, "desc": known.desc, "ttl": known.ttl}, "expired")
+                subscriber.send_event(
+                    {"mail_address": name, "desc": known.desc, "ttl": known.ttl}, "expired"
+                )
 
     def _remember(self, subscriber: DirectorySubscriber, name: str, announced: _Announced) -> None:
         assert subscriber.announced is not None

@@ -135,7 +135,9 @@ class PushDispatcher:
         self._paused: dict[Mailbox, None] | None = None
         self._next_pause_s = 0.0
         durable = mailboxes.durable
-        self.receipts = {slot: PushReceipts(durable.store, slot) for slot in durable.shard or (None,)}
+        self.receipts = {
+            slot: PushReceipts(durable.store, slot) for slot in durable.shard or (None,)
+        }
         self._recover()
 
     def _recover(self) -> None:
@@ -219,7 +221,10 @@ class PushDispatcher:
     def has_unflushed_messages(self, client: Client) -> bool:
         """Whether the socket has not accepted some messages. If it closes, other clients get them."""
         offset = client.flushed_offset()
-        return any(push.unflushed and push.unflushed[-1][0] > offset for push in self.by_client.get(client.id, ()))
+        return any(
+            push.unflushed and push.unflushed[-1][0] > offset
+            for push in self.by_client.get(client.id, ())
+        )
 
     def has_member(self, mailbox: Mailbox, group: str) -> bool:
         """Whether a client subscribes to the mailbox with this queue name."""
@@ -295,7 +300,9 @@ class PushDispatcher:
         for tier in range(TIERS):
             if not push.tiers >> tier & 1:
                 continue
-            for msg_id, _, message, size in self.fetcher.reader.tier(mailbox, tier, push.after[tier]):
+            for msg_id, _, message, size in self.fetcher.reader.tier(
+                mailbox, tier, push.after[tier]
+            ):
                 if isinstance(message, NotLoaded):
                     raise message
                 push.after[tier] = msg_id
@@ -310,15 +317,23 @@ class PushDispatcher:
                     self.fetcher.wake(mailbox)
                     return
 
-    def _claim_for_group(self, mailbox: Mailbox, name: str, members: list[PushSubscription]) -> None:
+    def _claim_for_group(
+        self, mailbox: Mailbox, name: str, members: list[PushSubscription]
+    ) -> None:
         group = self.groups.find(mailbox, name)
         if group is None:
-            self._create_group(mailbox, FetchParams(members[0].client.id, name, account=members[0].client.account.name))
+            self._create_group(
+                mailbox,
+                FetchParams(members[0].client.id, name, account=members[0].client.account.name),
+            )
             return
         if not group.is_start_durable:
             return
         # The subscription that was served least recently comes first.
-        ready = sorted((push for push in members if push.client.is_ready() and push.may_receive()), key=_last_served)
+        ready = sorted(
+            (push for push in members if push.client.is_ready() and push.may_receive()),
+            key=_last_served,
+        )
         claims: dict[PushSubscription, Claim] = {}
         # Each subscription first gets one message, so that all share a few messages. Then the share doubles,
         # so that a run can claim many messages.
@@ -333,7 +348,12 @@ class PushDispatcher:
             self.fetcher.wake(mailbox)
 
     def _claim(
-        self, mailbox: Mailbox, group: Group, push: PushSubscription, share: int, claims: dict[PushSubscription, Claim]
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        push: PushSubscription,
+        share: int,
+        claims: dict[PushSubscription, Claim],
     ) -> bool:
         """Claim the next `share` messages. False: there are none, or the window is full."""
         budget = PUSH_WINDOW_BYTES - push.claimed_bytes
@@ -404,7 +424,9 @@ class PushDispatcher:
         self._release_window(claim)
         if not mailbox.has_group(group):
             return []  # the group that replaced this one offers the messages again
-        for index, (item, delivery) in enumerate(zip(claim.messages, claim.deliveries, strict=True)):
+        for index, (item, delivery) in enumerate(
+            zip(claim.messages, claim.deliveries, strict=True)
+        ):
             if push.is_closed:
                 self._return(mailbox, group, claim.deliveries[index:])
                 break
@@ -441,7 +463,9 @@ class PushDispatcher:
     def _schedule_retry(self, mailbox: Mailbox) -> None:
         """A commit failed. Retry after a pause, because a full disk would reject an immediate retry too."""
         if not self.is_closed:
-            self.mailboxes.timers.at(self.mailboxes.clock.monotonic_s() + PUSH_RETRY_S, self.fetcher.wake, mailbox)
+            self.mailboxes.timers.at(
+                self.mailboxes.clock.monotonic_s() + PUSH_RETRY_S, self.fetcher.wake, mailbox
+            )
 
     # --- Acknowledging --------------------------------------------------------------------------------------------
 
@@ -469,9 +493,15 @@ class PushDispatcher:
         """The note that the messages are flushed. Empty for a mailbox in memory: it needs none."""
         deliveries.sort(key=_position)
         is_durable = mailbox.backend is self.mailboxes.durable
-        return PushReceipts.prepare(mailbox.id, group.group_id, ranges_of(deliveries)) if is_durable else b""
+        return (
+            PushReceipts.prepare(mailbox.id, group.group_id, ranges_of(deliveries))
+            if is_durable
+            else b""
+        )
 
-    def _pop_flushed(self, mailbox: Mailbox, group: Group, push: PushSubscription) -> list[Delivery]:
+    def _pop_flushed(
+        self, mailbox: Mailbox, group: Group, push: PushSubscription
+    ) -> list[Delivery]:
         """Remove the messages from `unflushed` that the socket has accepted, and note their receipt."""
         offset = push.client.flushed_offset()
         deliveries: list[Delivery] = []
@@ -507,7 +537,14 @@ class PushDispatcher:
             self.groups.stage_changes(mailbox, group, group.ack(flushed))
             self._commit(mailbox)
 
-    def _return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], *, is_known_undelivered: bool = True) -> None:
+    def _return(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: list[Delivery],
+        *,
+        is_known_undelivered: bool = True,
+    ) -> None:
         """Return claimed messages to their group, and store whether a client may have received them."""
         claimed = group.still_claimed(deliveries)
         if claimed and not self.is_store_closed and mailbox.has_group(group):

@@ -50,18 +50,26 @@ def split_address(mailboxes: Mailboxes, client: Client, tail: bytes) -> tuple[by
     return address, word
 
 
-def _may_use(mailboxes: Mailboxes, client: Client, permission: str, tail: bytes, *, is_owner: bool = False) -> bool:
+def _may_use(
+    mailboxes: Mailboxes, client: Client, permission: str, tail: bytes, *, is_owner: bool = False
+) -> bool:
     """Whether this client may use the mailbox `tail`, whose name ends with the name of a priority.
 
     The command was permitted for the address before the priority, which belongs to another mailbox. In a cluster, this address
     also selects the slot, so the last token always is the priority.
     """
     is_single = mailboxes.durable.shard is None
-    return is_single and (client.access is None or client.access.decide(permission, tail, is_owner=is_owner).is_permitted)
+    return is_single and (
+        client.access is None
+        or client.access.decide(permission, tail, is_owner=is_owner).is_permitted
+    )
 
 
 def new_push_subscription(
-    mailboxes: Mailboxes, client: Client, sub: Subscription, on_message: Callable[[Mailbox, Fetched], None] | None = None
+    mailboxes: Mailboxes,
+    client: Client,
+    sub: Subscription,
+    on_message: Callable[[Mailbox, Fetched], None] | None = None,
 ) -> PushSubscription:
     """The `PushSubscription` of a NATS subscription. `on_message` is called before each delivery."""
     tail, token = split_token(sub.subject[len(PUSH_PREFIX) :])
@@ -72,12 +80,17 @@ def new_push_subscription(
     elif (
         address
         and word in WORDS
-        and not (mailboxes.lookup(tail) is not None and _may_use(mailboxes, client, "receive", tail, is_owner=bool(token)))
+        and not (
+            mailboxes.lookup(tail) is not None
+            and _may_use(mailboxes, client, "receive", tail, is_owner=bool(token))
+        )
     ):
         tiers = _TIERS_OF_WORD[word]
     else:
         may_receive = (
-            partial(_may_use, mailboxes, client, "receive", tail, is_owner=bool(token)) if address and word in WORDS else _always
+            partial(_may_use, mailboxes, client, "receive", tail, is_owner=bool(token))
+            if address and word in WORDS
+            else _always
         )
         address = tail
     # the client expects what it subscribed to
@@ -101,7 +114,9 @@ def new_push_subscription(
         client.receive(sub, subject, b"", header, message.payload)
 
     queue = sub.queue.decode("utf-8", "replace")
-    return PushSubscription(client, (address, hash_token(token)), tiers, queue, deliver, may_receive)
+    return PushSubscription(
+        client, (address, hash_token(token)), tiers, queue, deliver, may_receive
+    )
 
 
 def _always() -> bool:

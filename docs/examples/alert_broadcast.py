@@ -36,7 +36,9 @@ async def connect(url: str) -> Nats:
         failures.append(failure)
 
     try:
-        return await nats.connect(url, max_reconnect_attempts=1, reconnect_time_wait=0.1, error_cb=on_error)
+        return await nats.connect(
+            url, max_reconnect_attempts=1, reconnect_time_wait=0.1, error_cb=on_error
+        )
     except nats.errors.NoServersError:
         raise ConnectionError(f"cannot connect to {url}: {failures[-1]}") from None
 
@@ -87,7 +89,9 @@ async def main(url: str = URL) -> None:
         await monitor(connection, name)
         for priority, text in ALERTS:
             # This is a request, so the broker replies when the alert is on disk.
-            await connection.request(f"$mq9.AI.MAILBOX.MSG.{name}.{priority}", text.encode(), timeout=5)
+            await connection.request(
+                f"$mq9.AI.MAILBOX.MSG.{name}.{priority}", text.encode(), timeout=5
+            )
     analyst = await receive(url, "analyst", desc, "*", len(ALERTS))
     await connection.close()
     received = f"pager received {len(pager.result())}, logbook {len(logbook.result())}, late analyst {len(analyst)}"

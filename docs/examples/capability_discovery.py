@@ -30,7 +30,10 @@ async def serve(url: str, tag: str, name: str, all_registered: asyncio.Barrier) 
         started.set()
         return f"{name} has finished {page}"
 
-    async with mq9.connect(url) as client, client.agent(f"{name}.{tag}", ABILITIES[name], card={"tags": [tag]}) as me:
+    async with (
+        mq9.connect(url) as client,
+        client.agent(f"{name}.{tag}", ABILITIES[name], card={"tags": [tag]}) as me,
+    ):
         await all_registered.wait()
         async with me.work(work):
             await started.wait()
@@ -55,7 +58,9 @@ async def main(url: str = URL) -> None:
         # a unique tag for the agents of this run
         tag = (await customer.mailbox_create(ttl_s=3600)).send_address
         all_registered = asyncio.Barrier(1 + len(ABILITIES))
-        agents = {name: tasks.create_task(serve(url, tag, name, all_registered)) for name in ABILITIES}
+        agents = {
+            name: tasks.create_task(serve(url, tag, name, all_registered)) for name in ABILITIES
+        }
         await all_registered.wait()
         helpers = []
         for page in ("page 1", "page 2"):

@@ -24,8 +24,18 @@ class CodingAgent:
     """An MCP host: `await agent("find_agents", need="...")` calls a tool of its server."""
 
     def __init__(self, name: str, url: str) -> None:
-        arguments = ["-m", "mq9.cli", "mcp", "--name", f"{name} {PROJECT}", "--description", f"{name} of project {PROJECT}"]
-        self.client = Client(StdioServerParameters(command=sys.executable, args=arguments, env={"MQ9_URL": url}))
+        arguments = [
+            "-m",
+            "mq9.cli",
+            "mcp",
+            "--name",
+            f"{name} {PROJECT}",
+            "--description",
+            f"{name} of project {PROJECT}",
+        ]
+        self.client = Client(
+            StdioServerParameters(command=sys.executable, args=arguments, env={"MQ9_URL": url})
+        )
 
     async def __call__(self, tool: str, **arguments: Any) -> Any:
         result = await self.client.call_tool(tool, arguments)
@@ -54,9 +64,15 @@ async def review_code(reviewer: CodingAgent) -> None:
         (message,) = (await reviewer("read_inbox", wait_s=30))["messages"]
         print("reviewer: has received:", message["text"])
         if "earlier" in message:
-            await reviewer("finish", id=message["id"], result=f"one bug: line 12 does not work with Python {message['text']}")
+            await reviewer(
+                "finish",
+                id=message["id"],
+                result=f"one bug: line 12 does not work with Python {message['text']}",
+            )
         else:
-            await reviewer("finish", id=message["id"], question="Which Python version do you support?")
+            await reviewer(
+                "finish", id=message["id"], question="Which Python version do you support?"
+            )
 
 
 async def main(url: str = URL) -> None:

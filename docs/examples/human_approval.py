@@ -26,7 +26,13 @@ async def request_approval(agent: mq9.Client, person: str, question: str, deadli
     """Send the request, and return the reply of the person; "" if there is no reply before the deadline."""
     replies = await agent.mailbox_create(ttl_s=3600)
     text = f"{question} To reply: mq9 send {replies.send_address} yes"
-    await agent.send(person, text, priority=Priority.URGENT, ttl_s=deadline_s, headers={"reply-to": replies.send_address})
+    await agent.send(
+        person,
+        text,
+        priority=Priority.URGENT,
+        ttl_s=deadline_s,
+        headers={"reply-to": replies.send_address},
+    )
     try:
         async with asyncio.timeout(deadline_s):
             async for reply in agent.consume(replies, group_name="agent"):
@@ -40,12 +46,23 @@ async def play_person(url: str, inbox: str) -> None:
     """The person: read one request with `mq9 watch`, and approve it with `mq9 send`."""
     environment = {**os.environ, "MQ9_URL": url}
     watch = await asyncio.create_subprocess_exec(
-        *MQ9, "watch", inbox, "--group", "person", "--count", "1", "--json", stdout=PIPE, env=environment
+        *MQ9,
+        "watch",
+        inbox,
+        "--group",
+        "person",
+        "--count",
+        "1",
+        "--json",
+        stdout=PIPE,
+        env=environment,
     )
     output, _ = await watch.communicate()
     request = json.loads(output)
     print(f"person: received ({request['priority']}): {request['payload']}")
-    send = await asyncio.create_subprocess_exec(*MQ9, "send", request["headers"]["reply-to"], "yes", stdout=PIPE, env=environment)
+    send = await asyncio.create_subprocess_exec(
+        *MQ9, "send", request["headers"]["reply-to"], "yes", stdout=PIPE, env=environment
+    )
     await send.communicate()
 
 
@@ -58,7 +75,9 @@ async def main(url: str = URL, *, is_person: bool = False, deadline_s: float = 6
             person = None
         else:
             person = asyncio.create_task(play_person(url, inbox))
-        reply = await request_approval(agent, inbox, "May I delete 1204 log files of last year?", deadline_s)
+        reply = await request_approval(
+            agent, inbox, "May I delete 1204 log files of last year?", deadline_s
+        )
         if person is not None:
             await person
     outcome = "the files are deleted" if reply == "yes" else "nothing is deleted"

@@ -21,7 +21,9 @@ TIMEOUT_S = 30.0  # longer than a restart of the broker
 
 def connect(url: str) -> mq9.Client:
     """A client that waits while the broker is unavailable, instead of failing."""
-    return mq9.connect(url, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S, reconnect_attempts=1000)
+    return mq9.connect(
+        url, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S, reconnect_attempts=1000
+    )
 
 
 async def control(url: str) -> str:
@@ -50,7 +52,9 @@ class Pump:
     async def run(self, power: int) -> None:
         """Execute commands until the mailbox is empty, or until the power fails after `power` commands."""
         async with connect(self.url) as pump:
-            while commands := await pump.fetch(self.address, group_name="pump", num_msgs=1, max_wait_s=0.2):
+            while commands := await pump.fetch(
+                self.address, group_name="pump", num_msgs=1, max_wait_s=0.2
+            ):
                 command = commands[0]
                 if command.msg_id not in self.executed:
                     if len(self.executed) == power:

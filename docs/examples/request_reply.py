@@ -34,12 +34,20 @@ async def main(url: str = URL) -> None:
     """Send four requests, start the translator, and receive three replies."""
     async with mq9.connect(url) as client:
         translator, oracle = [await client.mailbox_create(ttl_s=3600) for _ in range(2)]
-        services = {"hippopotame": translator, "maison": translator, "tomorrow": oracle, "chat": translator}
+        services = {
+            "hippopotame": translator,
+            "maison": translator,
+            "tomorrow": oracle,
+            "chat": translator,
+        }
         requests = {word: await client.submit(service, word) for word, service in services.items()}
         print(f"client: sent {', '.join(requests)}; both services are offline")
         replies = []
         async with client.work(translator, translate, concurrency=3):
-            waiting = [asyncio.create_task(receive_reply(word, request)) for word, request in requests.items()]
+            waiting = [
+                asyncio.create_task(receive_reply(word, request))
+                for word, request in requests.items()
+            ]
             for reply in asyncio.as_completed(waiting):
                 replies.append(await reply)
                 if len(replies) == REPLIES_NEEDED:
@@ -47,7 +55,9 @@ async def main(url: str = URL) -> None:
         await requests["tomorrow"].cancel()
         await asyncio.wait(waiting)  # the wait for the oracle ends with the error "canceled"
         missing = [word for word, each in zip(requests, waiting, strict=True) if each.exception()]
-    print(f"result: replies arrived in the order {', '.join(replies)}; no reply: {', '.join(missing)}")
+    print(
+        f"result: replies arrived in the order {', '.join(replies)}; no reply: {', '.join(missing)}"
+    )
 
 
 if __name__ == "__main__":

@@ -39,13 +39,17 @@ async def research(order: Order, task: mq9.RunningTask) -> str:
             case "search":
                 notes.append(await task.step("search", search, text))
             case "investigate":
-                answers = await asyncio.gather(*(task.call("reader", question, name="read") for question in reply.texts))
+                answers = await asyncio.gather(
+                    *(task.call("reader", question, name="read") for question in reply.texts)
+                )
                 notes.append("\n".join(answers))
             case "notify":
                 notes.append(await task.step("notify", send_email, text))
             case "report":
                 is_approved = await task.ask(f"Send {text}?", type=bool, name="approval")
-                notes.append(await task.step("report", send_email, text) if is_approved else "refused")
+                notes.append(
+                    await task.step("report", send_email, text) if is_approved else "refused"
+                )
             case "wait":
                 await task.sleep("follow-up", order.follow_up_s)
                 notes.append("the time has passed")
@@ -54,9 +58,14 @@ async def research(order: Order, task: mq9.RunningTask) -> str:
 
 async def ask_model(notes: list[str]) -> Reply:
     """Stands for a language model: it has a plan, but never writes the same text twice."""
-    tool = ("search", "investigate", "notify", "report", "wait", "search", "search", "answer")[len(notes) - 1]
+    tool = ("search", "investigate", "notify", "report", "wait", "search", "search", "answer")[
+        len(notes) - 1
+    ]
     print("model:", tool, flush=True)
-    texts = [f"{notes[0]} {tool} {secrets.token_hex(4)}" for _ in range(20 if tool == "investigate" else 1)]
+    texts = [
+        f"{notes[0]} {tool} {secrets.token_hex(4)}"
+        for _ in range(20 if tool == "investigate" else 1)
+    ]
     return Reply(tool, texts)
 
 
@@ -86,7 +95,11 @@ async def main(url: str | None = None, task_id: str = "") -> None:
         reader.work(read),
         researcher.work(research),
     ):
-        task = client.task(task_id) if task_id else await client.submit("researcher", Order("tea", follow_up_s=2))
+        task = (
+            client.task(task_id)
+            if task_id
+            else await client.submit("researcher", Order("tea", follow_up_s=2))
+        )
         print("task:", task.id, flush=True)
         async for event in task.events():
             if event.state == "input-required":

@@ -28,14 +28,21 @@ TTL_S = 3  # without a report, the registration expires after this time
 
 async def work(url: str, board: str, name: str) -> None:
     """A worker in its own process: paint fences, and report how many."""
-    card = {"name": f"{name}.{mq9.Mailbox(board).send_address}", "payload": "paints fences", "tags": [board], "ttl": TTL_S}
+    card = {
+        "name": f"{name}.{mq9.Mailbox(board).send_address}",
+        "payload": "paints fences",
+        "tags": [board],
+        "ttl": TTL_S,
+    }
     async with mq9.connect(url) as worker:
         await worker.agent_register(card)
         for fences in count(1):
             await asyncio.sleep(0.2)  # the work
             await worker.send(board, {"name": name, "fences": fences}, key=name)
             try:
-                await worker.agent_report({"name": card["name"], "status": "busy", "fences": fences})
+                await worker.agent_report(
+                    {"name": card["name"], "status": "busy", "fences": fences}
+                )
             except mq9.NotFound:  # the registration has expired: register again
                 await worker.agent_register(card)
 
@@ -64,7 +71,9 @@ async def watch_until(url: str, board: str, fences: int) -> dict[str, int]:
 
 async def registered(client: mq9.Client, board: str) -> list[str]:
     """The names of the workers whose registration has not expired."""
-    return sorted(agent["name"].partition(".")[0] for agent in await client.agent_discover(tags=[board]))
+    return sorted(
+        agent["name"].partition(".")[0] for agent in await client.agent_discover(tags=[board])
+    )
 
 
 async def main(url: str = URL, *role: str) -> None:
@@ -79,12 +88,16 @@ async def main(url: str = URL, *role: str) -> None:
         ada, bob = [await asyncio.create_subprocess_exec(*start, name) for name in ("ada", "bob")]
         try:
             await watch_until(url, board, 3)
-            print(f"dashboard: both are painting; registered: {', '.join(await registered(client, board))}")
+            print(
+                f"dashboard: both are painting; registered: {', '.join(await registered(client, board))}"
+            )
             bob.kill()
             while "bob" in await registered(client, board):
                 await asyncio.sleep(0.1)
             painted = await watch_until(url, board, 3)
-            print(f"new dashboard: ada is at fence {painted['ada']}, the last status of bob is fence {painted['bob']}")
+            print(
+                f"new dashboard: ada is at fence {painted['ada']}, the last status of bob is fence {painted['bob']}"
+            )
             print(f"result: bob has died; registered: {', '.join(await registered(client, board))}")
         finally:
             ada.kill()

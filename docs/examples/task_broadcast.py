@@ -58,7 +58,10 @@ async def main(url: str = URL, *role: str) -> None:
         await work(url, *role)
         return
     async with mq9.connect(url, timeout_s=TIMEOUT_S) as boss:
-        tasks, reports = await boss.mailbox_create(ttl_s=3600), await boss.mailbox_create(ttl_s=3600)
+        tasks, reports = (
+            await boss.mailbox_create(ttl_s=3600),
+            await boss.mailbox_create(ttl_s=3600),
+        )
         for number in range(1, TASKS + 1):
             await boss.send(tasks, str(number))
         start = [sys.executable, __file__, url, tasks, reports]
@@ -73,7 +76,9 @@ async def main(url: str = URL, *role: str) -> None:
                 if worker.returncode is None:
                     worker.kill()
                 await worker.wait()
-    by_worker = ", ".join(f"{name} {number}" for name, number in sorted(Counter(finished.values()).items()))
+    by_worker = ", ".join(
+        f"{name} {number}" for name, number in sorted(Counter(finished.values()).items())
+    )
     print(f"result: {len(finished)} of {TASKS} tasks finished ({by_worker})")
 
 

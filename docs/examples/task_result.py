@@ -46,7 +46,9 @@ async def main(url: str = URL) -> None:
     print("planner: the task is submitted; going offline", flush=True)
     await analyse(url, mailbox)
     async with mq9.connect(url) as planner:
-        print(f"result: the planner is online again, and receives {await planner.task(task_id).result()}")
+        print(
+            f"result: the planner is online again, and receives {await planner.task(task_id).result()}"
+        )
 
 
 if __name__ == "__main__":

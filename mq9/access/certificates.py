@@ -45,7 +45,11 @@ def expires_ms(certificate: Mapping[str, Any]) -> int:
 
 def parse_name(text: str) -> Name:
     """A name from a `user` line. `CN=gateway,O=Example` is a DN. As in nats-server, the order of its parts has no meaning."""
-    return _dn([(kind, _unescape(value)) for kind, value in _ATTRIBUTES(text)]) if _IS_DN(text) else text
+    return (
+        _dn([(kind, _unescape(value)) for kind, value in _ATTRIBUTES(text)])
+        if _IS_DN(text)
+        else text
+    )
 
 
 def _dn(attributes: list[tuple[str, str]]) -> Name:

@@ -31,7 +31,9 @@ _DOLLAR: Final = ord("$")
 _WILDCARDS: Final = {b"*": b"*", b">": b">"}
 # The name of a stream or a bucket is one token, so `acme_*` stands for all names that begin with `acme_`.
 _PREFIX_WORDS_MAX: Final = 4
-_NAME_PREFIX: Final = re.compile(rf"(?<!\S)(\$(?:js|KV|O)\.(?:[^\s.*>_]++_){{1,{_PREFIX_WORDS_MAX}}})\*(?![^\s.])")
+_NAME_PREFIX: Final = re.compile(
+    rf"(?<!\S)(\$(?:js|KV|O)\.(?:[^\s.*>_]++_){{1,{_PREFIX_WORDS_MAX}}})\*(?![^\s.])"
+)
 
 _invalid: Final = partial(error, "INVALID_REQUEST")
 
@@ -105,8 +107,15 @@ class _Condition(NamedTuple):
 
 
 _CONDITIONS: Final = {
-    "max-bytes": _Condition("max_bytes", partial(_parse_amount, {"KiB": 1 << 10, "MiB": 1 << 20}), "64KiB", ("send", "publish")),
-    "priority": _Condition("priorities", _parse_priorities, "critical,urgent (or normal, low)", ("send",)),
+    "max-bytes": _Condition(
+        "max_bytes",
+        partial(_parse_amount, {"KiB": 1 << 10, "MiB": 1 << 20}),
+        "64KiB",
+        ("send", "publish"),
+    ),
+    "priority": _Condition(
+        "priorities", _parse_priorities, "critical,urgent (or normal, low)", ("send",)
+    ),
     "rate": _Condition("rate", partial(_parse_amount, {"/s": 1}), "100/s", ("send", "publish")),
     "until": _Condition("until_ms", _parse_until, "2027-01-31 or 2027-01-31T18:00"),
     "from": _Condition("network", ip_network, "10.0.0.0/8 or 2001:db8::/32"),
@@ -118,20 +127,28 @@ def parse_grant(line: str) -> Grant:
     words = line.split()
     tail = " ".join(words[2:]).replace(" ,", ",").replace(", ", ",").split()
     if len(tail) < 2 or words[1] not in ("may", "never"):
-        raise _invalid(reason="write WHO may WHAT WHERE or WHO never WHAT WHERE, for example: planner may send, receive orders.>")
+        raise _invalid(
+            reason="write WHO may WHAT WHERE or WHO never WHAT WHERE, for example: planner may send, receive orders.>"
+        )
     who, effect = words[:2]
     what, where, *conditions = tail
     text = " ".join((who, effect, what.replace(",", ", "), where, *conditions))
     if len(text) > GRANT_CHARS_MAX or not text.isprintable():
-        raise _invalid(reason=f"a grant has at most {GRANT_CHARS_MAX} characters, and no control characters")
+        raise _invalid(
+            reason=f"a grant has at most {GRANT_CHARS_MAX} characters, and no control characters"
+        )
     if who != "anyone" and not is_name(who.removeprefix("group:")):
         raise _invalid(reason=f"{who}: write the name of a client, group:NAME, or anyone")
     operations = frozenset(what.split(","))
     if not operations <= set(OPERATIONS):
         raise _invalid(reason=f"{what}: the operations are {', '.join(OPERATIONS)}")
-    names = [token for token in _NAME_PREFIX.sub(r"\1", where).split(".") if token not in ("*", ">")]
+    names = [
+        token for token in _NAME_PREFIX.sub(r"\1", where).split(".") if token not in ("*", ">")
+    ]
     if not is_valid_subscription(where.encode()) or set("*>,").intersection("".join(names)):
-        raise _invalid(reason=f"{where}: write one address or pattern; * is one whole token, and > is one or more at the end")
+        raise _invalid(
+            reason=f"{where}: write one address or pattern; * is one whole token, and > is one or more at the end"
+        )
     fields = _parse_conditions(conditions, operations)
     return Grant(text, who, effect == "never", operations, where.encode(), **fields)
 
@@ -143,11 +160,15 @@ def _parse_conditions(words: list[str], operations: frozenset[str]) -> dict[str,
         name, _, value = word.partition("=")
         condition = _CONDITIONS.get(name)
         if condition is None:
-            raise _invalid(reason=f"{word}: the conditions are {', '.join(f'{name}=' for name in _CONDITIONS)}")
+            raise _invalid(
+                reason=f"{word}: the conditions are {', '.join(f'{name}=' for name in _CONDITIONS)}"
+            )
         if condition.field in fields:
             raise _invalid(reason=f"{name}= is there twice: write two lines")
         if not operations <= set(condition.operations):
-            raise _invalid(reason=f"{name}= is possible only for {' and '.join(condition.operations)}: write two lines")
+            raise _invalid(
+                reason=f"{name}= is possible only for {' and '.join(condition.operations)}: write two lines"
+            )
         try:
             fields[condition.field] = condition.parse(value)
         except ValueError:
@@ -206,7 +227,10 @@ class Decision:
         never = [line for line in self.exceptions if priority in line.priorities]
         if not all(line.has_limits and is_within_limits(line) for line in never):
             return False
-        may = next((line for line in self._may if priority in line.priorities and is_within_limits(line)), None)
+        may = next(
+            (line for line in self._may if priority in line.priorities and is_within_limits(line)),
+            None,
+        )
         if may is None:
             return False
         self._rates.update({(line.text, self._name) for line in (*never, may) if line.rate < inf})
@@ -248,8 +272,16 @@ class _Node:
             if token == b"*" and is_part_enough:
                 level = _children(level)
             else:
-                keys = {token, b"*", *_name_prefixes(token)} if where[0] == _DOLLAR else {token, b"*"}
-                level = [node.children[key] for node in level if node.children for key in keys if key in node.children]
+                keys = (
+                    {token, b"*", *_name_prefixes(token)} if where[0] == _DOLLAR else {token, b"*"}
+                )
+                level = [
+                    node.children[key]
+                    for node in level
+                    if node.children
+                    for key in keys
+                    if key in node.children
+                ]
             if not level:
                 return found
         return found + [line for node in level for line in node.lines]
@@ -267,7 +299,9 @@ def _lines_below(level: list[_Node]) -> list[tuple[int, Grant]]:
     return found
 
 
-def _permission(may: list[Grant], never: list[Grant], where: bytes, name: str, rates: _Rates) -> Decision:
+def _permission(
+    may: list[Grant], never: list[Grant], where: bytes, name: str, rates: _Rates
+) -> Decision:
     """At least one `may` line applies, and the `never` lines exclude only some messages."""
     # One line for all messages is enough. Else lines with a rate come last, because they count the messages.
     always = next((line for line in may if line.is_for_all_messages), None)
@@ -301,11 +335,16 @@ class Grants:
             self.by_grantee.setdefault(line.who, []).append(line)
             # Subjects that begin with `$` have their own trees, so that no wildcard matches their first token.
             self._trees[line.who, line.is_never, line.where.startswith(b"$")].add(number, line)
-            self._tokens.setdefault(line.who, dict(_WILDCARDS)).update((token, token) for token in line.where.split(b"."))
+            self._tokens.setdefault(line.who, dict(_WILDCARDS)).update(
+                (token, token) for token in line.where.split(b".")
+            )
 
     def tenant_of(self, principal: Principal) -> str:
         """Empty if the user belongs to no tenant."""
-        return min((self._tenants[group] for group in principal.groups if group in self._tenants), default="")
+        return min(
+            (self._tenants[group] for group in principal.groups if group in self._tenants),
+            default="",
+        )
 
     def shape(self, grantees: Iterable[str], where: bytes) -> Hashable:
         """Addresses have the same shape if they differ only in tokens that no line of these grantees contains, such as
@@ -320,7 +359,14 @@ class Grants:
         return tuple(shape) if len(shape) > 1 else where
 
     def decide(
-        self, principal: Principal, operation: str, where: bytes, *, address: str, now_ms: int, is_owner: bool = False
+        self,
+        principal: Principal,
+        operation: str,
+        where: bytes,
+        *,
+        address: str,
+        now_ms: int,
+        is_owner: bool = False,
     ) -> Decision:
         """Whether the client at the IP address `address` may execute `operation`. `where` has wildcards only in subscriptions.
 
@@ -332,7 +378,13 @@ class Grants:
         is_of_tenant = bool(self._tenants and self.tenant_of(principal))
 
         def applying(lines: list[Grant]) -> list[Grant]:
-            return [line for line in lines if operation in line.operations and now_ms < line.until_ms and line.includes(address)]
+            return [
+                line
+                for line in lines
+                if operation in line.operations
+                and now_ms < line.until_ms
+                and line.includes(address)
+            ]
 
         who = principal.grantees
         never = applying(self._find(who, where, is_never=True))
@@ -349,7 +401,9 @@ class Grants:
             never = applying(self._find(who, where, is_never=True, is_part_enough=True))
         return _permission(may, never, where, principal.name, self._rates)
 
-    def _find(self, grantees: Iterable[str], where: bytes, *, is_never: bool, is_part_enough: bool = False) -> list[Grant]:
+    def _find(
+        self, grantees: Iterable[str], where: bytes, *, is_never: bool, is_part_enough: bool = False
+    ) -> list[Grant]:
         """The `may` or `never` lines of these grantees for an address, in the order of the file."""
         is_special = where.startswith(b"$")
         found: list[tuple[int, Grant]] = []

@@ -25,10 +25,17 @@ from mq9.access.lines import Line, lines_of_kind
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Credentials, Identity, Principal, is_name
 from mq9.errors import error
-from mq9.limits import ACCESS_TOKEN_CHARS_MAX, IDENTITIES_MAX, IDENTITY_CHARS_MAX, PASSWORD_CHARS_MAX
+from mq9.limits import (
+    ACCESS_TOKEN_CHARS_MAX,
+    IDENTITIES_MAX,
+    IDENTITY_CHARS_MAX,
+    PASSWORD_CHARS_MAX,
+)
 
 API_KEY_PREFIX: Final = "mq9_"
-_LINE: Final = re.compile(r"user\s+(\S+)(?:\s+groups=(\S+))?\s+(password|key|nkey|certificate)=(\S.*)").fullmatch
+_LINE: Final = re.compile(
+    r"user\s+(\S+)(?:\s+groups=(\S+))?\s+(password|key|nkey|certificate)=(\S.*)"
+).fullmatch
 _API_KEY_HASH: Final = re.compile(r"([0-9a-f]{16}):([0-9a-f]{64})").fullmatch
 _VALUES: Final = {"password": "an Argon2id hash", "key": "ID:SHA256"}
 
@@ -87,7 +94,9 @@ class Identities:
         name = certificates.parse_name(credential)
         is_known = user in self._passwords if method == "password" else name in self._certificates
         if is_known or (method, credential) in self._lines:
-            raise line.invalid("an earlier line has the same credential, or another password of the user")
+            raise line.invalid(
+                "an earlier line has the same credential, or another password of the user"
+            )
         if len(self._lines) == IDENTITIES_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"at most {IDENTITIES_MAX} credentials of users")
         self._lines[method, credential] = (user, secret_hash)
@@ -118,7 +127,9 @@ class Identities:
         nkey = self._known_key(credentials)
         if nkey:
             identity = self._identity("nkey", nkey)
-            is_signed = identity is not None and nkeys.is_signed(nkey, credentials.nonce, credentials.sig)
+            is_signed = identity is not None and nkeys.is_signed(
+                nkey, credentials.nonce, credentials.sig
+            )
             return identity if is_signed else None
         if credentials.password:
             return self._verify_password(credentials.user, credentials.password)
@@ -143,7 +154,11 @@ class Identities:
 
     def _identity(self, method: str, credential: str, expires_ms: int = 0) -> Identity | None:
         line = self._lines.get((method, credential))
-        return Identity(Principal(line[0], self._groups[line[0]]), method, credential, expires_ms) if line else None
+        return (
+            Identity(Principal(line[0], self._groups[line[0]]), method, credential, expires_ms)
+            if line
+            else None
+        )
 
     def _known_key(self, credentials: Credentials) -> str:
         """The public key of a NATS user, which can also be in its JWT; empty if the document does not know it."""
@@ -158,12 +173,16 @@ class Identities:
         credential = self._passwords.get(user, "")
         identity = self._identity("password", credential)
         # The verification for an unknown user takes the same time, so that the time does not reveal which users exist.
-        password_hash = self._lines["password", credential][1] if identity else passwords.HASH_OF_NOTHING
+        password_hash = (
+            self._lines["password", credential][1] if identity else passwords.HASH_OF_NOTHING
+        )
         text = f"{password_hash}\0{user}\0{password}"
         key = hmac.digest(self._digest_key, text.encode("utf-8", "surrogatepass"), "sha256")
         if key in self._verified:
             return identity
-        return PasswordCheck(key, password.encode("utf-8", "surrogatepass"), password_hash, identity, self._verified)
+        return PasswordCheck(
+            key, password.encode("utf-8", "surrogatepass"), password_hash, identity, self._verified
+        )
 
     def _verify_token(self, token: str) -> Identity | None:
         """An API key or an access token."""
@@ -173,12 +192,18 @@ class Identities:
             return self._tokens.verify(token) if self._tokens else None
         key_id = token.removeprefix(API_KEY_PREFIX).partition("_")[0]
         _, secret_hash = self._lines.get(("key", key_id), ("", ""))
-        return self._identity("key", key_id) if hmac.compare_digest(_sha256(token), secret_hash) else None
+        return (
+            self._identity("key", key_id)
+            if hmac.compare_digest(_sha256(token), secret_hash)
+            else None
+        )
 
     def _verify_certificate(self, certificate: Mapping[str, Any]) -> Identity | None:
         for name in certificates.names(certificate):
             if name in self._certificates:
-                return self._identity("certificate", self._certificates[name], certificates.expires_ms(certificate))
+                return self._identity(
+                    "certificate", self._certificates[name], certificates.expires_ms(certificate)
+                )
         return None
 
 

@@ -18,7 +18,9 @@ from mq9.errors import Mq9Error, error
 # empty: at most a comment
 Kind = Literal["", "grant", "user", "limit", "check", "pattern", "trust", "require", "tenant"]
 
-_KEYWORDS: Final[dict[str, Kind]] = {each: each for each in ("user", "limit", "check", "pattern", "trust", "require", "tenant")}
+_KEYWORDS: Final[dict[str, Kind]] = {
+    each: each for each in ("user", "limit", "check", "pattern", "trust", "require", "tenant")
+}
 _EFFECTS: Final = ("may", "never")
 _COMMENT: Final = re.compile(r"\s#")
 # The beginning of each kind of line in which `#` is no comment.
@@ -64,7 +66,11 @@ def read_line(raw: str, number: int = 1) -> Line:
 
 def lines_of_kind(lines: Iterable[str], *kinds: Kind) -> Iterator[Line]:
     """The lines of a document that have one of these kinds."""
-    return (line for number, raw in enumerate(lines, 1) if (line := read_line(raw, number)).kind in kinds)
+    return (
+        line
+        for number, raw in enumerate(lines, 1)
+        if (line := read_line(raw, number)).kind in kinds
+    )
 
 
 def _kind(text: str) -> Kind:
@@ -73,7 +79,11 @@ def _kind(text: str) -> Kind:
     kind = _KEYWORDS.get(first, "grant")
     if second not in _EFFECTS or kind in ("user", "limit"):
         return kind
-    is_named_like_an_effect = "=" in third if kind in ("check", "pattern") else kind == "tenant" and third[:1] in ("", "#")
+    is_named_like_an_effect = (
+        "=" in third
+        if kind in ("check", "pattern")
+        else kind == "tenant" and third[:1] in ("", "#")
+    )
     return kind if is_named_like_an_effect else "grant"
 
 
@@ -82,7 +92,10 @@ def _end_of_content(kind: Kind, text: str) -> int:
     start = len(values[0].rstrip()) if values else 0
     if kind == "pattern" or _DISTINGUISHED_NAME.match(text):
         marks = islice(_COMMENT_AFTER_TEXT.finditer(text, start), _MARKS_MAX)
-        return next((mark.start() for mark in marks if not _has_open_bracket(text[: mark.start()])), len(text))
+        return next(
+            (mark.start() for mark in marks if not _has_open_bracket(text[: mark.start()])),
+            len(text),
+        )
     found = _COMMENT.search(text, start)
     return found.start() if found else len(text)
 
@@ -91,4 +104,8 @@ def _has_open_bracket(text: str) -> bool:
     """Whether an expression cannot end here."""
     unescaped = re.sub(r"\\.", "", text)
     outside_classes = re.sub(r"\[[^\]]*+\]", "", unescaped)
-    return "[" in outside_classes or outside_classes.endswith("\\") or outside_classes.count("(") > outside_classes.count(")")
+    return (
+        "[" in outside_classes
+        or outside_classes.endswith("\\")
+        or outside_classes.count("(") > outside_classes.count(")")
+    )

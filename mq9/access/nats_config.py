@@ -19,7 +19,9 @@ _SPACE: Final = re.compile(r"(?:\s|#[^\n]*|//[^\n]*)*")
 _BETWEEN: Final = re.compile(r"(?:[\s,;]|#[^\n]*|//[^\n]*)*")  # between two entries
 _KEY: Final = re.compile(r"\"([^\"]*)\"|'([^']*)'|([^\s:={]+)")
 _SEPARATOR: Final = re.compile(r"\s*[:=]?\s*")
-_TEXT: Final = re.compile(r"\"((?:[^\"\\]|\\.)*)\"|'([^']*)'|\(\n(.*?)\n\)(?=\n|\Z)|([^\s;,\]}]+)", re.DOTALL)
+_TEXT: Final = re.compile(
+    r"\"((?:[^\"\\]|\\.)*)\"|'([^']*)'|\(\n(.*?)\n\)(?=\n|\Z)|([^\s;,\]}]+)", re.DOTALL
+)
 _ESCAPED: Final = re.compile(r"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r"}
 _INCLUDES_MAX: Final = 10  # inside each other

@@ -21,7 +21,10 @@ _OF_ACCOUNTS: Final = ("imports", "exports", "mappings", "maps", "limits")
 _OF_USERS: Final = ("allowed_connection_types", "connection_types", "clients", "proxy_required")
 _HASHES: Final = ("$2a$", "$2b$", "$2y$")
 _BROKER_SUBJECTS: Final = ("$JS.", "$SYS.", "$KV.", "$O.", "$mq9.")
-_DIRECTIONS: Final = {"publish": ("publish", "pub", "import"), "subscribe": ("subscribe", "sub", "export")}
+_DIRECTIONS: Final = {
+    "publish": ("publish", "pub", "import"),
+    "subscribe": ("subscribe", "sub", "export"),
+}
 
 
 class Converted(NamedTuple):
@@ -37,30 +40,41 @@ def convert(config: Map, account: str = "") -> Converted:
     settings = _lower(config)
     accounts = {name: found for name, found in _accounts(settings) if account in ("", name)}
     if not accounts:
-        raise error("INVALID_REQUEST", reason="the configuration contains no users, or not this account")
+        raise error(
+            "INVALID_REQUEST", reason="the configuration contains no users, or not this account"
+        )
     if len(accounts) > 1:
         reason = f"mq9 has no accounts, so convert one for each server with --account; accounts with users: {', '.join(accounts)}"
         raise error("INVALID_REQUEST", reason=reason)
     ((name, found),) = accounts.items()
     converted = Converted([], list(_missing(settings)))
-    converted.notes.extend(f"account {name}: mq9 has no {each}" for each in _OF_ACCOUNTS if each in found)
+    converted.notes.extend(
+        f"account {name}: mq9 has no {each}" for each in _OF_ACCOUNTS if each in found
+    )
     by_certificate = _is_on(_lower(settings.get("tls")).get("verify_and_map"))
     for user in found["users"]:
-        _add_user(_lower(user), found.get("default_permissions"), converted, by_certificate=by_certificate)
+        _add_user(
+            _lower(user), found.get("default_permissions"), converted, by_certificate=by_certificate
+        )
     return converted
 
 
 def _accounts(settings: Map) -> Iterator[tuple[str, Map]]:
     """The accounts that have users. That of the system is for monitoring, which needs no users in mq9."""
     authorization = _lower(settings.get("authorization"))
-    users = authorization.get("users") or ([authorization] if _first(authorization, "user", "username") else [])
+    users = authorization.get("users") or (
+        [authorization] if _first(authorization, "user", "username") else []
+    )
     if users:
         default = _first(authorization, "default_permissions", "default_permission", "permissions")
         yield GLOBAL, {"users": users, "default_permissions": default}
     accounts = settings.get("accounts")
     for name, content in accounts.items() if isinstance(accounts, dict) else ():
         account = _lower(content)
-        if account.get("users") and name not in ("$SYS", _first(settings, "system_account", "system")):
+        if account.get("users") and name not in (
+            "$SYS",
+            _first(settings, "system_account", "system"),
+        ):
             yield name, account
 
 
@@ -89,7 +103,9 @@ def _add_user(user: Map, default: Any, converted: Converted, *, by_certificate: 
         converted.notes.append(f"user {name}: mq9 does not allow this name")
         return
     if password.startswith(_HASHES):
-        converted.notes.append(f"user {name}: its password is only known as a hash; set a new one with `mq9 user add`")
+        converted.notes.append(
+            f"user {name}: its password is only known as a hash; set a new one with `mq9 user add`"
+        )
     elif nkey:
         converted.lines.append(f"user {name} nkey={nkey}")
     elif password:
@@ -124,24 +140,46 @@ def _grants(name: str, permissions: Map) -> Iterator[tuple[str, str]]:
         allowed, denied = _subjects(rules.get("allow")), _subjects(rules.get("deny"))
         if operation == "publish" and can_respond:
             allowed.append("_INBOX.>")
-            yield "", f"user {name}: `allow_responses` becomes the permission to publish to all reply subjects (_INBOX.>)"
-        for effect, subject in chain((("may", each) for each in allowed or [">"]), (("never", each) for each in denied)):
+            yield (
+                "",
+                f"user {name}: `allow_responses` becomes the permission to publish to all reply subjects (_INBOX.>)",
+            )
+        for effect, subject in chain(
+            (("may", each) for each in allowed or [">"]), (("never", each) for each in denied)
+        ):
             where, _, queue = subject.partition(" ")
             rule = f"{name} {effect} {operation} {where}"
             if subject.startswith(_BROKER_SUBJECTS):
-                yield "", f"{rule}: the subject has no meaning in mq9; see docs/run/access.md for the grants of mailboxes"
+                yield (
+                    "",
+                    f"{rule}: the subject has no meaning in mq9; see docs/run/access.md for the grants of mailboxes",
+                )
             elif queue and effect == "may":
-                yield "", f"{rule}: mq9 has no permissions for single queue groups ({queue.strip()})"
+                yield (
+                    "",
+                    f"{rule}: mq9 has no permissions for single queue groups ({queue.strip()})",
+                )
             else:
-                yield rule, f"{rule}: this applies to all queue groups, not only to {queue.strip()}" if queue else ""
+                yield (
+                    rule,
+                    f"{rule}: this applies to all queue groups, not only to {queue.strip()}"
+                    if queue
+                    else "",
+                )
 
 
 def _subjects(value: Any) -> list[str]:
-    return [str(each) for each in value] if isinstance(value, list) else [str(value)] if value else []
+    return (
+        [str(each) for each in value] if isinstance(value, list) else [str(value)] if value else []
+    )
 
 
 def _lower(content: Any) -> Map:
-    return {key.lower(): value for key, value in content.items()} if isinstance(content, Mapping) else {}
+    return (
+        {key.lower(): value for key, value in content.items()}
+        if isinstance(content, Mapping)
+        else {}
+    )
 
 
 def _first(content: Map, *names: str) -> Any:

@@ -32,7 +32,9 @@ def public_key(nkey: str) -> bytes | None:
         data = base64.b32decode(nkey)
     except ValueError:
         return None
-    is_valid = data[0] == _USER_PREFIX and binascii.crc_hqx(data[:-2], 0) == int.from_bytes(data[-2:], "little")
+    is_valid = data[0] == _USER_PREFIX and binascii.crc_hqx(data[:-2], 0) == int.from_bytes(
+        data[-2:], "little"
+    )
     return data[1:-2] if is_valid else None
 
 
@@ -55,7 +57,9 @@ def subject_of(jwt: str) -> str:
     """
     payload = jwt.split(".")[1] if jwt.count(".") == 2 else ""
     try:
-        return msgspec.json.decode(shallow(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4))), type=_Claims).sub
+        return msgspec.json.decode(
+            shallow(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4))), type=_Claims
+        ).sub
     except ValueError:  # also of msgspec
         return ""
 

@@ -26,7 +26,10 @@ def read_or_create(data_dir: Path) -> str:
     """The key of the broker with this data directory. Raises OSError, or INVALID_REQUEST for a backup."""
     check_no_backup(data_dir)
     path, owner = data_dir / FILE, data_dir.stat()
-    with suppress(FileExistsError), os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+    with (
+        suppress(FileExistsError),
+        os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file,
+    ):
         if os.geteuid() == 0:
             # the broker may run as another user
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
@@ -53,6 +56,8 @@ def is_valid(token: str, data_dir: Path) -> bool:
         return False
     try:
         with (data_dir / FILE).open("rb") as file:
-            return hmac.compare_digest(file.read(_BYTES_MAX), token.encode("utf-8", "surrogatepass"))
+            return hmac.compare_digest(
+                file.read(_BYTES_MAX), token.encode("utf-8", "surrogatepass")
+            )
     except OSError:
         return False  # there is no key

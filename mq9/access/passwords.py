@@ -41,7 +41,9 @@ log = logging.getLogger("mq9.access")
 # The broker accepts only these parameters. So each verification takes the same time, and no line can demand more memory.
 _PARAMETERS: Final = f"$argon2id$v=19$m={PASSWORD_HASH_KIB},t={PASSWORD_HASH_PASSES},p=1$"
 # 16 bytes of salt and 32 bytes of hash. The last characters contain unused bits, which must be zero.
-_HASH: Final = re.compile(re.escape(_PARAMETERS) + r"([\w+/]{21}[AQgw])\$[\w+/]{42}[AEIMQUYcgkosw048]", re.ASCII).fullmatch
+_HASH: Final = re.compile(
+    re.escape(_PARAMETERS) + r"([\w+/]{21}[AQgw])\$[\w+/]{42}[AEIMQUYcgkosw048]", re.ASCII
+).fullmatch
 HASH_OF_NOTHING: Final = f"{_PARAMETERS}{'A' * 22}${'A' * 43}"  # no password has this hash
 
 OnVerified = Callable[[Identity | None], None]
@@ -57,9 +59,15 @@ def hash_password(password: str) -> str:
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415  # not in the package of the client
 
     if not 0 < len(password) <= PASSWORD_CHARS_MAX:
-        raise error("INVALID_REQUEST", reason=f"a password has 1 to {PASSWORD_CHARS_MAX} characters")
+        raise error(
+            "INVALID_REQUEST", reason=f"a password has 1 to {PASSWORD_CHARS_MAX} characters"
+        )
     argon2 = Argon2id(
-        salt=secrets.token_bytes(16), length=32, iterations=PASSWORD_HASH_PASSES, lanes=1, memory_cost=PASSWORD_HASH_KIB
+        salt=secrets.token_bytes(16),
+        length=32,
+        iterations=PASSWORD_HASH_PASSES,
+        lanes=1,
+        memory_cost=PASSWORD_HASH_KIB,
     )
     return argon2.derive_phc_encoded(password.encode("utf-8", "surrogatepass"))
 
@@ -124,7 +132,13 @@ class PasswordVerifier:
         self._numbers: dict[bytes, int] = {}
         self._last_number = 0
 
-    def verify(self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting = _always) -> None:
+    def verify(
+        self,
+        check: PasswordCheck,
+        network: str,
+        on_verified: OnVerified,
+        is_waiting: IsWaiting = _always,
+    ) -> None:
         """Call `on_verified` later with the identity, or with None if the password is wrong.
 
         `is_waiting`: whether the client still needs the result. Others come first; if there are too many, it gets none.
@@ -136,7 +150,11 @@ class PasswordVerifier:
         if len(self._running) < PASSWORD_CHECKS_MAX and is_waiting():
             self._start(check, (network, check.identity))
             return
-        insort(self._waiting.setdefault((network, check.identity), []), _Waiting(self._number_of(check), check), key=_number)
+        insort(
+            self._waiting.setdefault((network, check.identity), []),
+            _Waiting(self._number_of(check), check),
+            key=_number,
+        )
         if len(self._clients) > PASSWORD_CHECKS_MAX + PASSWORD_CHECKS_WAITING_MAX:
             most = max(self._waiting.values(), key=len)
             del self._clients[most.pop(len(most) // 2).check.key]
@@ -166,7 +184,11 @@ class PasswordVerifier:
             self._start(*taken)
 
     def _take_next(self) -> tuple[PasswordCheck, _Turn | None] | None:
-        while (turn := next((each for each in self._waiting if each not in self._running.values()), None)) is not None:
+        while (
+            turn := next(
+                (each for each in self._waiting if each not in self._running.values()), None
+            )
+        ) is not None:
             checks = self._waiting.pop(turn)
             while checks:
                 check = checks.pop(-(self._started % 2)).check
@@ -178,7 +200,9 @@ class PasswordVerifier:
                 if len(self._abandoned) > _ABANDONED_MAX:
                     oldest = next(iter(self._abandoned))
                     del self._abandoned[oldest], self._clients[oldest]
-        return (self._abandoned.popitem()[1], None) if self._abandoned and not self._running else None
+        return (
+            (self._abandoned.popitem()[1], None) if self._abandoned and not self._running else None
+        )
 
     def _run(self, check: PasswordCheck) -> None:
         """Verify a password. Runs on one of the threads."""

@@ -49,8 +49,12 @@ def is_grant(line: str) -> bool:
 
 def describe_change(old: str, new: str) -> str:
     """The lines that a new version of the document adds and removes, for a log: without comments and hashes."""
-    before, after = (dict.fromkeys(read_line(line).text for line in lines_of(text)) for text in (old, new))
-    changed = [f"+ {line}" for line in after if line not in before] + [f"- {line}" for line in before if line not in after]
+    before, after = (
+        dict.fromkeys(read_line(line).text for line in lines_of(text)) for text in (old, new)
+    )
+    changed = [f"+ {line}" for line in after if line not in before] + [
+        f"- {line}" for line in before if line not in after
+    ]
     shown = "\n".join(_HASH.sub("", line) for line in changed if line[2:])
     return hide_owner_tokens(shown[:_CHANGE_CHARS_MAX])
 
@@ -61,7 +65,9 @@ class Policy:
     def __init__(self, text: str, tokens: AccessTokens | None = None) -> None:
         """Raises INVALID_REQUEST with the number of a wrong line."""
         if len(text.encode()) > ACCESS_DOCUMENT_BYTES_MAX:
-            raise error("PAYLOAD_TOO_LARGE", size=len(text.encode()), limit=ACCESS_DOCUMENT_BYTES_MAX)
+            raise error(
+                "PAYLOAD_TOO_LARGE", size=len(text.encode()), limit=ACCESS_DOCUMENT_BYTES_MAX
+            )
         lines = list(lines_of(text))
         self.text = text
         self.identities = Identities(lines, tokens)

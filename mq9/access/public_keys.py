@@ -39,7 +39,11 @@ _THUMBPRINT: Final = ("crv", "e", "kty", "n", "x", "y")  # RFC 7638
 _BASE58: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _MULTIKEY_CHARS_MAX: Final = 100  # P-521 needs 96
 _ED25519_CODE: Final = b"\xed\x01"
-_CURVES: Final = {b"\x80\x24": ec.SECP256R1(), b"\x81\x24": ec.SECP384R1(), b"\x82\x24": ec.SECP521R1()}
+_CURVES: Final = {
+    b"\x80\x24": ec.SECP256R1(),
+    b"\x81\x24": ec.SECP384R1(),
+    b"\x82\x24": ec.SECP521R1(),
+}
 
 if "Ed25519" not in get_default_algorithms():
     jwt.register_algorithm("Ed25519", OKPAlgorithm())
@@ -81,8 +85,15 @@ def keys_of_did(did: str, document: bytes) -> tuple[PublicKey, ...]:
     if content.id.lower() != did.lower():
         raise ValueError("the document has the id of another DID")
     by_id = {each.id.removeprefix(content.id): each for each in content.verification_method}
-    methods = (by_id.get(each.removeprefix(content.id)) if isinstance(each, str) else each for each in content.assertion_method)
-    return _usable({**(each.public_key_jwk or _multikey(each.public_key_multibase)), "kid": each.id} for each in methods if each)
+    methods = (
+        by_id.get(each.removeprefix(content.id)) if isinstance(each, str) else each
+        for each in content.assertion_method
+    )
+    return _usable(
+        {**(each.public_key_jwk or _multikey(each.public_key_multibase)), "kid": each.id}
+        for each in methods
+        if each
+    )
 
 
 def keys_in_line(source: str) -> tuple[PublicKey, ...]:
@@ -98,7 +109,11 @@ def keys_in_line(source: str) -> tuple[PublicKey, ...]:
 
 def unusable_key(source: str) -> str:
     """Why `keys_in_line` omits a key that is not marked for encryption; empty if it omits none."""
-    omitted = (number for number, each in enumerate(_listed(source), 1) if each.get("use") != "enc" and not _usable([each]))
+    omitted = (
+        number
+        for number, each in enumerate(_listed(source), 1)
+        if each.get("use") != "enc" and not _usable([each])
+    )
     return next((f"key {number}: this is {UNSUPPORTED}" for number in omitted), "")
 
 
@@ -118,7 +133,9 @@ def source_of(public: Any) -> str:
     if isinstance(public, ed25519.Ed25519PublicKey):
         data = _ED25519_CODE + public.public_bytes_raw()
     elif isinstance(public, ec.EllipticCurvePublicKey) and public.curve.name in codes:
-        data = codes[public.curve.name] + public.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+        data = codes[public.curve.name] + public.public_bytes(
+            Encoding.X962, PublicFormat.CompressedPoint
+        )
     else:
         raise ValueError(f"this is {UNSUPPORTED}")
     number, digits = int.from_bytes(data), ""
@@ -133,28 +150,46 @@ def _multikey(text: str) -> dict[str, Any]:
     if not text.startswith("z") or len(text) > _MULTIKEY_CHARS_MAX:
         return {}
     try:
-        data = reduce(lambda number, digit: number * 58 + _BASE58.index(digit), text[1:], 0).to_bytes(len(text)).lstrip(b"\0")
+        data = (
+            reduce(lambda number, digit: number * 58 + _BASE58.index(digit), text[1:], 0)
+            .to_bytes(len(text))
+            .lstrip(b"\0")
+        )
         if data.startswith(_ED25519_CODE):
-            return OKPAlgorithm.to_jwk(ed25519.Ed25519PublicKey.from_public_bytes(data[2:]), as_dict=True)
-        return ECAlgorithm.to_jwk(ec.EllipticCurvePublicKey.from_encoded_point(_CURVES[data[:2]], data[2:]), as_dict=True)
+            return OKPAlgorithm.to_jwk(
+                ed25519.Ed25519PublicKey.from_public_bytes(data[2:]), as_dict=True
+            )
+        return ECAlgorithm.to_jwk(
+            ec.EllipticCurvePublicKey.from_encoded_point(_CURVES[data[:2]], data[2:]), as_dict=True
+        )
     except (KeyError, ValueError):
         return {}
 
 
-def _usable(listed: Iterable[dict[str, Any]], kinds: Algorithms = CARD_ALGORITHMS) -> tuple[PublicKey, ...]:
+def _usable(
+    listed: Iterable[dict[str, Any]], kinds: Algorithms = CARD_ALGORITHMS
+) -> tuple[PublicKey, ...]:
     return tuple(key for fields in listed if (key := _read_key(fields, kinds)) is not None)
 
 
 def _read_key(fields: dict[str, Any], kinds: Algorithms) -> PublicKey | None:
     """A JWK; None if it is for another purpose, or of an unknown kind. The other keys of its set stay usable."""
-    kind, purposes, kid = (fields.get("kty"), fields.get("crv")), fields.get("key_ops"), fields.get("kid")
+    kind, purposes, kid = (
+        (fields.get("kty"), fields.get("crv")),
+        fields.get("key_ops"),
+        fields.get("kid"),
+    )
     members: dict[str, Any] = {name: fields[name] for name in _THUMBPRINT if name in fields}
     try:
         algorithms = frozenset(kinds.get(kind, ()))
         alg = fields.get("alg")
         if alg is not None:
             algorithms &= _ED25519 if alg in _ED25519 else {alg}
-        if not algorithms or fields.get("use", "sig") != "sig" or (purposes is not None and "verify" not in purposes):
+        if (
+            not algorithms
+            or fields.get("use", "sig") != "sig"
+            or (purposes is not None and "verify" not in purposes)
+        ):
             return None
         public = get_default_algorithms()[kinds[kind][0]].from_jwk(members)
     except (jwt.PyJWTError, TypeError, ValueError):

@@ -51,14 +51,22 @@ def _parse(line: str) -> tuple[str, Quota]:
         return who, Quota(**values)
     except (TypeError, ValueError):
         example = "limit planner connections=10 mailboxes=1000 bytes=1GiB"
-        raise error("INVALID_REQUEST", reason=f"write limit WHO and one or more limits, for example: {example}") from None
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"write limit WHO and one or more limits, for example: {example}",
+        ) from None
 
 
 def _amount(name: str, text: str) -> int:
-    number, unit = (text[:-3], _UNITS[text[-3:]]) if name == "bytes" and text[-3:] in _UNITS else (text, 1)
+    number, unit = (
+        (text[:-3], _UNITS[text[-3:]]) if name == "bytes" and text[-3:] in _UNITS else (text, 1)
+    )
     if not (number.isascii() and number.isdecimal()):
         if name == "bytes":
-            raise error("INVALID_REQUEST", reason=f"bytes needs a whole number with {', '.join(_UNITS)} or no unit, as in 10GiB")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"bytes needs a whole number with {', '.join(_UNITS)} or no unit, as in 10GiB",
+            )
         raise ValueError(text)
     return int(number) * unit
 
@@ -67,11 +75,21 @@ def size_for_line(text: str) -> str:
     """A size as people write it, such as `10 GB` or `1.5gib`, in the form of a `limit` line. Raises INVALID_REQUEST."""
     found = _SIZE.fullmatch(text.strip())
     if found is None:
-        raise error("INVALID_REQUEST", reason=f"{text!r} is no size: write a number and a unit, such as 500MB or 10GiB")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{text!r} is no size: write a number and a unit, such as 500MB or 10GiB",
+        )
     number, letter, is_binary = found.groups()
     power = "kmgt".index(letter.lower()) + 1 if letter else 0
     size = int(Decimal(number) * (1024 if is_binary else 1000) ** power)
-    unit = next((unit for unit, factor in reversed(_UNITS.items()) if size and not size % factor and is_binary), "")
+    unit = next(
+        (
+            unit
+            for unit, factor in reversed(_UNITS.items())
+            if size and not size % factor and is_binary
+        ),
+        "",
+    )
     return f"{size // _UNITS.get(unit, 1)}{unit}"
 
 
@@ -97,5 +115,10 @@ class Quotas:
         limits = []
         for index in range(len(Quota._fields)):
             of_groups = [quota[index] for quota in groups if quota[index] < inf]
-            limits.append(next((limit for limit in (own[index], max(of_groups, default=inf)) if limit < inf), anyone[index]))
+            limits.append(
+                next(
+                    (limit for limit in (own[index], max(of_groups, default=inf)) if limit < inf),
+                    anyone[index],
+                )
+            )
         return Quota(*limits)

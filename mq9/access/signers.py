@@ -67,8 +67,13 @@ class Signers:
 
     def _add(self, line: Line) -> None:
         text = " ".join(line.words)
-        if len(self.trusted) + len(self.requirements) == SIGNER_LINES_MAX or len(text) > GRANT_CHARS_MAX:
-            raise ValueError(f"at most {SIGNER_LINES_MAX} trust and require lines of {GRANT_CHARS_MAX} characters")
+        if (
+            len(self.trusted) + len(self.requirements) == SIGNER_LINES_MAX
+            or len(text) > GRANT_CHARS_MAX
+        ):
+            raise ValueError(
+                f"at most {SIGNER_LINES_MAX} trust and require lines of {GRANT_CHARS_MAX} characters"
+            )
         if line.kind == "trust":
             self.trusted.append(self._trust(line, text))
         else:
@@ -77,11 +82,19 @@ class Signers:
     def _trust(self, line: Line, text: str) -> Trust:
         found = _TRUST.fullmatch(text)
         if found is None:
-            raise ValueError("write trust SIGNER KEYS [from=USER,...], for example: trust acme did:web:acme.example")
-        signer, source, presenters = found[1], found[2], self._names(line, found[3] or "anyone", _ends_presenters)
+            raise ValueError(
+                "write trust SIGNER KEYS [from=USER,...], for example: trust acme did:web:acme.example"
+            )
+        signer, source, presenters = (
+            found[1],
+            found[2],
+            self._names(line, found[3] or "anyone", _ends_presenters),
+        )
         for who in presenters - {"anyone"}:
             if not is_name(who.removeprefix("group:").removeprefix("peer:")):
-                raise ValueError(f"from={who}: write the name of a user, group:NAME, peer:NAME or anyone")
+                raise ValueError(
+                    f"from={who}: write the name of a user, group:NAME, peer:NAME or anyone"
+                )
         if not source.startswith(("{", "did:key:")):
             return Trust(signer, source, _url(source), (), presenters)
         from mq9.access.public_keys import keys_in_line, unusable_key  # noqa: PLC0415  # its libraries take long to import
@@ -104,14 +117,25 @@ class Signers:
         words = text.replace(",", " ").split()
         end = next((number for number, word in enumerate(words) if is_end(word)), len(words))
         if end < len(words):
-            self.unclear.append((line, f"`{words[end]}` is no name: separate names with commas, and begin a comment with ` #`"))
+            self.unclear.append(
+                (
+                    line,
+                    f"`{words[end]}` is no name: separate names with commas, and begin a comment with ` #`",
+                )
+            )
         return frozenset(words[: max(end, 1)])  # an empty list would mean all signers
 
     def unmet(self, names: Iterable[str], signers: tuple[str, ...]) -> Requirement | None:
         """A line that applies to one of these names, and for which these signers are not enough."""
         tokens = [name.encode().split(b".") for name in names]
-        applying = (line for line in self.requirements if any(matches_tokens(line.where, each) for each in tokens))
-        return next((line for line in applying if set(signers).isdisjoint(line.signers or signers)), None)
+        applying = (
+            line
+            for line in self.requirements
+            if any(matches_tokens(line.where, each) for each in tokens)
+        )
+        return next(
+            (line for line in applying if set(signers).isdisjoint(line.signers or signers)), None
+        )
 
 
 def _ends_presenters(word: str) -> bool:
@@ -129,7 +153,9 @@ def _url(source: str) -> str:
         source = f"https://{unquote(did[1])}{did[2].replace(':', '/') or '/.well-known'}/did.json"
     url = urlsplit(source)
     if url.scheme not in ("http", "https") or not url.hostname or url.port == 0:
-        raise ValueError("the keys must be did:key:..., did:web:HOST, the https:// URL of a key set, or a public JWK")
+        raise ValueError(
+            "the keys must be did:key:..., did:web:HOST, the https:// URL of a key set, or a public JWK"
+        )
     if "@" in url.netloc or (url.scheme == "http" and not is_local(url.hostname)):
         raise ValueError("the URL of a key set must begin with https:// and contain no password")
     return source

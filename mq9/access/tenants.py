@@ -24,8 +24,12 @@ EXACT: Final = "prefix=always"  # in the line of a tenant: see `Names`
 
 # Programs outside all tenants have mailboxes or subjects that begin with these words. The last four begin other lines.
 RESERVED: Final = {
-    "a2a": "the A2A gateway", "agent": "agents without Latin letters in their names", "agents": "the agent protocol for NATS",
-    "amq": "AMQP", "celery": "Celery", "mq9": "the audit log for Kafka",
+    "a2a": "the A2A gateway",
+    "agent": "agents without Latin letters in their names",
+    "agents": "the agent protocol for NATS",
+    "amq": "AMQP",
+    "celery": "Celery",
+    "mq9": "the audit log for Kafka",
     **dict.fromkeys(("anonymous", "anyone", "limit", "user"), "access control"),
 }
 
@@ -40,14 +44,20 @@ def check_name(name: str) -> str:
     if not is_tenant_name(name):
         other = re.sub("[^a-z0-9]", "", name.lower())[:32]
         advice = f"; write for example {other}" if other else ""
-        raise error("INVALID_REQUEST", reason=f"the name of a tenant has 1 to 32 of a-z and 0-9, and {name!r} has not{advice}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the name of a tenant has 1 to 32 of a-z and 0-9, and {name!r} has not{advice}",
+        )
     return name
 
 
 def check_new_name(name: str) -> str:
     """`check_name` for a tenant that does not exist yet."""
     if check_name(name) in RESERVED:
-        raise error("INVALID_REQUEST", reason=f"{name} cannot be a tenant, because mq9 uses this name for {RESERVED[name]}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{name} cannot be a tenant, because mq9 uses this name for {RESERVED[name]}",
+        )
     return name
 
 
@@ -104,7 +114,10 @@ def grants_of(name: str, effect: str = "may") -> list[str]:
         f"send, receive, manage, publish, subscribe {name}.>",
         f"receive, manage $agents.{name}.>",
         *(f"receive, manage $js.{prefix}*" for prefix in stream_prefixes(name)),
-        *(f"publish, subscribe {start}.>" for start in (inbox_prefix(name), f"$KV.{name}_*", f"$O.{name}_*")),
+        *(
+            f"publish, subscribe {start}.>"
+            for start in (inbox_prefix(name), f"$KV.{name}_*", f"$O.{name}_*")
+        ),
     )
     return [f"group:{GROUP_PREFIX}{name} {effect} {right}" for right in rights]
 
@@ -126,7 +139,11 @@ class Names(NamedTuple):
 
     def short(self, text: str) -> str:
         """The inverse of `full`. A text outside the tenant stays as it is."""
-        return (text.removeprefix(self.prefix) or text) if self.is_exact else without_prefix(self.prefix, text)
+        return (
+            (text.removeprefix(self.prefix) or text)
+            if self.is_exact
+            else without_prefix(self.prefix, text)
+        )
 
 
 NO_TENANT: Final = Names()

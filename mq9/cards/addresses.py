@@ -12,12 +12,21 @@ from mq9.protocol.address import check_public_address, public_address
 from mq9.protocol.agent_names import address_of, hashed_address
 
 _MQ9: Final = "mq9://"
-_INTERFACES: Final = ("supportedInterfaces", "supported_interfaces", "additionalInterfaces", "additional_interfaces")
+_INTERFACES: Final = (
+    "supportedInterfaces",
+    "supported_interfaces",
+    "additionalInterfaces",
+    "additional_interfaces",
+)
 ENDPOINTS: Final = ("url", *_INTERFACES)  # the fields of a card
-_NEED_A_HOST: Final = frozenset(("http", "https", "ws", "wss", "grpc", "grpcs", "mqtt", "mqtts", "nats"))
+_NEED_A_HOST: Final = frozenset(
+    ("http", "https", "ws", "wss", "grpc", "grpcs", "mqtt", "mqtts", "nats")
+)
 # these characters are those of placeholders
 _is_host: Final = re.compile(r"[^\s<>{}$\\\"|^*]+").fullmatch
-_MQTT_AGENT: Final = re.compile(r"(?:mqtts?://[^/]++(?:/[^/]++)*|wss?://.*a2a/v1/\w++)/([^/]++)/([^/]++)/([^/]++)")
+_MQTT_AGENT: Final = re.compile(
+    r"(?:mqtts?://[^/]++(?:/[^/]++)*|wss?://.*a2a/v1/\w++)/([^/]++)/([^/]++)/([^/]++)"
+)
 _URL_CHARS_MAX: Final = 2048  # that are read: the host is at the beginning
 _INTERFACES_MAX: Final = 64  # that are read of one list; cards have up to four
 
@@ -47,7 +56,10 @@ def _urls(card: dict[str, Any]) -> Iterator[tuple[str, str]]:
     places: dict[str, object] = {"url": card}
     for key in _INTERFACES:
         if isinstance(interfaces := card.get(key), list):
-            places |= {f"{key}[{number}].url": each for number, each in enumerate(interfaces[:_INTERFACES_MAX])}
+            places |= {
+                f"{key}[{number}].url": each
+                for number, each in enumerate(interfaces[:_INTERFACES_MAX])
+            }
     for field, place in places.items():
         if isinstance(place, dict) and isinstance(url := place.get("url"), str) and url.strip():
             yield field, url.strip()
@@ -67,9 +79,13 @@ def _problem(url: str) -> str:
             # `grpc:50051` is a host
             is_valid = (_is_host(parts.hostname or "") and parts.port != 0) or parts.path.isdigit()
         else:
-            is_valid = bool(parts.scheme or url.startswith("/") or (_is_host(url) and "://" not in url))
+            is_valid = bool(
+                parts.scheme or url.startswith("/") or (_is_host(url) and "://" not in url)
+            )
     except RequestError:
         return "it does not end with the address of a mailbox"
     except ValueError:
         is_valid = False
-    return "" if is_valid else "it needs a valid host and port, as in https://agent.example:8443/a2a"
+    return (
+        "" if is_valid else "it needs a valid host and port, as in https://agent.example:8443/a2a"
+    )

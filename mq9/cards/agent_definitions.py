@@ -28,16 +28,55 @@ from mq9.protocol.agent_names import clean_name
 
 # Fields that contain agents, fields that contain such a field, and the lists of documents that are nothing else.
 _TEAMS: Final = (
-    "agents", "agent", "subagents", "sub_agents", "subAgents", "participants", "members", "workers", "roles", "personas",
-    "assistants", "customModes", "customAgents", "modes", "mode",
+    "agents",
+    "agent",
+    "subagents",
+    "sub_agents",
+    "subAgents",
+    "participants",
+    "members",
+    "workers",
+    "roles",
+    "personas",
+    "assistants",
+    "customModes",
+    "customAgents",
+    "modes",
+    "mode",
 )
-_WRAPPERS: Final = ("config", "spec", "team", "teams", "crew", "crews", "swarm", "workflow", "components")
-_LISTS: Final = ("agents", "servers", "entries", "items", "results", "tools", "functions", "customModes", "data")
+_WRAPPERS: Final = (
+    "config",
+    "spec",
+    "team",
+    "teams",
+    "crew",
+    "crews",
+    "swarm",
+    "workflow",
+    "components",
+)
+_LISTS: Final = (
+    "agents",
+    "servers",
+    "entries",
+    "items",
+    "results",
+    "tools",
+    "functions",
+    "customModes",
+    "data",
+)
 _NAMES: Final = ("name", "displayName", "display_name", "title", "slug", "identifier", "id")
 _DESCRIPTIONS: Final = ("description", "summary", "desc", "payload", "whenToUse", "when_to_use")
 _ROLES: Final = ("role", "goal")
 _SYSTEM_PROMPTS: Final = (
-    "instructions", "instruction", "developer_instructions", "system_prompt", "systemPrompt", "system_message", "roleDefinition",
+    "instructions",
+    "instruction",
+    "developer_instructions",
+    "system_prompt",
+    "systemPrompt",
+    "system_message",
+    "roleDefinition",
     "backstory",
 )
 # an agent has one of these, and a team or a task has none
@@ -45,7 +84,13 @@ _BEHAVIOUR: Final = (*_ROLES, *_SYSTEM_PROMPTS, "prompt")
 _REGISTER_FIELDS: Final = frozenset(("mailbox", "payload", "agent_card"))
 _is_task_file: Final = re.compile(r"(?i)(?:^|[_-])tasks(?:$|[_-])").search
 _A2A_FIELDS: Final = frozenset(
-    ("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "defaultOutputModes")
+    (
+        "protocolVersion",
+        "supportedInterfaces",
+        "preferredTransport",
+        "defaultInputModes",
+        "defaultOutputModes",
+    )
 )
 # `--name` can complete such a card
 _CARD_FIELDS: Final = _A2A_FIELDS | {"agent_card", "skills", "capabilities", "tags"}
@@ -90,14 +135,21 @@ def definitions(text: str, path: str) -> list[Definition]:
     except RecursionError:
         raise ValueError("it has too many levels") from None
     if has_tasks and not found:
-        raise OnlyTasksError("it describes tasks, and no agent; CrewAI has the agents in agents.yaml")
+        raise OnlyTasksError(
+            "it describes tasks, and no agent; CrewAI has the agents in agents.yaml"
+        )
     return found
 
 
 def next_page(text: str) -> str:
     """The cursor of the next page, if the text is a page of the MCP registry and not the last one."""
     try:
-        return _text(msgspec.json.decode(shallow(text, REPLY_DEPTH_MAX), type=_Page).metadata.get("nextCursor") or "")
+        return _text(
+            msgspec.json.decode(shallow(text, REPLY_DEPTH_MAX), type=_Page).metadata.get(
+                "nextCursor"
+            )
+            or ""
+        )
     except (msgspec.MsgspecError, UnicodeError):
         return ""
 
@@ -118,9 +170,20 @@ def _items(part: Part) -> Iterator[_Item]:
         items = _entries(value, part.place)
     elif isinstance(value, dict) and _maps_names(value) and not any(_members(value, "")):
         problem = "this has no description, role or prompt, so it is no agent"
-        items = [each if _is_described(each.value) else each._replace(problem=problem) for each in _entries(value, part.place)]
-    elif isinstance(value, dict) and not (_is_agent(_unwrapped(value)) or value.keys() & _CARD_FIELDS):
-        items = [_Item(part.place, value, problem="it describes no agent: there is no name, description, role or prompt")]
+        items = [
+            each if _is_described(each.value) else each._replace(problem=problem)
+            for each in _entries(value, part.place)
+        ]
+    elif isinstance(value, dict) and not (
+        _is_agent(_unwrapped(value)) or value.keys() & _CARD_FIELDS
+    ):
+        items = [
+            _Item(
+                part.place,
+                value,
+                problem="it describes no agent: there is no name, description, role or prompt",
+            )
+        ]
     else:
         items = [_Item(part.place, value, part.name, part.problem)]
     for item in items:
@@ -189,7 +252,9 @@ def _unread_members(value: dict[str, Any]) -> str:
     others = {key: inner for key, inner in value.items() if key not in PUBLIC}
     lists = (others, *others.values()) if not _has_text(_unwrapped(value), _DESCRIPTIONS) else ()
     counts = (sum(_is_single(each.value) for each in _entries(inner, "")) for inner in lists)
-    if (value.get("agents") and isinstance(value["agents"], (dict, list))) or max(counts, default=0) > 1:
+    if (value.get("agents") and isinstance(value["agents"], (dict, list))) or max(
+        counts, default=0
+    ) > 1:
         return "it seems to have several agents; write them as objects in a list `agents`"
     return ""
 
@@ -197,7 +262,9 @@ def _unread_members(value: dict[str, Any]) -> str:
 def _entries(value: object, place: str) -> list[_Item]:
     """The items of a list, or the objects in an object. Its other fields are settings for all agents."""
     if isinstance(value, list):
-        return [_listed(_join(place, f"agent {number}"), each) for number, each in enumerate(value, 1)]
+        return [
+            _listed(_join(place, f"agent {number}"), each) for number, each in enumerate(value, 1)
+        ]
     fields = value if isinstance(value, dict) else {}
     return [_Item(place, each, str(key)) for key, each in fields.items() if isinstance(each, dict)]
 
@@ -225,7 +292,11 @@ def _is_agent(value: dict[str, Any]) -> bool:
 
 def _is_single(value: object) -> TypeGuard[dict[str, Any]]:
     """Whether this is one agent, and not an object that maps names to agents."""
-    return isinstance(value, dict) and _has_text(value, ("name", *_DESCRIPTIONS, *_BEHAVIOUR)) and not _maps_names(value)
+    return (
+        isinstance(value, dict)
+        and _has_text(value, ("name", *_DESCRIPTIONS, *_BEHAVIOUR))
+        and not _maps_names(value)
+    )
 
 
 def _is_list(value: object) -> bool:
@@ -238,20 +309,33 @@ def _is_list(value: object) -> bool:
 def _maps_names(value: dict[str, Any]) -> bool:
     if _has_text(value, ("name", "mailbox", *_BEHAVIOUR)) or _unwrapped(value) is not value:
         return False
-    entries = [each for key, each in value.items() if isinstance(each, dict) and key not in ("agent_card", "payload")]
+    entries = [
+        each
+        for key, each in value.items()
+        if isinstance(each, dict) and key not in ("agent_card", "payload")
+    ]
     if _is_single(value.get("agent")) and sum(_has_text(each, _BEHAVIOUR) for each in entries) < 2:
         return False
     if any(_has_text(each, _BEHAVIOUR) for each in entries):
         return True
-    return bool(entries) and not _has_text(value, _DESCRIPTIONS) and all(map(_is_described, entries))
+    return (
+        bool(entries) and not _has_text(value, _DESCRIPTIONS) and all(map(_is_described, entries))
+    )
 
 
 def _is_task(value: object, path: str) -> bool:
     """Whether this is a task of CrewAI. Its description is a prompt."""
-    if not isinstance(value, dict) or value.keys() & {*_BEHAVIOUR, *_REGISTER_FIELDS, *_A2A_FIELDS, "model"}:
+    if not isinstance(value, dict) or value.keys() & {
+        *_BEHAVIOUR,
+        *_REGISTER_FIELDS,
+        *_A2A_FIELDS,
+        "model",
+    }:
         return False
     is_in_task_file = "name" not in value and _is_task_file(name_of(path)) is not None
-    return "expected_output" in value or ("description" in value and (is_in_task_file or _has_text(value, ("agent",))))
+    return "expected_output" in value or (
+        "description" in value and (is_in_task_file or _has_text(value, ("agent",)))
+    )
 
 
 def _join(*parts: str) -> str:
@@ -283,15 +367,25 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
     # in the output of `mq9 agent ls --json`, this is the body
     is_registered = isinstance(value.get("agent_info"), str)
     is_function = isinstance(value.get("function"), dict)
-    value = msgspec.json.decode(shallow(value["agent_info"]), type=dict[str, Any]) if is_registered else _unwrapped(value)
-    is_tool = is_function or not value.keys().isdisjoint(("inputSchema", "input_schema", "parameters"))
+    value = (
+        msgspec.json.decode(shallow(value["agent_info"]), type=dict[str, Any])
+        if is_registered
+        else _unwrapped(value)
+    )
+    is_tool = is_function or not value.keys().isdisjoint(
+        ("inputSchema", "input_schema", "parameters")
+    )
     name = _name(value, item.name)
     is_card = _is_card(value, is_registered=is_registered)
     is_whole = is_registered or _is_for_publication(value, is_card=is_card, is_json=is_json)
     if not is_whole and (key := _field_without_text(value)):
-        return Definition(item.place, name, {}, f"the {key} must be a text; put it in quotes", is_tool)
+        return Definition(
+            item.place, name, {}, f"the {key} must be a text; put it in quotes", is_tool
+        )
     fields = value if is_whole else public(value)
-    body = {"name": name, "agent_card": fields} if is_card else _body(fields, name, value.get("data"))
+    body = (
+        {"name": name, "agent_card": fields} if is_card else _body(fields, name, value.get("data"))
+    )
     if official.get("status") == "deprecated":
         body["state"] = "deprecated"
     try:
@@ -328,7 +422,9 @@ def _is_for_publication(value: dict[str, Any], *, is_card: bool, is_json: bool) 
 
 def _field_without_text(value: dict[str, Any]) -> str:
     """YAML reads a text with a colon or with brackets as an object or a list. Empty if there is no such field."""
-    return next((key for key in ("name", "description") if isinstance(value.get(key), (dict, list))), "")
+    return next(
+        (key for key in ("name", "description") if isinstance(value.get(key), (dict, list))), ""
+    )
 
 
 def _official(value: dict[str, Any]) -> dict[str, Any]:
@@ -344,7 +440,9 @@ def _official(value: dict[str, Any]) -> dict[str, Any]:
 
 
 def _text(value: object) -> str:
-    return str(value).strip() if isinstance(value, (str, int)) and not isinstance(value, bool) else ""
+    return (
+        str(value).strip() if isinstance(value, (str, int)) and not isinstance(value, bool) else ""
+    )
 
 
 def _body(fields: dict[str, Any], name: str, data: object) -> dict[str, Any]:

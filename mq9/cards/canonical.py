@@ -64,7 +64,10 @@ def canonical(value: object) -> bytes:
 
 def _ordered(value: object) -> object:
     if isinstance(value, dict):
-        return {key: _ordered(value[key]) for key in sorted(value, key=lambda key: key.encode("utf-16-be"))}
+        return {
+            key: _ordered(value[key])
+            for key in sorted(value, key=lambda key: key.encode("utf-16-be"))
+        }
     if isinstance(value, (list, tuple)):
         return [_ordered(each) for each in value]
     if isinstance(value, int) and abs(value) > _INTEGER_MAX:
@@ -74,12 +77,18 @@ def _ordered(value: object) -> object:
 
 def _number(value: float) -> str:
     """As JavaScript prints it."""
-    return format(Decimal(repr(value)).normalize(), "f" if 1e-6 <= abs(value) < 1e21 else "e") if value else "0"
+    return (
+        format(Decimal(repr(value)).normalize(), "f" if 1e-6 <= abs(value) < 1e21 else "e")
+        if value
+        else "0"
+    )
 
 
 def _without_empty(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: kept for key, each in value.items() if (kept := _without_empty(each)) not in _EMPTY}
+        return {
+            key: kept for key, each in value.items() if (kept := _without_empty(each)) not in _EMPTY
+        }
     if isinstance(value, list):
         return [kept for each in value if (kept := _without_empty(each)) not in _EMPTY]
     return value
@@ -87,28 +96,44 @@ def _without_empty(value: Any) -> Any:
 
 def _without_legacy(card: dict[str, Any]) -> dict[str, Any]:
     """Without the fields of protocol 0.3, as far as they only repeat others. Another `url` stays, and breaks the signature."""
-    old = [each for each in _objects(card.get("supportedInterfaces")) if str(each.get("protocolVersion") or "0.")[:2] == "0."]
+    old = [
+        each
+        for each in _objects(card.get("supportedInterfaces"))
+        if str(each.get("protocolVersion") or "0.")[:2] == "0."
+    ]
     if not old:
         return card
     repeated = {
         "url": old[0].get("url"),
         "preferredTransport": old[0].get("protocolBinding"),
         "protocolVersion": old[0].get("protocolVersion") or "0.3",
-        "additionalInterfaces": [{"url": each.get("url"), "transport": each.get("protocolBinding")} for each in old[1:]],
-        "supportsAuthenticatedExtendedCard": _object(card.get("capabilities")).get("extendedAgentCard"),
+        "additionalInterfaces": [
+            {"url": each.get("url"), "transport": each.get("protocolBinding")} for each in old[1:]
+        ],
+        "supportsAuthenticatedExtendedCard": _object(card.get("capabilities")).get(
+            "extendedAgentCard"
+        ),
     }
     kept = _without_security(_without(card, repeated))
     if isinstance(skills := kept.get("skills"), list):
         kept["skills"] = [_without_security(each) for each in skills]
     if schemes := _object(kept.get("securitySchemes")):
-        kept["securitySchemes"] = {name: _without_flat_scheme(each) for name, each in schemes.items()}
+        kept["securitySchemes"] = {
+            name: _without_flat_scheme(each) for name, each in schemes.items()
+        }
     return _object(kept)
 
 
 def _without_security(owner: Any) -> Any:
     """`security` of a card or a skill repeats `securityRequirements`."""
-    old, new = (alternatives_in(_object(owner).get(name)) for name in ("security", "securityRequirements"))
-    return {key: each for key, each in owner.items() if key != "security"} if old and old == new else owner
+    old, new = (
+        alternatives_in(_object(owner).get(name)) for name in ("security", "securityRequirements")
+    )
+    return (
+        {key: each for key, each in owner.items() if key != "security"}
+        if old and old == new
+        else owner
+    )
 
 
 def _without_flat_scheme(scheme: Any) -> Any:
@@ -122,7 +147,11 @@ def _without(value: Any, repeated: dict[str, Any]) -> Any:
     """Without the fields that are in `repeated`, with the same value apart from empty parts."""
     if not isinstance(value, dict):
         return value
-    same = {key for key in value.keys() & repeated.keys() if _without_empty([value[key]]) == _without_empty([repeated[key]])}
+    same = {
+        key
+        for key in value.keys() & repeated.keys()
+        if _without_empty([value[key]]) == _without_empty([repeated[key]])
+    }
     return {key: each for key, each in value.items() if key not in same}
 
 

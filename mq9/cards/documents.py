@@ -16,7 +16,17 @@ from typing import Any, Final, NamedTuple
 from mq9.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.text_files import lines_of
 
-ENDINGS: Final = (".json", ".jsonc", ".jsonl", ".ndjson", ".yaml", ".yml", ".toml", ".md", ".markdown")
+ENDINGS: Final = (
+    ".json",
+    ".jsonc",
+    ".jsonl",
+    ".ndjson",
+    ".yaml",
+    ".yml",
+    ".toml",
+    ".md",
+    ".markdown",
+)
 _LINES: Final = (".jsonl", ".ndjson")
 _MARKDOWN: Final = (".md", ".markdown")
 _FENCE: Final = "---"
@@ -42,7 +52,11 @@ def read(text: str, path: str) -> list[Part]:
     """The values in the file or URL `path`, which may be empty. Raises ValueError with the reason if nothing can be read."""
     ending = PurePosixPath(path).suffix.lower()
     text = _without_fence(text)
-    if ending == ".jsonc" or path.endswith("opencode.json") or (text.lstrip()[:1] == "{" and "//opencode.ai/config" in text):
+    if (
+        ending == ".jsonc"
+        or path.endswith("opencode.json")
+        or (text.lstrip()[:1] == "{" and "//opencode.ai/config" in text)
+    ):
         text, ending = _without_comments(text), ".json"
     start = text.lstrip()[:1]
     if not start:
@@ -68,7 +82,9 @@ def _without_fence(text: str) -> str:
 
 def _without_comments(text: str) -> str:
     """JSON from JSON with comments, which also allows a comma after the last item. The lines keep their numbers."""
-    text = _COMMENT.sub(lambda found: found[1] or " " + "\n" * found[0].count("\n"), "\n".join(lines_of(text)))
+    text = _COMMENT.sub(
+        lambda found: found[1] or " " + "\n" * found[0].count("\n"), "\n".join(lines_of(text))
+    )
     return _LAST_COMMA.sub(lambda found: found[1] or "", text)
 
 
@@ -92,7 +108,9 @@ def _json(text: str, *, is_yaml: bool) -> list[Part]:
         if is_yaml:
             return _yaml(text)
         lines = [line for line in lines_of(text) if line.strip()]
-        if text.lstrip()[:1] == "{" and 2 * sum(line.lstrip()[0] == "{" for line in lines) > len(lines):
+        if text.lstrip()[:1] == "{" and 2 * sum(line.lstrip()[0] == "{" for line in lines) > len(
+            lines
+        ):
             return _json_lines(text)
         raise ValueError(_json_problem(text, failure)) from None
 
@@ -109,7 +127,14 @@ def _json_value(text: str, place: str) -> list[Part]:
             fields.setdefault(key, value)
         return fields
 
-    return [Part(json.loads(shallow(text, REPLY_DEPTH_MAX), object_pairs_hook=first_of_each), place, is_json=True), *problems]
+    return [
+        Part(
+            json.loads(shallow(text, REPLY_DEPTH_MAX), object_pairs_hook=first_of_each),
+            place,
+            is_json=True,
+        ),
+        *problems,
+    ]
 
 
 def _twice(place: str, key: str) -> Part:
@@ -184,7 +209,10 @@ def _markdown(text: str, path: str) -> list[Part]:
         raise ValueError("a Markdown file needs front matter between two lines with ---")
     start, end = fences[0] + 1, fences[1]
     header = front_matter.parse(lines[start:end], start + 1)
-    fields = {key.lower() if key in ("Name", "Description") else key: value for key, value in header.value.items()}
+    fields = {
+        key.lower() if key in ("Name", "Description") else key: value
+        for key, value in header.value.items()
+    }
     if isinstance(description := fields.get("description"), str):
         # Claude Code writes its examples on one line
         fields["description"] = description.replace("\\n", "\n")
@@ -195,12 +223,20 @@ def _markdown(text: str, path: str) -> list[Part]:
     parts += [_twice(f"line {line}", key) for line, key in header.repeated]
     for first, last in pairwise(_fences_outside_code(lines, end)):
         if lines[last].rstrip() == _FENCE and front_matter.begins_agent(lines[first + 1 : last]):
-            parts.append(Part(None, f"line {first + 1}", "this is the header of another agent, which needs a file of its own"))
+            parts.append(
+                Part(
+                    None,
+                    f"line {first + 1}",
+                    "this is the header of another agent, which needs a file of its own",
+                )
+            )
     return parts
 
 
 def _has_objects(value: object) -> bool:
-    return isinstance(value, dict) or (isinstance(value, list) and any(isinstance(each, dict) for each in value))
+    return isinstance(value, dict) or (
+        isinstance(value, list) and any(isinstance(each, dict) for each in value)
+    )
 
 
 def _fences_outside_code(lines: list[str], start: int) -> Iterator[int]:

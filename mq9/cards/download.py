@@ -67,7 +67,9 @@ class _Deadline(NamedTuple):
         """The remaining seconds. Raises UNAVAILABLE after the deadline."""
         left_s = self.deadline_s - self.clock.monotonic_s()
         if left_s <= 0:
-            raise error("UNAVAILABLE", reason=f"{url}: no complete response within {self.timeout_s:g} s")
+            raise error(
+                "UNAVAILABLE", reason=f"{url}: no complete response within {self.timeout_s:g} s"
+            )
         return left_s
 
 
@@ -94,7 +96,12 @@ def is_public(address: Address) -> bool:
 
 
 def download(
-    url: str, clock: Clock, *, allow_private: bool = False, timeout_s: float = TIMEOUT_S, is_allowed: IsAllowed = is_public
+    url: str,
+    clock: Clock,
+    *,
+    allow_private: bool = False,
+    timeout_s: float = TIMEOUT_S,
+    is_allowed: IsAllowed = is_public,
 ) -> Download:
     """Download the document at `url`. If there is none, or a web page, look for an AgentCard at the well-known paths below it.
 
@@ -108,7 +115,11 @@ def download(
     deadline = _Deadline(clock, clock.monotonic_s() + timeout_s, timeout_s)
     check: IsAllowed = (lambda _: True) if allow_private else is_allowed
     path = urlsplit(url).path
-    well_known = [] if path.lower().endswith(ENDINGS) else [url.rstrip("/") + suffix for suffix in WELL_KNOWN]
+    well_known = (
+        []
+        if path.lower().endswith(ENDINGS)
+        else [url.rstrip("/") + suffix for suffix in WELL_KNOWN]
+    )
     for place in [url, *well_known] if path.strip("/") else well_known:
         status, body = _get(place, check, deadline)
         if status == 200 and place == url and well_known and body.lstrip()[:1] == b"<":
@@ -158,11 +169,16 @@ def _check(url: str, is_allowed: IsAllowed) -> _Target:
     try:
         infos = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as failure:
-        raise error("UNAVAILABLE", reason=f"{parts.hostname} cannot be resolved: {failure}") from None
+        raise error(
+            "UNAVAILABLE", reason=f"{parts.hostname} cannot be resolved: {failure}"
+        ) from None
     addresses = [str(info[4][0]) for info in infos]
     for address in addresses:
         if not is_allowed(ipaddress.ip_address(address.partition("%")[0])):
-            raise error("FORBIDDEN", reason=f"{parts.hostname} has the address {address}, which is not a public address")
+            raise error(
+                "FORBIDDEN",
+                reason=f"{parts.hostname} has the address {address}, which is not a public address",
+            )
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     return _Target(url, parts.scheme == "https", parts.hostname, port, path, addresses[0])
 
@@ -174,7 +190,11 @@ def _request(target: _Target, deadline: _Deadline) -> tuple[int, str, bytes]:
     """
     connection = _Pinned(target, deadline.left_s(target.url))
     try:
-        connection.request("GET", target.path, headers={"Accept": "application/json, */*;q=0.8", "User-Agent": "mq9"})
+        connection.request(
+            "GET",
+            target.path,
+            headers={"Accept": "application/json, */*;q=0.8", "User-Agent": "mq9"},
+        )
         response = connection.getresponse()
         body = bytearray()
         while chunk := response.read1(READ_BYTES):
@@ -187,6 +207,8 @@ def _request(target: _Target, deadline: _Deadline) -> tuple[int, str, bytes]:
                 connection.sock.settimeout(left_s)
         return response.status, response.getheader("Location") or "", bytes(body)
     except (OSError, http.client.HTTPException, ValueError) as failure:
-        raise error("UNAVAILABLE", reason=f"{target.url}: {type(failure).__name__} {failure}") from None
+        raise error(
+            "UNAVAILABLE", reason=f"{target.url}: {type(failure).__name__} {failure}"
+        ) from None
     finally:
         connection.close()

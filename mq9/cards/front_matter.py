@@ -13,7 +13,9 @@ from typing import Any, Final
 from mq9.cards import yaml_text
 from mq9.cards.yaml_text import Document
 
-_match_key: Final = re.compile(r"""(["']?)([A-Za-z_$][\w.$-]*)\1[ \t]*:(?:[ \t]+|$)(.*)""").fullmatch
+_match_key: Final = re.compile(
+    r"""(["']?)([A-Za-z_$][\w.$-]*)\1[ \t]*:(?:[ \t]+|$)(.*)"""
+).fullmatch
 _is_more_text: Final = re.compile(r"(?:[ \t]+[^:=]*)?").fullmatch
 _CLOSING: Final = {"[": "]", "{": "}", '"': '"', "'": "'"}
 
@@ -21,12 +23,16 @@ _CLOSING: Final = {"[": "]", "{": "}", '"': '"', "'": "'"}
 def parse(lines: list[str], first: int) -> Document:
     """The fields in these lines, of which the first has this number. Raises ValueError with the line."""
     if (document := _as_yaml(lines)) is not None:
-        return Document(document.value, [(first + line - 1, key) for line, key in document.repeated])
+        return Document(
+            document.value, [(first + line - 1, key) for line, key in document.repeated]
+        )
     fields: dict[str, Any] = {}
     repeated = []
     for number, field in _fields(lines, first):
         document = _as_yaml(field)
-        for key, value in (document.value if document is not None else _as_text(field, number)).items():
+        for key, value in (
+            document.value if document is not None else _as_text(field, number)
+        ).items():
             if key in fields:
                 repeated.append((number, key))
             fields.setdefault(key, value)
@@ -35,7 +41,11 @@ def parse(lines: list[str], first: int) -> Document:
 
 def begins_agent(lines: list[str]) -> bool:
     """Whether the lines between two fences in the text of a file are the header of another agent."""
-    keys = [match[2] if (match := _match_key(line)) else "" for line in lines if line.strip() and not line.startswith("#")]
+    keys = [
+        match[2] if (match := _match_key(line)) else ""
+        for line in lines
+        if line.strip() and not line.startswith("#")
+    ]
     has_code = any(line.lstrip().startswith(("```", "~~~")) for line in lines)
     return bool(keys and keys[0]) and not has_code and ("name" in keys or "description" in keys)
 
@@ -63,7 +73,14 @@ def _with_examples(lines: list[str]) -> Iterator[tuple[str, bool]]:
     last = max((index for index, line in enumerate(lines) if "</example>" in line), default=-1)
     is_open = False
     for index, line in enumerate(lines):
-        yield line, index <= last and (is_open or line.lstrip().removeprefix("\\n").startswith(("<example>", "\\n<example>")))
+        yield (
+            line,
+            index <= last
+            and (
+                is_open
+                or line.lstrip().removeprefix("\\n").startswith(("<example>", "\\n<example>"))
+            ),
+        )
         if "example>" in line:
             is_open = line.rfind("<example>") > line.rfind("</example>")
 
@@ -72,7 +89,10 @@ def _as_text(lines: list[str], number: int) -> dict[str, str]:
     """A field that is not YAML. Raises ValueError if it is no text either."""
     match = _match_key(lines[0])
     if match is None:
-        raise _unreadable(number + next(index for index, line in enumerate(lines) if line.strip() and line[0] != "#"))
+        raise _unreadable(
+            number
+            + next(index for index, line in enumerate(lines) if line.strip() and line[0] != "#")
+        )
     text = _joined(match[3].strip(), lines, number)
     opening = text[:1]
     if opening in _CLOSING and _CLOSING[opening] not in text[1:]:
@@ -94,4 +114,6 @@ def _joined(first: str, lines: list[str], number: int) -> str:
 
 
 def _unreadable(number: int) -> ValueError:
-    return ValueError(f"line {number} of the header cannot be read; write `field: value`, and put a long text in quotes")
+    return ValueError(
+        f"line {number} of the header cannot be read; write `field: value`, and put a long text in quotes"
+    )

@@ -53,12 +53,16 @@ _FLOWS: Final = _message(
 _SCHEMES: Final = _map(
     apiKeySecurityScheme=_message(description=_TEXT, location=_REQUIRED_TEXT, name=_REQUIRED_TEXT),
     httpAuthSecurityScheme=_message(description=_TEXT, scheme=_REQUIRED_TEXT, bearerFormat=_TEXT),
-    oauth2SecurityScheme=_message(description=_TEXT, flows=_required(_FLOWS), oauth2MetadataUrl=_TEXT),
+    oauth2SecurityScheme=_message(
+        description=_TEXT, flows=_required(_FLOWS), oauth2MetadataUrl=_TEXT
+    ),
     openIdConnectSecurityScheme=_message(description=_TEXT, openIdConnectUrl=_REQUIRED_TEXT),
     mtlsSecurityScheme=_message(description=_TEXT),
 )
 _REQUIREMENTS: Final = _repeated(schemes=_map(list=_LIST))
-_INTERFACES: Final = _repeated(url=_REQUIRED_TEXT, protocolBinding=_REQUIRED_TEXT, tenant=_TEXT, protocolVersion=_REQUIRED_TEXT)
+_INTERFACES: Final = _repeated(
+    url=_REQUIRED_TEXT, protocolBinding=_REQUIRED_TEXT, tenant=_TEXT, protocolVersion=_REQUIRED_TEXT
+)
 _CAPABILITIES: Final = _message(
     streaming=_PRESENT,
     pushNotifications=_PRESENT,
@@ -100,7 +104,11 @@ def with_presence(card: dict[str, Any], *, adds_required: bool = False) -> Any:
 def _of_message(value: Any, fields: dict[str, _Field], *, adds_required: bool) -> Any:
     if not isinstance(value, dict):
         return value
-    kept = {name: field.default for name, field in fields.items() if field.is_required and (adds_required or name in value)}
+    kept = {
+        name: field.default
+        for name, field in fields.items()
+        if field.is_required and (adds_required or name in value)
+    }
     for name, each in value.items():
         field = fields.get(name)
         if field is None:
@@ -116,5 +124,8 @@ def _of_field(value: Any, field: _Field, *, adds_required: bool) -> Any:
     if isinstance(value, list):
         return [_of_message(each, field.message, adds_required=adds_required) for each in value]
     if field.is_map and isinstance(value, dict):
-        return {name: _of_message(each, field.message, adds_required=adds_required) for name, each in value.items()}
+        return {
+            name: _of_message(each, field.message, adds_required=adds_required)
+            for name, each in value.items()
+        }
     return _of_message(value, field.message, adds_required=adds_required)

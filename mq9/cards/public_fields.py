@@ -29,15 +29,23 @@ _FIELDS: Final = (
 )
 PUBLIC: Final = frozenset(" ".join(_FIELDS).split())
 # The author chooses the names inside these fields, so the list cannot apply there.
-_FREE: Final = frozenset(("labels", "examples", "payload", "runtimeArguments", "packageArguments", "restricted_fields"))
+_FREE: Final = frozenset(
+    ("labels", "examples", "payload", "runtimeArguments", "packageArguments", "restricted_fields")
+)
 _SCHEMAS: Final = frozenset(("inputSchema", "input_schema", "outputSchema", "parameters"))
 # These fields name prompts and keys that a caller must bring.
-_DECLARATIONS: Final = _FREE | _SCHEMAS | {"agent_card", "capabilities", "securitySchemes", "security", "authentication"}
+_DECLARATIONS: Final = (
+    _FREE
+    | _SCHEMAS
+    | {"agent_card", "capabilities", "securitySchemes", "security", "authentication"}
+)
 _is_setting: Final = re.compile(
     r"(?i)(?:prompt|instructions?|backstory|system.?message|role.?definition|mcp.?servers|^mcp|^env|^headers"
     r"|api.?key|token|secret|password|credentials)$"
 ).search
-_has_credentials: Final = re.compile(r"(?i)[a-z]+://(?:[^/?#@]*+@|[^?]*+\?.*?(?:key|token|secret|password|sig)[a-z]{0,9}=)").match
+_has_credentials: Final = re.compile(
+    r"(?i)[a-z]+://(?:[^/?#@]*+@|[^?]*+\?.*?(?:key|token|secret|password|sig)[a-z]{0,9}=)"
+).match
 
 
 def public(fields: dict[str, Any], *, is_inner: bool = False) -> dict[str, Any]:
@@ -60,7 +68,9 @@ def public(fields: dict[str, Any], *, is_inner: bool = False) -> dict[str, Any]:
 
 def _public_tools(value: object) -> list[dict[str, Any]]:
     """The items that describe a tool. The others are permissions, or connections to servers."""
-    return [public(each) for each in value if _describes_tool(each)] if isinstance(value, list) else []
+    return (
+        [public(each) for each in value if _describes_tool(each)] if isinstance(value, list) else []
+    )
 
 
 def _is_public(key: str, value: object, *, is_inner: bool) -> bool:
@@ -72,7 +82,8 @@ def _is_public(key: str, value: object, *, is_inner: bool) -> bool:
 def has_settings(fields: dict[str, Any]) -> bool:
     """Whether a card or a body of AGENT.REGISTER also configures its agent. If not, it is written for the public."""
     return any(
-        _is_setting(str(key)) or (isinstance(value, dict) and key not in _DECLARATIONS and has_settings(value))
+        _is_setting(str(key))
+        or (isinstance(value, dict) and key not in _DECLARATIONS and has_settings(value))
         for key, value in fields.items()
     )
 
@@ -88,4 +99,6 @@ def _is_schema(value: object) -> bool:
 
 
 def _describes_tool(value: object) -> bool:
-    return isinstance(value, dict) and not value.keys().isdisjoint(("description", "function", *_SCHEMAS))
+    return isinstance(value, dict) and not value.keys().isdisjoint(
+        ("description", "function", *_SCHEMAS)
+    )

@@ -23,7 +23,12 @@ from mq9.cards.addresses import mailboxes_of, names_of
 from mq9.cards.canonical import canonical, forms_to_sign, signed_forms
 from mq9.cards.security import security_of
 from mq9.json_depth import shallow
-from mq9.limits import CARD_SIGNATURES_MAX, CARD_VERIFICATIONS_MAX, SIGNED_CARD_BYTES_MAX, SIGNED_CARD_VALUES_MAX
+from mq9.limits import (
+    CARD_SIGNATURES_MAX,
+    CARD_VERIFICATIONS_MAX,
+    SIGNED_CARD_BYTES_MAX,
+    SIGNED_CARD_VALUES_MAX,
+)
 from mq9.protocol.agent_names import clean_name
 
 # If a card is the whole body of a registration, clients and the broker add these fields to it.
@@ -66,7 +71,9 @@ class _Signature(NamedTuple):
         return bool(key.kid) and self.header.kid.rpartition("#")[2] == key.kid.rpartition("#")[2]
 
     def is_valid(self, key: PublicKey, payload: bytes) -> bool:
-        return jwt.get_algorithm_by_name(self.header.alg).verify(self.protected + b"." + payload, key.public, self.value)
+        return jwt.get_algorithm_by_name(self.header.alg).verify(
+            self.protected + b"." + payload, key.public, self.value
+        )
 
 
 class Verdict(NamedTuple):
@@ -86,16 +93,25 @@ def sign(card: dict[str, Any], private_key: Any, binding: Binding, kid: str = ""
     """
     source = source_of(private_key.public_key())
     [key] = keys_in_line(source)
-    header: dict[str, Any] = {"typ": "JOSE", "kid": kid or (f"{source}#{key.kid}" if key.kid else key.thumbprint)}
-    claims = _Claims(binding.name, binding.mailbox, _security_hash(card) if any(security_of(card)) else "")
+    header: dict[str, Any] = {
+        "typ": "JOSE",
+        "kid": kid or (f"{source}#{key.kid}" if key.kid else key.thumbprint),
+    }
+    claims = _Claims(
+        binding.name, binding.mailbox, _security_hash(card) if any(security_of(card)) else ""
+    )
     if claims != _Claims():
         header["mq9"] = msgspec.to_builtins(claims)
     # of its two names, all libraries know EdDSA
     algorithm = "RS256" if "RS256" in key.algorithms else max(key.algorithms)
     earlier = msgspec.convert(card.get("signatures") or [], list[dict[str, Any]])
-    signatures = [each for each in earlier if not _is_replaced(_read(each), header["kid"], algorithm, binding)]
+    signatures = [
+        each for each in earlier if not _is_replaced(_read(each), header["kid"], algorithm, binding)
+    ]
     for form in forms_to_sign(card):
-        protected, _, value = jwt.api_jws.encode(canonical(form), private_key, algorithm, header).split(".")
+        protected, _, value = jwt.api_jws.encode(
+            canonical(form), private_key, algorithm, header
+        ).split(".")
         signatures.append({"protected": protected, "signature": value})
     signed = {**card, "signatures": signatures}
     _check_size(signed)
@@ -106,7 +122,11 @@ def _is_replaced(earlier: _Signature | None, kid: str, algorithm: str, binding: 
     if earlier is None:
         return False
     header = earlier.header
-    return (header.kid, header.alg, Binding(header.mq9.name, header.mq9.mailbox)) == (kid, algorithm, binding)
+    return (header.kid, header.alg, Binding(header.mq9.name, header.mq9.mailbox)) == (
+        kid,
+        algorithm,
+        binding,
+    )
 
 
 def _hash(data: bytes) -> str:
@@ -119,11 +139,20 @@ def _security_hash(card: dict[str, Any]) -> str:
 
 def _covers_security(card: dict[str, Any], form: dict[str, Any], claims: _Claims) -> bool:
     """Whether a signature of this form also stands for the security requirements of the card."""
-    return claims.security == _security_hash(card) if claims.security else security_of(card).follows_from(security_of(form))
+    return (
+        claims.security == _security_hash(card)
+        if claims.security
+        else security_of(card).follows_from(security_of(form))
+    )
 
 
 def verify(
-    card: dict[str, Any], agent: Binding, keys: Iterable[PublicKey], *, is_body: bool = False, prefix: str = ""
+    card: dict[str, Any],
+    agent: Binding,
+    keys: Iterable[PublicKey],
+    *,
+    is_body: bool = False,
+    prefix: str = "",
 ) -> Verdict:
     """Which of the keys have signed the card for this agent.
 
@@ -132,13 +161,22 @@ def verify(
     try:
         _check_size(card)
         variants = _variants(card, prefix) if is_body else [card]
-        forms = {base64url_encode(canonical(form)): (each, form) for each in variants for form in signed_forms(each)}
+        forms = {
+            base64url_encode(canonical(form)): (each, form)
+            for each in variants
+            for form in signed_forms(each)
+        }
     except ValueError as failure:
         return Verdict(problem=str(failure))
     signatures = list(filter(None, map(_read, card["signatures"])))
     pairs = _pairs(signatures, keys)
     # Lazy, so that a signature is not tried again after the loop has removed it.
-    attempts = ((signature, key, payload) for signature, key in pairs for payload in forms if signature in signatures)
+    attempts = (
+        (signature, key, payload)
+        for signature, key in pairs
+        for payload in forms
+        if signature in signatures
+    )
     thumbprints: list[str] = []
     problem, choice = "the card was changed after it was signed, or its key is not trusted", None
     for signature, key, payload in islice(attempts, CARD_VERIFICATIONS_MAX):
@@ -156,9 +194,16 @@ def verify(
     return Verdict(tuple(thumbprints), problem, bool(signatures), choice)
 
 
-def _pairs(signatures: list[_Signature], keys: Iterable[PublicKey]) -> list[tuple[_Signature, PublicKey]]:
+def _pairs(
+    signatures: list[_Signature], keys: Iterable[PublicKey]
+) -> list[tuple[_Signature, PublicKey]]:
     """Each signature with each key of its algorithm. The key that it names is first; the id is only a hint (RFC 7515, 4.1.4)."""
-    pairs = [(signature, key) for key in keys for signature in signatures if signature.header.alg in key.algorithms]
+    pairs = [
+        (signature, key)
+        for key in keys
+        for signature in signatures
+        if signature.header.alg in key.algorithms
+    ]
     return sorted(pairs, key=lambda pair: not pair[0].names(pair[1]))
 
 
@@ -166,14 +211,25 @@ def _check_size(card: dict[str, Any]) -> None:
     if not isinstance(card["signatures"], list) or len(card["signatures"]) > CARD_SIGNATURES_MAX:
         raise ValueError(f"signatures must be a list of up to {CARD_SIGNATURES_MAX} objects")
     encoded = msgspec.json.encode(card)
-    if len(encoded) > SIGNED_CARD_BYTES_MAX or sum(map(encoded.count, b",[{")) > SIGNED_CARD_VALUES_MAX:
-        raise ValueError(f"a signed card can have {SIGNED_CARD_BYTES_MAX} bytes and {SIGNED_CARD_VALUES_MAX} values")
+    if (
+        len(encoded) > SIGNED_CARD_BYTES_MAX
+        or sum(map(encoded.count, b",[{")) > SIGNED_CARD_VALUES_MAX
+    ):
+        raise ValueError(
+            f"a signed card can have {SIGNED_CARD_BYTES_MAX} bytes and {SIGNED_CARD_VALUES_MAX} values"
+        )
 
 
 def _variants(body: dict[str, Any], prefix: str) -> list[dict[str, Any]]:
     """The cards that this body may have been when it was signed."""
-    card = body | {key: text.removeprefix(prefix) for key in ("name", "mailbox") if isinstance(text := body.get(key), str)}
-    added = dict.fromkeys(each.intersection(card) for each in (frozenset[str](), _ADDED, _ADDED | {"mailbox"}))
+    card = body | {
+        key: text.removeprefix(prefix)
+        for key in ("name", "mailbox")
+        if isinstance(text := body.get(key), str)
+    }
+    added = dict.fromkeys(
+        each.intersection(card) for each in (frozenset[str](), _ADDED, _ADDED | {"mailbox"})
+    )
     return [{key: value for key, value in card.items() if key not in each} for each in added]
 
 
@@ -182,7 +238,9 @@ def _read(entry: Any) -> _Signature | None:
     with suppress(AttributeError, KeyError, TypeError, ValueError):
         protected, value = entry["protected"].encode(), base64url_decode(entry["signature"])
         header = msgspec.json.decode(shallow(base64url_decode(protected)), type=_Header)
-        if header.crit is None and base64url_encode(value).decode() == entry["signature"].rstrip("="):
+        if header.crit is None and base64url_encode(value).decode() == entry["signature"].rstrip(
+            "="
+        ):
             return _Signature(header, protected, value)
     return None
 
@@ -191,7 +249,11 @@ def _mismatch(card: dict[str, Any], binding: Binding, agent: Binding, prefix: st
     """Why a valid signature is not for this agent; empty if it is."""
     names = [clean_name(each) for each in ([binding.name] if binding.name else names_of(card))]
     name = next((each for each in names if clean_name(agent.name) in (each, prefix + each)), "")
-    mailboxes = {binding.mailbox} if binding.mailbox else mailboxes_of(card, name) | mailboxes_of(card, prefix + name)
+    mailboxes = (
+        {binding.mailbox}
+        if binding.mailbox
+        else mailboxes_of(card, name) | mailboxes_of(card, prefix + name)
+    )
     if not name:
         return f"the card is signed for the name {names[0]!r}; see `mq9 agent sign --name`"
     if mailboxes.isdisjoint((agent.mailbox, agent.mailbox.removeprefix(prefix))):

@@ -31,7 +31,10 @@ class _Loader(yaml.SafeLoader):
     yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012  # set below
     yaml_constructors = {  # noqa: RUF012  # those of the types of JSON; None: the error for all others
         tag: yaml.SafeLoader.yaml_constructors[tag]
-        for tag in (None, *(f"tag:yaml.org,2002:{name}" for name in ("bool", "int", "map", "null", "seq", "str")))
+        for tag in (
+            None,
+            *(f"tag:yaml.org,2002:{name}" for name in ("bool", "int", "map", "null", "seq", "str")),
+        )
     }
 
     def construct_scalar(self, node: ScalarNode | MappingNode) -> str:

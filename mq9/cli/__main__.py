@@ -23,7 +23,11 @@ def main() -> None:
     if arguments == ["--version"]:
         print(f"mq9 {__version__}")  # noqa: T201  # the fastest answer: no import
         return
-    if arguments and arguments[0] in SERVERS and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+    if (
+        arguments
+        and arguments[0] in SERVERS
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    ):
         # at once, because click would turn Ctrl-C into exit code 1
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     process_one.hold_signals()
@@ -35,7 +39,9 @@ def main() -> None:
 
     # PYTHONUNBUFFERED: after Ctrl+Z, a write would be incomplete
     if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):
-        sys.stdout = os.fdopen(sys.stdout.fileno(), "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
+        sys.stdout = os.fdopen(
+            sys.stdout.fileno(), "w", buffering=1, encoding=sys.stdout.encoding, closefd=False
+        )
     if isinstance(sys.stdout, io.TextIOWrapper):  # otherwise there is no standard output
         # as standard error: not every terminal can show every character
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -48,7 +54,9 @@ def main() -> None:
         from mq9.extras import install_command  # noqa: PLC0415  # only this error needs it
 
         extra = EXTRAS.get(package, "server")
-        sys.exit(f"error: this command needs the {extra} packages ({missing.name} is missing): {install_command(extra)}")
+        sys.exit(
+            f"error: this command needs the {extra} packages ({missing.name} is missing): {install_command(extra)}"
+        )
 
 
 if __name__ == "__main__":

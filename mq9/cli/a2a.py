@@ -27,15 +27,32 @@ app = Verbs(help="Run an HTTP gateway that serves agents to A2A clients.")
 @command(app, "a2a")
 async def a2a(
     session: Session,
-    names: Annotated[tuple[str, ...], argument("Names of registered agents. The gateway serves no others.")],
+    names: Annotated[
+        tuple[str, ...], argument("Names of registered agents. The gateway serves no others.")
+    ],
     host: Annotated[str, option(help="Listen address.")] = "127.0.0.1",
     port: Annotated[int, option(help="Listen port; 0: any free port.")] = 8010,
-    url: Annotated[str, option(help="Public URL, if clients reach the gateway through a proxy.", show_default=False)] = "",
-    https_cert: Annotated[str, option(help="Certificate (PEM) for HTTPS.", show_default=False)] = "",
-    https_key: Annotated[str, option(help="Private key (PEM) of --https-cert.", show_default=False)] = "",
-    is_open: Annotated[bool, option("--open", help="Allow unauthenticated access from other machines.")] = False,
+    url: Annotated[
+        str,
+        option(
+            help="Public URL, if clients reach the gateway through a proxy.", show_default=False
+        ),
+    ] = "",
+    https_cert: Annotated[
+        str, option(help="Certificate (PEM) for HTTPS.", show_default=False)
+    ] = "",
+    https_key: Annotated[
+        str, option(help="Private key (PEM) of --https-cert.", show_default=False)
+    ] = "",
+    is_open: Annotated[
+        bool, option("--open", help="Allow unauthenticated access from other machines.")
+    ] = False,
     push_networks: Annotated[
-        str, option(help="Private networks that push notifications may reach: 10.0.0.0/8,localhost.", show_default=False)
+        str,
+        option(
+            help="Private networks that push notifications may reach: 10.0.0.0/8,localhost.",
+            show_default=False,
+        ),
     ] = "",
 ) -> None:
     """Run an HTTP gateway that serves agents to A2A clients.
@@ -66,16 +83,22 @@ async def a2a(
 
     async def start_push(mail_address: str) -> PushConfigs | None:
         own_client = await stack.enter_async_context(session.client())
-        return await stack.enter_async_context(push_notifications(own_client, mail_address, networks))
+        return await stack.enter_async_context(
+            push_notifications(own_client, mail_address, networks)
+        )
 
     networks = parse_networks(push_networks, "--push-networks")
     if host in ("0.0.0.0", "::") and not url:  # noqa: S104  # compares, and does not listen
-        raise click.UsageError("--url is missing: the cards of the agents need an address that clients can reach")
+        raise click.UsageError(
+            "--url is missing: the cards of the agents need an address that clients can reach"
+        )
     server = HttpServer(host, port, https_cert, https_key)
     url = url.rstrip("/") or server.url
     async with session.client() as client, AsyncExitStack() as stack:
         if not (is_local(host) or client.needs_credentials or is_open):
-            raise click.UsageError("the broker needs no credentials: use --open to let everybody use the agents")
+            raise click.UsageError(
+                "the broker needs no credentials: use --open to let everybody use the agents"
+            )
         application = await gateway(client, names, url, partial(Callers, make_client), start_push)
         for name in names:
             output.line(f"{name}: {url}/{name}")

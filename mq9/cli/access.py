@@ -37,9 +37,17 @@ NO_PEERS = "`@` counts as a part of the name. For a mailbox of another cluster, 
 Lines = list[str]
 Users = dict["Principal", list[str]]
 UserName = Annotated[str, argument("User name.")]
-GrantLine = Annotated[tuple[str, ...], argument("WHO may WHAT WHERE, or WHO never WHAT WHERE, in single quotes.")]
-Callers = Annotated[tuple[str, ...], option(metavar="WHO", help="User or group:NAME that may call the agent; can be repeated.")]
-Calls = Annotated[tuple[str, ...], option(metavar="AGENT", help="Agent to which it may delegate subtasks; can be repeated.")]
+GrantLine = Annotated[
+    tuple[str, ...], argument("WHO may WHAT WHERE, or WHO never WHAT WHERE, in single quotes.")
+]
+Callers = Annotated[
+    tuple[str, ...],
+    option(metavar="WHO", help="User or group:NAME that may call the agent; can be repeated."),
+]
+Calls = Annotated[
+    tuple[str, ...],
+    option(metavar="AGENT", help="Agent to which it may delegate subtasks; can be repeated."),
+]
 
 
 def _ip_address(text: str) -> str:
@@ -53,7 +61,9 @@ async def _read(client: Client) -> str:
         return await client.access_get()
     except Forbidden as failure:
         if "$access" in failure.text:
-            failure.add_note("Connect as a user who may manage $access, or with the token or password in the broker's settings.")
+            failure.add_note(
+                "Connect as a user who may manage $access, or with the token or password in the broker's settings."
+            )
         raise
 
 
@@ -102,24 +112,39 @@ async def change_document(session: Session, edit: Callable[[Lines], Lines]) -> L
 async def add_user(
     session: Session,
     name: UserName,
-    group: Annotated[tuple[str, ...], option("--group", "-g", help="User group; can be repeated.")] = (),
-    new_password: Annotated[bool, option(help="Ask for a password, or read it from standard input.")] = False,
+    group: Annotated[
+        tuple[str, ...], option("--group", "-g", help="User group; can be repeated.")
+    ] = (),
+    new_password: Annotated[
+        bool, option(help="Ask for a password, or read it from standard input.")
+    ] = False,
     key: Annotated[bool, option(help="Create an API key and print it.")] = False,
-    nkey: Annotated[str | None, option(metavar="U...", help="The user's public nkey, or a .creds file.")] = None,
-    certificate: Annotated[str | None, option(metavar="NAME", help="A name in the client certificate.")] = None,
-    agent: Annotated[str | None, option(metavar="NAME", help="Also add the grants of `mq9 grant agent`.")] = None,
+    nkey: Annotated[
+        str | None, option(metavar="U...", help="The user's public nkey, or a .creds file.")
+    ] = None,
+    certificate: Annotated[
+        str | None, option(metavar="NAME", help="A name in the client certificate.")
+    ] = None,
+    agent: Annotated[
+        str | None, option(metavar="NAME", help="Also add the grants of `mq9 grant agent`.")
+    ] = None,
     caller: Callers = (),
     calls: Calls = (),
 ) -> None:
     """Add a user, or add a credential to one. A new password replaces the previous one."""
     if sum((new_password, key, nkey is not None, certificate is not None)) != 1:
-        raise click.UsageError("select one credential: --new-password, --key, --nkey or --certificate")
+        raise click.UsageError(
+            "select one credential: --new-password, --key, --nkey or --certificate"
+        )
     if agent is None and (caller or calls):
         raise click.UsageError("--caller and --calls need --agent")
     from mq9.access.agent_grants import agent_grants  # noqa: PLC0415  # --help does not need it
 
     grants = [] if agent is None else agent_grants(name, agent, caller, calls)
-    api_key, credential = None, f"certificate={certificate}" if nkey is None else f"nkey={_public_key(nkey)}"
+    api_key, credential = (
+        None,
+        f"certificate={certificate}" if nkey is None else f"nkey={_public_key(nkey)}",
+    )
     if new_password:
         credential = f"password={_hash_of_new_password()}"
     elif key:
@@ -131,7 +156,11 @@ async def add_user(
     def edit(lines: Lines) -> Lines:
         groups = ",".join(sorted(_principal(name, users_in(lines)).groups.union(group)))
         added = " ".join(filter(None, ("user", name, groups and f"groups={groups}", credential)))
-        same = (number for number, line in enumerate(lines) if _credential(line, name) == _credential(added, name))
+        same = (
+            number
+            for number, line in enumerate(lines)
+            if _credential(line, name) == _credential(added, name)
+        )
         position = next(same, len(lines))
         return _with_grants([*lines[:position], added, *lines[position + 1 :]], grants)
 
@@ -154,7 +183,9 @@ def _hash_of_new_password() -> str:
     from mq9.access.passwords import hash_password  # noqa: PLC0415  # needs a package of the server
 
     if sys.stdin.isatty():
-        return hash_password(click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
+        return hash_password(
+            click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
+        )
     line = sys.stdin.buffer.readline()
     # a line end in UTF-16 is more than one byte
     if detect_encoding(line) not in ("utf-8", "utf-8-sig"):
@@ -170,21 +201,32 @@ def _hash_of_new_password() -> str:
 
 def _credential(line: str, name: str) -> str:
     """The credential of the user that a line defines, as `mq9 user list` shows it; empty if there is none."""
-    return next((credentials[0] for user, credentials in users_in([line]).items() if user.name == name), "")
+    return next(
+        (credentials[0] for user, credentials in users_in([line]).items() if user.name == name), ""
+    )
 
 
 @command(user, "remove")
 async def remove_user(
     session: Session,
     name: UserName,
-    credential: Annotated[str, argument("Remove only this credential, for example key=ID; see `mq9 user list`.")] = "",
+    credential: Annotated[
+        str, argument("Remove only this credential, for example key=ID; see `mq9 user list`.")
+    ] = "",
 ) -> None:
     """Remove a user. The broker closes the connections that used the removed credentials."""
 
     def edit(lines: Lines) -> Lines:
-        kept = [line for line in lines if (found := _credential(line, name)) == "" or credential not in ("", found)]
+        kept = [
+            line
+            for line in lines
+            if (found := _credential(line, name)) == "" or credential not in ("", found)
+        ]
         if kept == lines:
-            raise error("INVALID_REQUEST", reason=f"there is no user {name} {credential}".rstrip() + "; see `mq9 user list`")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"there is no user {name} {credential}".rstrip() + "; see `mq9 user list`",
+            )
         return kept
 
     lines = await change_document(session, edit)
@@ -198,7 +240,9 @@ async def remove_user(
 def note_if_open(lines: Lines) -> None:
     """Tell the operator if the last user is removed."""
     if not users_in(lines):
-        output.note("There are no users any more. Without OAuth, everybody can now connect, and may do what `anyone` may do.")
+        output.note(
+            "There are no users any more. Without OAuth, everybody can now connect, and may do what `anyone` may do."
+        )
 
 
 @command(user, "list")
@@ -207,13 +251,17 @@ async def list_users(session: Session) -> None:
     users = users_in(await read_lines(session))
     if session.json:
         rows = [
-            {"name": name, "groups": sorted(groups), "credentials": credentials} for (name, groups), credentials in users.items()
+            {"name": name, "groups": sorted(groups), "credentials": credentials}
+            for (name, groups), credentials in users.items()
         ]
         output.json_line({"users": rows})
         return
     output.table(
         ("NAME", "GROUPS", "CREDENTIALS"),
-        [(name, ",".join(sorted(groups)) or "-", ",".join(credentials)) for (name, groups), credentials in users.items()],
+        [
+            (name, ",".join(sorted(groups)) or "-", ",".join(credentials))
+            for (name, groups), credentials in users.items()
+        ],
     )
 
 
@@ -265,8 +313,14 @@ async def grant_agent(
 
 def agents_in(grants: Iterable[Grant]) -> list[str]:
     """The agents that these lines permit to run, by their whole names."""
-    places = (each.where.decode() for each in grants if "manage" in each.operations and not each.is_never)
-    return [each.removeprefix("$agents.") for each in places if each.startswith("$agents.") and set(each).isdisjoint("*>")]
+    places = (
+        each.where.decode() for each in grants if "manage" in each.operations and not each.is_never
+    )
+    return [
+        each.removeprefix("$agents.")
+        for each in places
+        if each.startswith("$agents.") and set(each).isdisjoint("*>")
+    ]
 
 
 def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
@@ -285,7 +339,9 @@ async def remove_grant(session: Session, line: GrantLine) -> None:
 
     def edit(lines: Lines) -> Lines:
         if removed not in grants_in(lines):
-            raise error("INVALID_REQUEST", reason="there is no such grant; `mq9 grant list` shows all")
+            raise error(
+                "INVALID_REQUEST", reason="there is no such grant; `mq9 grant list` shows all"
+            )
         return [each for each in lines if removed not in grants_in([each])]
 
     await change_document(session, edit)
@@ -295,7 +351,9 @@ async def remove_grant(session: Session, line: GrantLine) -> None:
 @command(grant, "list")
 async def list_grants(
     session: Session,
-    name: Annotated[str | None, argument("Only the grants that apply to this user or to group:NAME.")] = None,
+    name: Annotated[
+        str | None, argument("Only the grants that apply to this user or to group:NAME.")
+    ] = None,
 ) -> None:
     """List the grants."""
     lines = await read_lines(session)
@@ -305,7 +363,11 @@ async def list_grants(
         _check_name(name, users)
         grantees = _principal(name, users).grantees
         grants = [each for each in grants if each.who in grantees]
-    output.result({"grants": [str(each) for each in grants]}, "\n".join(map(str, grants)) or None, as_json=session.json)
+    output.result(
+        {"grants": [str(each) for each in grants]},
+        "\n".join(map(str, grants)) or None,
+        as_json=session.json,
+    )
 
 
 @command(grant, "explain")
@@ -314,7 +376,9 @@ async def explain(
     name: UserName,
     operation: Annotated[str, argument("send, receive, manage, publish or subscribe.")],
     where: Annotated[str, argument("Address of a mailbox, or a subject.")],
-    ip: Annotated[str, option(type=_ip_address, help="Client IP address, for grants with a from= condition.")] = "127.0.0.1",
+    ip: Annotated[
+        str, option(type=_ip_address, help="Client IP address, for grants with a from= condition.")
+    ] = "127.0.0.1",
 ) -> None:
     """Show the ACL line that allows or denies a user's operation."""
     from mq9.access.policy import Policy  # noqa: PLC0415  # --help needs none of these
@@ -329,11 +393,23 @@ async def explain(
     users = policy.identities.users()
     _check_name(name, users)
     decision = policy.grants.decide(
-        _principal(name, users), operation, address, address=ip, now_ms=SystemClock().real_ms(), is_owner=bool(token)
+        _principal(name, users),
+        operation,
+        address,
+        address=ip,
+        now_ms=SystemClock().real_ms(),
+        is_owner=bool(token),
     )
     result = "permitted" if decision.is_permitted else "forbidden"
-    rows = [f"{result}: {decision.line or 'no line permits it'}", *(f"except: {line}" for line in decision.exceptions)]
-    output.result({"result": result, "line": decision.line, "except": decision.exceptions}, "\n".join(rows), as_json=session.json)
+    rows = [
+        f"{result}: {decision.line or 'no line permits it'}",
+        *(f"except: {line}" for line in decision.exceptions),
+    ]
+    output.result(
+        {"result": result, "line": decision.line, "except": decision.exceptions},
+        "\n".join(rows),
+        as_json=session.json,
+    )
 
 
 @command(grant, "convert")
@@ -360,7 +436,9 @@ def _parse(words: tuple[str, ...]) -> Grant:
         if " ".join(words).startswith(("check ", "pattern ")):
             failure.add_note("`mq9 policy` changes the lines of the content policy.")
         else:
-            failure.add_note("Write it in single quotes. Otherwise the shell changes `$access`, `*` and `>`.")
+            failure.add_note(
+                "Write it in single quotes. Otherwise the shell changes `$access`, `*` and `>`."
+            )
         raise
 
 
@@ -381,9 +459,14 @@ def _principal(name: str, users: Users) -> Principal:
 
 def _check_subject(where: str) -> None:
     """Tell the operator if he has probably written an MQTT topic. In the subject of a topic, `/` marks special characters."""
-    has_levels = any(slash and after[:1].isalnum() for _, slash, after in (each.partition("/") for each in where.split(".")))
+    has_levels = any(
+        slash and after[:1].isalnum()
+        for _, slash, after in (each.partition("/") for each in where.split("."))
+    )
     if has_levels or where == "#" or where.endswith(("/#", "/+")) or "/+/" in where:
-        output.note(f"{where} looks like an MQTT topic, but grants contain subjects: home.*.lamp for home/+/lamp, and > for #.")
+        output.note(
+            f"{where} looks like an MQTT topic, but grants contain subjects: home.*.lamp for home/+/lamp, and > for #."
+        )
 
 
 def _check_name(who: str, users: Users) -> None:

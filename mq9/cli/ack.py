@@ -23,7 +23,9 @@ async def ack(
     address: Address,
     group: Annotated[str, argument("Consumer group.")],
     msg_id: Ids,
-    up_to: Annotated[bool, option(help="Also acknowledge earlier messages of the same FETCH.")] = False,
+    up_to: Annotated[
+        bool, option(help="Also acknowledge earlier messages of the same FETCH.")
+    ] = False,
     nack: Annotated[bool, option(help="Return the messages to the group for redelivery.")] = False,
     delay: Annotated[float, option(type=duration, help="With --nack: the redelivery delay.")] = 0,
     at: Annotated[
@@ -54,7 +56,13 @@ async def ack(
                     await client.ack(address, group, each)
         else:
             await client.ack(address, group, msg_id)
-    bulk.finish({"nacked" if nack else "acked" if at is None else "released": bulk.done if up_to else msg_id})
+    bulk.finish(
+        {
+            "nacked" if nack else "acked" if at is None else "released": bulk.done
+            if up_to
+            else msg_id
+        }
+    )
 
 
 @command(app, "delete")

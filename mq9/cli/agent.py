@@ -24,15 +24,26 @@ app = Verbs(help="Register, update, find and list agents.")
 
 Name = Annotated[str, argument("Agent name.")]
 MailboxOption = Annotated[
-    str | None, option("--mailbox", metavar="ADDRESS", help="The agent's mailbox; default: derived from its name.")
+    str | None,
+    option(
+        "--mailbox", metavar="ADDRESS", help="The agent's mailbox; default: derived from its name."
+    ),
 ]
 OwnerOption = Annotated[
-    str | None, option("--mailbox", metavar="ADDRESS", help="The agent's full address, if its mailbox is private.")
+    str | None,
+    option(
+        "--mailbox", metavar="ADDRESS", help="The agent's full address, if its mailbox is private."
+    ),
 ]
-Ttl = Annotated[float, option(type=duration, help="Remove the agent after this long without a report; 0: never.")]
+Ttl = Annotated[
+    float,
+    option(type=duration, help="Remove the agent after this long without a report; 0: never."),
+]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")]
 Status = Annotated[str | None, option(help="Only agents with this status.")]
-Limit = Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of agents.")]
+Limit = Annotated[
+    int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of agents.")
+]
 AllowPrivate = Annotated[bool, option(help="Also allow URLs in private networks.")]
 Page = Annotated[int, option(type=click.IntRange(1), help="Page number; --limit is the page size.")]
 
@@ -43,14 +54,23 @@ async def register(
     name: Name,
     mailbox: MailboxOption = None,
     description: Annotated[
-        str | None, option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery.")
+        str | None,
+        option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery."),
     ] = None,
-    card: Annotated[Path | None, option(metavar="FILE", help="AgentCard or other definition; '-' is standard input.")] = None,
+    card: Annotated[
+        Path | None,
+        option(metavar="FILE", help="AgentCard or other definition; '-' is standard input."),
+    ] = None,
     tag: Tags = (),
     ttl: Ttl = 0,
 ) -> None:
     """Register or replace an agent, and print its address."""
-    body: dict[str, Any] = {"name": name, "mailbox": mailbox, "payload": description, "tags": tag or None}
+    body: dict[str, Any] = {
+        "name": name,
+        "mailbox": mailbox,
+        "payload": description,
+        "tags": tag or None,
+    }
     if card is not None:
         from mq9.cli.agent_files import read_card  # noqa: PLC0415  # --help does not need it
 
@@ -65,9 +85,18 @@ def sign(
     card: Annotated[str, argument("File with the card, as JSON; '-' is standard input.")],
     key: Annotated[Path, option(metavar="FILE", required=True, help="Private key, as PEM or JWK.")],
     new_key: Annotated[bool, option(help="Generate the --key file.")] = False,
-    kid: Annotated[str, option(metavar="ID", help="Key id in your key set; default: its did:key.")] = "",
-    name: Annotated[str, option(help="Sign for the agent with this name; default: the name on the card.")] = "",
-    mailbox: Annotated[str, option(metavar="ADDRESS", help="Sign for this mailbox; default: that of the card or the name.")] = "",
+    kid: Annotated[
+        str, option(metavar="ID", help="Key id in your key set; default: its did:key.")
+    ] = "",
+    name: Annotated[
+        str, option(help="Sign for the agent with this name; default: the name on the card.")
+    ] = "",
+    mailbox: Annotated[
+        str,
+        option(
+            metavar="ADDRESS", help="Sign for this mailbox; default: that of the card or the name."
+        ),
+    ] = "",
 ) -> None:
     """Sign a card and print it. Needs no broker."""
     from mq9.cards.signatures import Binding  # noqa: PLC0415  # --help needs none of these
@@ -85,7 +114,8 @@ async def report(
     status: Annotated[str | None, option(help="Status in one word.")] = None,
     info: Annotated[str | None, option(metavar="TEXT", help="Status in one sentence.")] = None,
     field: Annotated[
-        tuple[str, ...], option("--field", "-f", metavar="NAME=VALUE", help="Additional field; can be repeated.")
+        tuple[str, ...],
+        option("--field", "-f", metavar="NAME=VALUE", help="Additional field; can be repeated."),
     ] = (),
 ) -> None:
     """Send an agent's heartbeat and status."""
@@ -129,7 +159,9 @@ async def _as_owner(client: Client, name: str, send: Callable[[], Awaitable[None
 async def discover(
     session: Session,
     text: Annotated[str, argument("The task, in words.")],
-    keywords: Annotated[bool, option(help="Use full-text search only, without semantic search.")] = False,
+    keywords: Annotated[
+        bool, option(help="Use full-text search only, without semantic search.")
+    ] = False,
     explain: Annotated[bool, option(help="Show what matches instead of the description.")] = False,
     clusters: Annotated[bool, option(help="Also search peer clusters.")] = False,
     tag: Tags = (),
@@ -142,8 +174,16 @@ async def discover(
     """Find agents for a task by semantic search, best match first."""
     async with session.client() as client:
         agents = await client.agent_discover(
-            text, keywords=keywords, tags=tag, status=status, limit=limit, page=page, explain=explain, clusters=clusters,
-            owner=owner, verified=verified,
+            text,
+            keywords=keywords,
+            tags=tag,
+            status=status,
+            limit=limit,
+            page=page,
+            explain=explain,
+            clusters=clusters,
+            owner=owner,
+            verified=verified,
         )
     _print(session, agents)
 
@@ -153,7 +193,13 @@ async def route(
     session: Session,
     text: Annotated[str | None, argument("The task, in words; or a file as for --file.")] = None,
     file: Annotated[
-        str | None, option("--file", "-f", metavar="FILE", help="Requests and expected agents; '-' is standard input.")
+        str | None,
+        option(
+            "--file",
+            "-f",
+            metavar="FILE",
+            help="Requests and expected agents; '-' is standard input.",
+        ),
     ] = None,
     tag: Tags = (),
     owner: Owner = None,
@@ -161,7 +207,8 @@ async def route(
     min_confidence: MinConfidence = None,
     wait_for_offline: WaitForOffline = False,
     min_accuracy: Annotated[
-        float | None, option(type=share, metavar="0..1", help="Fail if the accuracy on the file is lower.")
+        float | None,
+        option(type=share, metavar="0..1", help="Fail if the accuracy on the file is lower."),
     ] = None,
 ) -> None:
     """Show which agent would get a task, and why, without sending it.
@@ -171,9 +218,17 @@ async def route(
 
     if (text is None) == (file is None):
         raise click.UsageError("give either TEXT or --file")
-    choice = Choice(tags=tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline)
+    choice = Choice(
+        tags=tag,
+        owner=owner,
+        verified=verified,
+        min_confidence=min_confidence,
+        wait_for_offline=wait_for_offline,
+    )
     if text is None or labelled_requests.is_file(text):
-        await agent_route.evaluate(session, labelled_requests.read(file or text or ""), choice, min_accuracy or 0)
+        await agent_route.evaluate(
+            session, labelled_requests.read(file or text or ""), choice, min_accuracy or 0
+        )
     elif min_accuracy is not None:
         raise click.UsageError("--min-accuracy needs a file")
     else:
@@ -193,7 +248,10 @@ async def ls(
     """List agents, newest first."""
     async with session.client() as client:
         _print(
-            session, await client.agent_discover(tags=tag, status=status, owner=owner, verified=verified, limit=limit, page=page)
+            session,
+            await client.agent_discover(
+                tags=tag, status=status, owner=owner, verified=verified, limit=limit, page=page
+            ),
         )
 
 
@@ -202,14 +260,23 @@ def _print(session: Session, agents: Agents) -> None:
         output.json_line({"agents": list(agents), "total": agents.total})
         return
     rows: list[tuple[str, ...]] = [
-        (agent.get("name", ""), agent.get("mailbox", ""), agent.get("status") or "-", _score(agent), _summary(agent))
+        (
+            agent.get("name", ""),
+            agent.get("mailbox", ""),
+            agent.get("status") or "-",
+            _score(agent),
+            _summary(agent),
+        )
         for agent in agents
     ]
     is_explained = any("match" in agent for agent in agents)
     titles = ["NAME", "MAILBOX", "STATUS", "SCORE", "MATCH" if is_explained else "DESCRIPTION"]
     if any(agent.get("signer") for agent in agents):
         titles.insert(-1, "SIGNER")
-        rows = [(*row[:-1], agent.get("signer") or "-", row[-1]) for row, agent in zip(rows, agents, strict=True)]
+        rows = [
+            (*row[:-1], agent.get("signer") or "-", row[-1])
+            for row, agent in zip(rows, agents, strict=True)
+        ]
     output.table(titles, rows)
     if agents.total > len(agents):
         output.note(f"{len(agents)} of {agents.total}")
@@ -226,7 +293,9 @@ def _summary(agent: dict[str, Any]) -> str:
     """What matches, or the description, on one line of at most 100 characters."""
     match = agent.get("match")
     if match:
-        text = ": ".join(filter(None, (match.get("skill"), match.get("sentence") or ", ".join(match["words"]))))
+        text = ": ".join(
+            filter(None, (match.get("skill"), match.get("sentence") or ", ".join(match["words"])))
+        )
     else:
         text = str(agent.get("description") or agent.get("payload") or "")
     text = " ".join(text.split())
@@ -236,8 +305,12 @@ def _summary(agent: dict[str, Any]) -> str:
 @command(app, "load")
 async def load(
     session: Session,
-    file: Annotated[str, argument("File, folder or URL with definitions of agents; '-' is standard input.")],
-    ttl: Annotated[float, option(type=duration, help="Default TTL of the agents; 0: never expire.")] = 0,
+    file: Annotated[
+        str, argument("File, folder or URL with definitions of agents; '-' is standard input.")
+    ],
+    ttl: Annotated[
+        float, option(type=duration, help="Default TTL of the agents; 0: never expire.")
+    ] = 0,
     allow_private: AllowPrivate = False,
 ) -> None:
     """Register all agents in a file, folder or URL."""
@@ -250,7 +323,12 @@ async def load(
 @command(app, "import")
 async def import_(
     session: Session,
-    url: Annotated[str, argument("URL of an AgentCard or another definition, a host that publishes one, a file or a folder.")],
+    url: Annotated[
+        str,
+        argument(
+            "URL of an AgentCard or another definition, a host that publishes one, a file or a folder."
+        ),
+    ],
     name: Annotated[str | None, option(help="Agent name; default: the name on the card.")] = None,
     mailbox: MailboxOption = None,
     ttl: Ttl = 0,
@@ -265,7 +343,9 @@ async def import_(
     if one is not None:
         reader.found = [one._replace(body={**one.body, "mailbox": mailbox}) if mailbox else one]
     elif name or mailbox:
-        raise click.UsageError(f"--name and --mailbox are for one agent, and {url} describes {len(reader.found)}")
+        raise click.UsageError(
+            f"--name and --mailbox are for one agent, and {url} describes {len(reader.found)}"
+        )
     await loading.run(session)
     names = loading.registered
     values: dict[str, Any] = {"registered": names}
@@ -274,7 +354,9 @@ async def import_(
     loading.finish(values, "\n".join(names), as_json=session.json)
 
 
-async def _read(session: Session, source: str, *, is_host: bool = False, allow_private: bool, ttl: float) -> Loading:
+async def _read(
+    session: Session, source: str, *, is_host: bool = False, allow_private: bool, ttl: float
+) -> Loading:
     """Find the definitions of agents at `source`."""
     import asyncio  # noqa: PLC0415  # --help needs none of these
 

@@ -30,7 +30,14 @@ PAGES_MAX: Final = 1000  # of a list of the MCP registry
 _OTHER_FOLDERS: Final = frozenset((".git", ".venv", "__pycache__", "node_modules", "venv"))
 # They have a name and a description too.
 _OTHER_FILES: Final = frozenset(
-    ("package.json", "package-lock.json", "pyproject.toml", "Cargo.toml", "plugin.json", "marketplace.json")
+    (
+        "package.json",
+        "package-lock.json",
+        "pyproject.toml",
+        "Cargo.toml",
+        "plugin.json",
+        "marketplace.json",
+    )
 )
 
 
@@ -100,7 +107,12 @@ class Reader:
         cursor, cursors = "", set[str]()
         while cursor not in cursors and len(cursors) < PAGES_MAX:
             cursors.add(cursor)
-            page = download(_with_cursor(url, cursor), SystemClock(), allow_private=self.allow_private, timeout_s=self.timeout_s)
+            page = download(
+                _with_cursor(url, cursor),
+                SystemClock(),
+                allow_private=self.allow_private,
+                timeout_s=self.timeout_s,
+            )
             cursor = self._add_download(page, url)
             if not cursor:
                 return
@@ -112,11 +124,17 @@ class Reader:
         except ValueError:
             return ""
 
-    def _add(self, place: str, path: str, data: bytes, *, url: str = "", is_alone: bool = True) -> None:
+    def _add(
+        self, place: str, path: str, data: bytes, *, url: str = "", is_alone: bool = True
+    ) -> None:
         """Add the definitions of one document. In a folder, tasks and Markdown without front matter are no mistake."""
         try:
             text = decode_text(data)
-            if not is_alone and path.lower().endswith((".md", ".markdown")) and not has_front_matter(text):
+            if (
+                not is_alone
+                and path.lower().endswith((".md", ".markdown"))
+                and not has_front_matter(text)
+            ):
                 return
             for definition in definitions(text, path):
                 self._add_definition(place, definition, url)
@@ -131,7 +149,12 @@ class Reader:
         if definition.problem:
             self._fail(place, definition.name, definition.problem, is_download=bool(url))
         elif earlier is not None:
-            self._fail(place, found.name, f"{earlier} has the same name; the first one counts", is_download=bool(url))
+            self._fail(
+                place,
+                found.name,
+                f"{earlier} has the same name; the first one counts",
+                is_download=bool(url),
+            )
         else:
             self.found.append(found)
             self._places[found.name] = place
@@ -139,7 +162,9 @@ class Reader:
 
     def _fail(self, place: str, name: str, reason: str, *, is_download: bool = False) -> None:
         failure = error("INVALID_REQUEST", reason=reason)
-        self.problems.append(Problem(place, name, failure, exits.FAILED if is_download else exits.USAGE))
+        self.problems.append(
+            Problem(place, name, failure, exits.FAILED if is_download else exits.USAGE)
+        )
 
     def one(self, name: str | None) -> Found | None:
         """The only agent, with another name if there is one. Several tools can be those of one agent."""
@@ -147,7 +172,9 @@ class Reader:
             found = self.found[0]
             return found._replace(body={**found.body, "name": name}) if name else found
         if name and self.found and all(found.is_tool for found in self.found):
-            return self.found[0]._replace(body={"name": name, "tools": [found.body for found in self.found]})
+            return self.found[0]._replace(
+                body={"name": name, "tools": [found.body for found in self.found]}
+            )
         return None
 
 
@@ -165,7 +192,9 @@ def read_card(path: Path, name: str) -> dict[str, Any]:
         return card
     found = reader.one(name)
     if found is None:
-        raise click.UsageError(f"{path} describes {len(reader.found)} agents; `mq9 agent load` registers all of them")
+        raise click.UsageError(
+            f"{path} describes {len(reader.found)} agents; `mq9 agent load` registers all of them"
+        )
     return {"tools": found.body["tools"]}
 
 
@@ -173,7 +202,11 @@ def _files(folder: Path) -> Iterator[Path]:
     """The files in a folder and its subfolders that can describe agents, in order of their names."""
     for parent, folders, names in os.walk(folder):
         folders[:] = sorted(set(folders) - _OTHER_FOLDERS)
-        yield from (Path(parent, name) for name in sorted(set(names) - _OTHER_FILES) if name.lower().endswith(ENDINGS))
+        yield from (
+            Path(parent, name)
+            for name in sorted(set(names) - _OTHER_FILES)
+            if name.lower().endswith(ENDINGS)
+        )
 
 
 def _with_cursor(url: str, cursor: str) -> str:

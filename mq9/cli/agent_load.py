@@ -59,8 +59,12 @@ class Loading:
         if self.registered and self.reader.left_out and not as_json:
             output.note(f"fields that are not published: {_some(sorted(self.reader.left_out))}")
         if problems and as_json:
-            errors = ((each.place, each.name, each.failure.text, each.failure.code) for each in problems)
-            values["errors"] = [dict(zip(("place", "name", "error", "code"), each, strict=True)) for each in errors]
+            errors = (
+                (each.place, each.name, each.failure.text, each.failure.code) for each in problems
+            )
+            values["errors"] = [
+                dict(zip(("place", "name", "error", "code"), each, strict=True)) for each in errors
+            ]
         if self.registered or not problems or as_json:
             output.result(values, text, as_json=as_json)
         if problems:
@@ -70,7 +74,11 @@ class Loading:
             sys.exit(exits.FAILED if self.registered else problems[0].exit_code)
 
     async def _register(self, client: Client, found: Found) -> None:
-        body = {**({"ttl": self.ttl_s} if self.ttl_s else {}), **found.body, **({"source_url": found.url} if found.url else {})}
+        body = {
+            **({"ttl": self.ttl_s} if self.ttl_s else {}),
+            **found.body,
+            **({"source_url": found.url} if found.url else {}),
+        }
         try:
             is_changed = await _check_replacement(client, found, body)
             try:
@@ -82,7 +90,9 @@ class Loading:
                 body["mailbox"] = address_of(found.name)
                 await client.agent_register(body, timeout_s=PATIENCE * client.timeout_s)
         except RequestError as failure:
-            self.reader.problems.append(Problem(found.place, found.name, failure, exits.exit_code(failure)))
+            self.reader.problems.append(
+                Problem(found.place, found.name, failure, exits.exit_code(failure))
+            )
             return
         self.registered.append(found.name)
         if is_changed:
@@ -90,7 +100,9 @@ class Loading:
 
 
 def _some(names: list[str]) -> str:
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else "")
+    return ", ".join(names[:NAMES_SHOWN]) + (
+        f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    )
 
 
 async def _check_replacement(client: Client, found: Found, body: dict[str, Any]) -> bool:
@@ -103,7 +115,9 @@ async def _check_replacement(client: Client, found: Found, body: dict[str, Any])
     fields = {"name": name, "status": "any", "limit": 1}
     timeout_s = PATIENCE * client.timeout_s
     try:
-        agents = (await client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))["agents"]
+        agents = (await client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))[
+            "agents"
+        ]
     except Forbidden:  # the user may register agents, but not see them
         return False
     if not agents:
@@ -111,5 +125,8 @@ async def _check_replacement(client: Client, found: Found, body: dict[str, Any])
     source = agents[0].get("source_url") or ""
     if not is_same_source(source, found.url):
         origin = f"from {source}" if source else "from another source"
-        raise error("INVALID_REQUEST", reason=f"an agent with this name is registered {origin}; it is not replaced")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"an agent with this name is registered {origin}; it is not replaced",
+        )
     return not source and msgspec.json.decode(agents[0].get("agent_info") or "{}") != body

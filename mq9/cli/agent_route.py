@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from mq9.client.client import Client
 
 WINDOW: Final = 8  # dry runs at the same time; the broker embeds one after another
-NOBODY: Final = frozenset(("-", "none", "null", "n/a", "#n/a", "na", "nan", "no_agent", "no agent", "nobody"))
+NOBODY: Final = frozenset(
+    ("-", "none", "null", "n/a", "#n/a", "na", "nan", "no_agent", "no agent", "nobody")
+)
 _OUTCOMES: Final = {
     "right": "right agent",
     "equally_fit": "another, equally fit agent",
@@ -47,7 +49,10 @@ class Decision(NamedTuple):
             return "refused"
         if self.agent in self.row.agents:
             return "right"
-        is_equal = any(each.agent in self.row.agents and each.verdict == Verdict.EQUALLY_FIT for each in self.candidates)
+        is_equal = any(
+            each.agent in self.row.agents and each.verdict == Verdict.EQUALLY_FIT
+            for each in self.candidates
+        )
         return "equally_fit" if is_equal else "wrong"
 
 
@@ -59,7 +64,13 @@ async def show(session: Session, capability: str) -> None:
         except Mq9Error as failure:
             if not (session.json and failure.code == "NO_AGENT"):
                 raise
-            output.json_line({"error": failure.text, "code": failure.code, "candidates": msgspec.to_builtins(failure.candidates)})
+            output.json_line(
+                {
+                    "error": failure.text,
+                    "code": failure.code,
+                    "candidates": msgspec.to_builtins(failure.candidates),
+                }
+            )
             routing = None
     if routing is None:
         sys.exit(exits.NOT_FOUND)
@@ -68,13 +79,20 @@ async def show(session: Session, capability: str) -> None:
         return
     output.note(str(routing))
     rows = [
-        (each.agent, f"{each.confidence:.2f}", each.verdict.replace("_", " "), "-" if each.backlog is None else each.backlog)
+        (
+            each.agent,
+            f"{each.confidence:.2f}",
+            each.verdict.replace("_", " "),
+            "-" if each.backlog is None else each.backlog,
+        )
         for each in routing.candidates
     ]
     output.table(("AGENT", "CONFIDENCE", "VERDICT", "BACKLOG"), rows)
 
 
-async def evaluate(session: Session, rows: list[Labelled], choice: Choice, min_accuracy: float) -> None:
+async def evaluate(
+    session: Session, rows: list[Labelled], choice: Choice, min_accuracy: float
+) -> None:
     """Print how many requests would go where they should, and the confusions."""
     decisions: list[Decision] = []
     async with session.client() as client:
@@ -91,10 +109,18 @@ async def evaluate(session: Session, rows: list[Labelled], choice: Choice, min_a
         output.json_line(report)
     else:
         _print(report)
-    if any(each.agent is None and other.verdict == Verdict.OFFLINE for each in decisions for other in each.candidates):
-        output.note("some requests were refused because their agents are offline; add --wait-for-offline to count these agents")
+    if any(
+        each.agent is None and other.verdict == Verdict.OFFLINE
+        for each in decisions
+        for other in each.candidates
+    ):
+        output.note(
+            "some requests were refused because their agents are offline; add --wait-for-offline to count these agents"
+        )
     if report["equally_fit"]:
-        output.note("equally fit agents share the work, so they count as right; if they must not, describe how they differ")
+        output.note(
+            "equally fit agents share the work, so they count as right; if they must not, describe how they differ"
+        )
     if report["accuracy"] < min_accuracy:
         output.note(f"the accuracy is below {min_accuracy:.1%}")
         sys.exit(exits.FAILED)
@@ -125,11 +151,22 @@ async def _with_registered_names(client: Client, decisions: list[Decision]) -> l
             return {label}
         if label.casefold() in spellings or label.casefold() in NOBODY:
             return spellings[label.casefold()]
-        if label.endswith("*") and (group := {name for name in names if name.startswith(label[:-1])}):
+        if label.endswith("*") and (
+            group := {name for name in names if name.startswith(label[:-1])}
+        ):
             return group
-        if not (await client.command("AGENT.DISCOVER", fields={"name": label, "status": "any", "limit": 1}))["agents"]:
-            advice = "".join(f"; did you mean {name!r}?" for name in get_close_matches(label, names, n=1))
-            raise error("INVALID_REQUEST", reason=f"line {line} expects the agent {label!r}, which is not registered{advice}")
+        if not (
+            await client.command(
+                "AGENT.DISCOVER", fields={"name": label, "status": "any", "limit": 1}
+            )
+        )["agents"]:
+            advice = "".join(
+                f"; did you mean {name!r}?" for name in get_close_matches(label, names, n=1)
+            )
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"line {line} expects the agent {label!r}, which is not registered{advice}",
+            )
         names.add(label)
         return {label}
 
@@ -153,7 +190,8 @@ def _report(decisions: list[Decision]) -> dict[str, Any]:
     ]
     return {
         "requests": len(decisions),
-        "accuracy": (counts["right"] + counts["equally_fit"] + counts["unfit_refused"]) / len(decisions),
+        "accuracy": (counts["right"] + counts["equally_fit"] + counts["unfit_refused"])
+        / len(decisions),
         **{outcome: counts[outcome] for outcome in _OUTCOMES},
         "confusions": confusions,
     }
@@ -161,9 +199,16 @@ def _report(decisions: list[Decision]) -> dict[str, Any]:
 
 def _print(report: dict[str, Any]) -> None:
     counts = {title: report[outcome] for outcome, title in _OUTCOMES.items()}
-    output.fields({"requests": report["requests"], "accuracy": f"{report['accuracy']:.1%}", **counts})
+    output.fields(
+        {"requests": report["requests"], "accuracy": f"{report['accuracy']:.1%}", **counts}
+    )
     rows = [
-        (", ".join(each["expected"]) or "(no agent)", each["agent"] or "(refused)", each["count"], each["requests"][0][:100])
+        (
+            ", ".join(each["expected"]) or "(no agent)",
+            each["agent"] or "(refused)",
+            each["count"],
+            each["requests"][0][:100],
+        )
         for each in report["confusions"]
     ]
     if rows:

@@ -11,7 +11,15 @@ import click
 
 from mq9.cli.parameters import option
 
-_UNITS_S: Final = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
+_UNITS_S: Final = {
+    "": 1.0,
+    "ms": 0.001,
+    "s": 1.0,
+    "m": 60.0,
+    "h": 3600.0,
+    "d": 86_400.0,
+    "w": 604_800.0,
+}
 _DURATION: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ms|[smhdw]?)", re.ASCII)
 # 10 digits: from 2001 to 2286; 13 for milliseconds
 _SECONDS: Final = re.compile(r"0|\d{10}(?:\d{3})?(?:\.\d*)?", re.ASCII)
@@ -43,7 +51,9 @@ def time(text: str) -> float:
         return datetime.fromisoformat(word).astimezone().timestamp()
     except (ValueError, OverflowError):
         # the zone can move the first and the last day out of the range
-        raise click.BadParameter(f"{text!r} is not a time like 15m (ago), 2026-01-31T12:00 or 1767225600") from None
+        raise click.BadParameter(
+            f"{text!r} is not a time like 15m (ago), 2026-01-31T12:00 or 1767225600"
+        ) from None
 
 
 def future_time(text: str) -> float:
@@ -56,7 +66,9 @@ def future_time(text: str) -> float:
     try:
         return time(text)
     except click.BadParameter:
-        raise click.BadParameter(f"{text!r} is not a time like 15m (from now), 2027-01-31T12:00 or 1801396800") from None
+        raise click.BadParameter(
+            f"{text!r} is not a time like 15m (from now), 2027-01-31T12:00 or 1801396800"
+        ) from None
 
 
 def header(text: str) -> tuple[str, str]:

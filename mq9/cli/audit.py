@@ -25,7 +25,9 @@ CONCURRENT_MAX: Final = 16  # requests at the same time: a cluster has 256 parti
 async def audit(
     session: Session,
     since: FromTime = None,
-    follow: Annotated[bool, option("--follow", "-f", help="Keep printing new events until Ctrl-C.")] = False,
+    follow: Annotated[
+        bool, option("--follow", "-f", help="Keep printing new events until Ctrl-C.")
+    ] = False,
 ) -> None:
     """Print who did what, and when; see docs/run/access.md. The order across partitions is approximate."""
     import asyncio  # noqa: PLC0415  # --help does not need it
@@ -58,7 +60,11 @@ async def _read(
             return await client.command("AUDIT.READ", str(partition), fields=positions[partition])
 
     replies = dict(zip(positions, await asyncio.gather(*map(read, positions)), strict=True))
-    following = {partition: {"offset": reply["next"]} for partition, reply in replies.items() if follow or reply["events"]}
+    following = {
+        partition: {"offset": reply["next"]}
+        for partition, reply in replies.items()
+        if follow or reply["events"]
+    }
     if start in positions.values() and len(positions) == 1:
         following.update(dict.fromkeys(range(1, replies[0]["partitions"]), start))
     return [event for reply in replies.values() for event in reply["events"]], following
@@ -68,8 +74,13 @@ def _print(event: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         output.json_line(event)
         return
-    target = next((str(event[name]) for name in ("mailbox", "agent", "subject") if name in event), "-")
-    ids = ",".join(str(first) if first == last else f"{first}-{last}" for first, last in event.get("msg_ids", ()))
+    target = next(
+        (str(event[name]) for name in ("mailbox", "agent", "subject") if name in event), "-"
+    )
+    ids = ",".join(
+        str(first) if first == last else f"{first}-{last}"
+        for first, last in event.get("msg_ids", ())
+    )
     words = (
         event["time"],
         event.get("user", "-"),

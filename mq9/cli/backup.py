@@ -34,10 +34,18 @@ _NOT_ONE_MOMENT: Final = (
 
 @command(app, "backup")
 def backup(
-    directory: Annotated[Path, argument("Data directory of a broker, a meta node or `mq9 cluster up`. The server may run.")],
+    directory: Annotated[
+        Path,
+        argument(
+            "Data directory of a broker, a meta node or `mq9 cluster up`. The server may run."
+        ),
+    ],
     target: Annotated[str, argument("Empty directory, or s3://BUCKET/PREFIX.")],
     json: Json = False,
-    part: Annotated[bool, option(help="Follow the steps on standard input. `mq9 cluster backup` adds this option.")] = False,
+    part: Annotated[
+        bool,
+        option(help="Follow the steps on standard input. `mq9 cluster backup` adds this option."),
+    ] = False,
 ) -> None:
     """Take and verify a point-in-time backup of a running server."""
     from broker_node.storage.backup import back_up  # noqa: PLC0415  # needs the server packages
@@ -46,11 +54,17 @@ def backup(
         if part:
             _serve_part(directory, target)
             return
-        has_cluster, has_server = ((directory / name).exists() for name in ("cluster.json", "data.mdb"))
+        has_cluster, has_server = (
+            (directory / name).exists() for name in ("cluster.json", "data.mdb")
+        )
         if has_cluster and has_server:
-            output.note(f"warning: the backup has the data of the server in {directory}, but not the cluster beside it")
+            output.note(
+                f"warning: the backup has the data of the server in {directory}, but not the cluster beside it"
+            )
         if has_cluster and not has_server:
-            manifest = back_up(target, lambda folder: _copy_cluster(directory, folder), os.urandom(8).hex())
+            manifest = back_up(
+                target, lambda folder: _copy_cluster(directory, folder), os.urandom(8).hex()
+            )
         else:
             manifest = _back_up_alone(directory, target)
     _print(f"backup of {directory} in {target}", _summary(manifest), as_json=json)
@@ -62,12 +76,23 @@ def restore(
     directory: Annotated[Path, argument("Empty directory, which the server then uses.")],
     json: Json = False,
     keep_ids: Annotated[
-        bool, option(help="Leave no gap in the ids. Safe only if the server has not run since the backup.")
+        bool,
+        option(
+            help="Leave no gap in the ids. Safe only if the server has not run since the backup."
+        ),
     ] = False,
-    skip_ids: Annotated[bool, option(help="Skip the ids of lost messages even for an older release's backup.")] = False,
-    merge: Annotated[bool, option(help="Write a single server's directory. SOURCE can have a folder per part.")] = False,
-    lose_data: Annotated[bool, option(help="With --merge: continue even if parts are missing or corrupt.")] = False,
-    if_empty: Annotated[bool, option(help="With --merge: do nothing, and succeed, if the directory has data.")] = False,
+    skip_ids: Annotated[
+        bool, option(help="Skip the ids of lost messages even for an older release's backup.")
+    ] = False,
+    merge: Annotated[
+        bool, option(help="Write a single server's directory. SOURCE can have a folder per part.")
+    ] = False,
+    lose_data: Annotated[
+        bool, option(help="With --merge: continue even if parts are missing or corrupt.")
+    ] = False,
+    if_empty: Annotated[
+        bool, option(help="With --merge: do nothing, and succeed, if the directory has data.")
+    ] = False,
 ) -> None:
     """Copy a backup to a new data directory.
 
@@ -83,7 +108,10 @@ def restore(
     now_ms, are_members = round(1000 * time.time()), []
 
     def mark(path: Path, manifest: Manifest) -> None:
-        moment, skips_ids = manifest.moment or os.urandom(8).hex(), skip_ids or manifest.moment is not None
+        moment, skips_ids = (
+            manifest.moment or os.urandom(8).hex(),
+            skip_ids or manifest.moment is not None,
+        )
         are_members.append(mark_restored(path, moment, now_ms, skips_ids=skips_ids))
 
     with _disk_errors():
@@ -91,15 +119,23 @@ def restore(
             from mq9.cli.restore_merge import has_data, restore_merged  # noqa: PLC0415  # needs the packages of a cluster
 
             if if_empty and has_data(directory):
-                output.result({"files": 0, "size": 0}, f"{directory} has data, so nothing is restored", as_json=json)
+                output.result(
+                    {"files": 0, "size": 0},
+                    f"{directory} has data, so nothing is restored",
+                    as_json=json,
+                )
                 return
-            manifest = restore_merged(source, directory, None if keep_ids else mark, lose_data=lose_data)
+            manifest = restore_merged(
+                source, directory, None if keep_ids else mark, lose_data=lose_data
+            )
         else:
             manifest = files.restore(source, directory, None if keep_ids else mark)
     if manifest.moment is None and not (keep_ids or skip_ids):
         output.note(_EARLIER_RELEASE)
     if any(are_members) and not manifest.moment:
-        output.note(f"warning: the brokers of this cluster were copied one after the other. {_NOT_ONE_MOMENT}")
+        output.note(
+            f"warning: the brokers of this cluster were copied one after the other. {_NOT_ONE_MOMENT}"
+        )
     _print(f"restored {source} to {directory}", _summary(manifest), as_json=json)
 
 
@@ -113,7 +149,12 @@ def _disk_errors() -> Iterator[None]:
 
 def _summary(manifest: Manifest) -> dict[str, Any]:
     size = sum(file.size for file in manifest.files.values())
-    return {"files": len(manifest.files), "size": size, "created": manifest.created, "release": manifest.release}
+    return {
+        "files": len(manifest.files),
+        "size": size,
+        "created": manifest.created,
+        "release": manifest.release,
+    }
 
 
 def _print(text: str, values: dict[str, Any], *, as_json: bool) -> None:
@@ -131,7 +172,9 @@ def _back_up_alone(directory: Path, target: str) -> Manifest:
         part.data.hold()
         is_running = unfinished_checkpoint(directory) is not None
         if is_running and part.data.has_meta_row(CLUSTER_KEY):
-            output.note(f"warning: {directory} is one broker of a running cluster, and is copied alone. {_NOT_ONE_MOMENT}")
+            output.note(
+                f"warning: {directory} is one broker of a running cluster, and is copied alone. {_NOT_ONE_MOMENT}"
+            )
         return back_up(target, part.copy, "" if is_running else STOPPED)
 
 
@@ -157,18 +200,26 @@ def _copy_cluster(directory: Path, folder: Path) -> int:
     def names() -> list[str]:
         """The processes that have data."""
         files = load(directory)
-        return [name for name in (*files.brokers, *files.meta) if (directory / name / DATA_FILE).exists()]
+        return [
+            name
+            for name in (*files.brokers, *files.meta)
+            if (directory / name / DATA_FILE).exists()
+        ]
 
     def store(part: LocalPart, _moment: str) -> None:
         if names() != copied:
-            raise error("UNAVAILABLE", reason="brokers were added or removed during the backup: repeat it")
+            raise error(
+                "UNAVAILABLE", reason="brokers were added or removed during the backup: repeat it"
+            )
         levels.append(part.copy(folder / (part.data.directory.name if part.is_broker() else first)))
 
     first, *others = load(directory).meta
     copied = names()
     levels: list[int] = []
     with ExitStack() as stack:
-        parts = [stack.enter_context(closing(LocalPart(directory / name, store))) for name in copied]
+        parts = [
+            stack.enter_context(closing(LocalPart(directory / name, store))) for name in copied
+        ]
         shutil.copyfile(directory / FILE, folder / FILE)
         back_up_parts(parts)
     for name in others:
@@ -188,7 +239,11 @@ def run_parts(commands: Sequence[str], *, as_json: bool) -> None:
         for text in commands:
             try:
                 words = [*shlex.split(text), "--part"]
-                process = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))  # noqa: S603  # the user's own command
+                process = stack.enter_context(
+                    subprocess.Popen(  # noqa: S603  # the user's own command
+                        words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+                    )
+                )
             except (OSError, ValueError) as failure:
                 reason = f"cannot run `{text}`: {failure}. Each argument is a command; for a directory, use `mq9 backup`"
                 raise error("INVALID_REQUEST", reason=reason) from None
@@ -197,7 +252,9 @@ def run_parts(commands: Sequence[str], *, as_json: bool) -> None:
             parts.append(remote_part(f"`{text}`", process.stdin.write, process.stdout.readline))
         results = list(filter(None, back_up_parts(parts)))
     if (known := max(result["brokers"] for result in results)) > (copied := len(results) - 1):
-        output.note(f"warning: the cluster has {known} brokers, and the backup only {copied}: the others count as lost disks")
+        output.note(
+            f"warning: the cluster has {known} brokers, and the backup only {copied}: the others count as lost disks"
+        )
     for result in results:
         _print(
             f"backup of {'a broker' if result['is_broker'] else 'the meta service'} in {result['target']}",

@@ -30,7 +30,9 @@ REPLY: Final = "mq9-part "  # begins the replies of a part: a login shell can pr
 Part = Callable[..., Any]
 
 
-def remote_part(name: str, write: Callable[[bytes], object], read_line: Callable[[], bytes]) -> Part:
+def remote_part(
+    name: str, write: Callable[[bytes], object], read_line: Callable[[], bytes]
+) -> Part:
     """A process `mq9 backup --part` with this input and output. `read_line` returns nothing at the end."""
 
     def call(*step: object) -> Any:
@@ -40,7 +42,9 @@ def remote_part(name: str, write: Callable[[bytes], object], read_line: Callable
                 if line.startswith(REPLY):
                     return json.loads(line.removeprefix(REPLY))
         except OSError as failure:
-            raise error("UNAVAILABLE", reason=f"{name} has ended before the backup was complete: {failure}") from failure
+            raise error(
+                "UNAVAILABLE", reason=f"{name} has ended before the backup was complete: {failure}"
+            ) from failure
         raise error("UNAVAILABLE", reason=f"{name} has ended before the backup was complete")
 
     return call
@@ -60,7 +64,10 @@ def back_up_parts(parts: Sequence[Part], rest_s: float = REST_S) -> list[Any]:
         brokers = [part for part, is_broker in zip(parts, kinds, strict=True) if is_broker]
         metas = [part for part in parts if part not in brokers]
         if not metas:
-            raise error("INVALID_REQUEST", reason="the backup of a cluster needs the directories of its meta nodes too")
+            raise error(
+                "INVALID_REQUEST",
+                reason="the backup of a cluster needs the directories of its meta nodes too",
+            )
         for _ in range(ATTEMPTS):
             run(brokers, "pause")
             logs = run(metas, "hold_log")

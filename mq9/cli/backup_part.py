@@ -38,7 +38,10 @@ class LocalPart:
 
     def __call__(self, step: str, *arguments: object) -> Any:
         if step not in _STEPS:
-            raise error("INVALID_REQUEST", reason=f"this release does not know the step {step!r} of a backup")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"this release does not know the step {step!r} of a backup",
+            )
         return getattr(self, step)(*arguments)
 
     def is_broker(self) -> bool:
@@ -54,14 +57,21 @@ class LocalPart:
         if request is not None and unfinished_checkpoint(directory) is not None:
             while request.is_waiting() and time.monotonic() < until_s:
                 time.sleep(POLL_S)
-        self._checkpoint = unfinished_checkpoint(directory) if request is not None and request.is_paused() else None
+        self._checkpoint = (
+            unfinished_checkpoint(directory)
+            if request is not None and request.is_paused()
+            else None
+        )
         self.data.hold(with_journal=self._checkpoint is None)
 
     def resume(self) -> bool:
         """End the pause. Returns whether the data that is held is still that of the broker."""
         if self._request is not None and self._checkpoint is not None:
             # A broker that was killed cannot end its pause, but the next process writes another checkpoint.
-            is_unchanged = self._request.is_paused() and unfinished_checkpoint(self.data.directory) == self._checkpoint
+            is_unchanged = (
+                self._request.is_paused()
+                and unfinished_checkpoint(self.data.directory) == self._checkpoint
+            )
         else:
             is_unchanged = self.data.is_unchanged()
         self._end_request()
@@ -74,7 +84,10 @@ class LocalPart:
         """
         self.data.hold()
         txn = self.data.txn
-        node, journal = (txn.cursor(self.data.env.open_db(name, txn, create=False)) for name in (b"node", b"journal"))
+        node, journal = (
+            txn.cursor(self.data.env.open_db(name, txn, create=False))
+            for name in (b"node", b"journal")
+        )
         if not (node.set_key(MEMBER_KEY) and journal.last()):
             return []
         _, index, term = unpack_entry(journal.key(), unseal(*journal.item()))
@@ -83,7 +96,11 @@ class LocalPart:
     def count_brokers(self) -> int:
         """How many brokers a meta node knows; 0 for a broker."""
         txn = self.data.txn
-        return 0 if self.data.is_broker else txn.stat(self.data.env.open_db(b"brokers", txn, create=False))["entries"]
+        return (
+            0
+            if self.data.is_broker
+            else txn.stat(self.data.env.open_db(b"brokers", txn, create=False))["entries"]
+        )
 
     def store(self, moment: str) -> object:
         return self._store(self, moment)
@@ -113,7 +130,9 @@ def serve(part: LocalPart) -> None:
         try:
             step, *arguments = json.loads(line)
         except (ValueError, TypeError):
-            raise error("INVALID_REQUEST", reason="--part is only for `mq9 cluster backup`") from None
+            raise error(
+                "INVALID_REQUEST", reason="--part is only for `mq9 cluster backup`"
+            ) from None
         sys.stdout.write(f"{REPLY}{json.dumps(part(step, *arguments))}\n")
         sys.stdout.flush()
         if step == "store":

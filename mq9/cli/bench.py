@@ -28,10 +28,16 @@ FILL_WINDOW = 256  # concurrent sends that fill the mailbox for a FETCH
 GROUP = "mq9-bench"
 MAILBOX_TTL_S = 3600  # removes the mailbox if the command is killed
 
-Messages = Annotated[int, option("--messages", "-m", type=click.IntRange(1), help="Number of messages.")]
+Messages = Annotated[
+    int, option("--messages", "-m", type=click.IntRange(1), help="Number of messages.")
+]
 Size = Annotated[int, option(type=click.IntRange(8), help="Size of each payload in bytes.")]
-Window = Annotated[int, option("--window", "-w", type=click.IntRange(1), help="In-flight requests per connection.")]
-Connections = Annotated[int, option("--connections", "-c", type=click.IntRange(1), help="Number of connections.")]
+Window = Annotated[
+    int, option("--window", "-w", type=click.IntRange(1), help="In-flight requests per connection.")
+]
+Connections = Annotated[
+    int, option("--connections", "-c", type=click.IntRange(1), help="Number of connections.")
+]
 
 
 class _Measurement:
@@ -50,16 +56,29 @@ class _Measurement:
     def print(self, *, as_json: bool) -> None:
         seconds = perf_counter() - self._start_s
         rate = self.messages / seconds
-        latencies_ms = {request: _percentiles_ms(latencies) for request, latencies in self._latencies_s.items()}
+        latencies_ms = {
+            request: _percentiles_ms(latencies) for request, latencies in self._latencies_s.items()
+        }
         if as_json:
-            output.json_line({
-                "bench": self.name, "messages": self.messages, "size": self.size_bytes, "seconds": seconds, "per_second": rate,
-                "latency_ms": latencies_ms,
-            })
+            output.json_line(
+                {
+                    "bench": self.name,
+                    "messages": self.messages,
+                    "size": self.size_bytes,
+                    "seconds": seconds,
+                    "per_second": rate,
+                    "latency_ms": latencies_ms,
+                }
+            )
             return
-        output.line(f"{self.name}: {self.messages} messages of {self.size_bytes} B in {seconds:.2f} s")
+        output.line(
+            f"{self.name}: {self.messages} messages of {self.size_bytes} B in {seconds:.2f} s"
+        )
         output.line(f"{rate:,.0f} messages/s, {output.size_text(rate * self.size_bytes)}/s")
-        rows = [(request, *(f"{value:.3f}" for value in values.values())) for request, values in latencies_ms.items()]
+        rows = [
+            (request, *(f"{value:.3f}" for value in values.values()))
+            for request, values in latencies_ms.items()
+        ]
         output.table(("MS", "P50", "P99", "P99.9", "MAX"), rows)
 
 
@@ -68,11 +87,15 @@ def _percentiles_ms(latencies_s: list[float]) -> dict[str, float]:
     ordered = sorted(latencies_s)
     last = len(ordered) - 1
     shares = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
-    return {name: ordered[min(last, int(len(ordered) * share))] * 1000 for name, share in shares.items()}
+    return {
+        name: ordered[min(last, int(len(ordered) * share))] * 1000 for name, share in shares.items()
+    }
 
 
 @asynccontextmanager
-async def _clients_and_mailbox(session: Session, connections: int) -> AsyncIterator[tuple[list[Client], str]]:
+async def _clients_and_mailbox(
+    session: Session, connections: int
+) -> AsyncIterator[tuple[list[Client], str]]:
     """Connected clients, and a new mailbox that is removed at the end."""
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(session.client()) for _ in range(connections)]
@@ -85,7 +108,11 @@ async def _clients_and_mailbox(session: Session, connections: int) -> AsyncItera
 
 @command(app, "send")
 async def send(
-    session: Session, messages: Messages = 10_000, size: Size = 256, window: Window = 64, connections: Connections = 1
+    session: Session,
+    messages: Messages = 10_000,
+    size: Size = 256,
+    window: Window = 64,
+    connections: Connections = 1,
 ) -> None:
     """Measure SEND throughput to one mailbox. Each reply means that the message is durable."""
     payload = bytes(size)
@@ -109,7 +136,9 @@ async def fetch(
     session: Session,
     messages: Messages = 10_000,
     size: Size = 256,
-    batch: Annotated[int, option("--batch", "-b", type=click.IntRange(1, 1000), help="Messages per FETCH.")] = 100,
+    batch: Annotated[
+        int, option("--batch", "-b", type=click.IntRange(1, 1000), help="Messages per FETCH.")
+    ] = 100,
     connections: Connections = 1,
 ) -> None:
     """Measure a group's FETCH and ACK throughput, after filling the mailbox."""
@@ -126,7 +155,9 @@ async def fetch(
             async def fetch_all(client: Client) -> None:
                 while result.messages < messages:
                     start_s = perf_counter()
-                    received = await client.fetch(mailbox, group_name=GROUP, num_msgs=batch, max_wait_s=0.1)
+                    received = await client.fetch(
+                        mailbox, group_name=GROUP, num_msgs=batch, max_wait_s=0.1
+                    )
                     if not received:
                         continue
                     fetched_s = perf_counter()
@@ -142,7 +173,11 @@ async def fetch(
 
 @command(app, "pubsub")
 async def pubsub(
-    session: Session, messages: Messages = 100_000, size: Size = 256, window: Window = 1000, connections: Connections = 1
+    session: Session,
+    messages: Messages = 100_000,
+    size: Size = 256,
+    window: Window = 1000,
+    connections: Connections = 1,
 ) -> None:
     """Measure core publish and subscribe:
     one publisher, `connections` subscribers, up to `window` messages in flight."""
@@ -152,7 +187,9 @@ async def pubsub(
 
     async with AsyncExitStack() as stack:
         nats = [
-            await stack.enter_async_context(nats_connection(session.server, session.connect_options()))
+            await stack.enter_async_context(
+                nats_connection(session.server, session.connect_options())
+            )
             for _ in range(connections + 1)
         ]
         subject = nats[0].new_inbox()
@@ -162,7 +199,9 @@ async def pubsub(
             has_progress = Event()
 
             async def on_message(msg: Any) -> None:
-                result.add("DELIVERY", (perf_counter_ns() - struct.unpack_from("<q", msg.data)[0]) / 1e9)
+                result.add(
+                    "DELIVERY", (perf_counter_ns() - struct.unpack_from("<q", msg.data)[0]) / 1e9
+                )
                 result.messages += 1
                 bar.update(1)
                 has_progress.set()

@@ -36,7 +36,12 @@ class Bulk:
         except (Mq9Error, click.ClickException) as failure:
             if self._is_single:
                 raise
-            self.fail(name, failure if isinstance(failure, Mq9Error) else error("INVALID_REQUEST", reason=failure.message))
+            self.fail(
+                name,
+                failure
+                if isinstance(failure, Mq9Error)
+                else error("INVALID_REQUEST", reason=failure.message),
+            )
 
     def fail(self, name: str | int, failure: Mq9Error) -> None:
         """Report the failure of an item."""
@@ -52,6 +57,13 @@ class Bulk:
             output.result({**fields}, text, as_json=self._as_json)
             return
         _, first = self.failures[0]
-        failed = [{"id": name, "error": failure.text, "code": failure.code} for name, failure in self.failures]
-        output.result({**fields, "error": first.text, "code": first.code, "failed": failed}, text, as_json=self._as_json)
+        failed = [
+            {"id": name, "error": failure.text, "code": failure.code}
+            for name, failure in self.failures
+        ]
+        output.result(
+            {**fields, "error": first.text, "code": first.code, "failed": failed},
+            text,
+            as_json=self._as_json,
+        )
         sys.exit(exits.exit_code(first))

@@ -24,14 +24,25 @@ def share(text: str) -> float:
     return value
 
 
-IsCapability = Annotated[bool, option(help="ADDRESS describes the work in words, and the broker chooses the agent.")]
-AgentTags = Annotated[tuple[str, ...], option(metavar="TAG", help="Only agents with this tag; can be repeated.")]
-Owner = Annotated[str | None, option(metavar="USER", help="Only agents that this user has registered.")]
+IsCapability = Annotated[
+    bool, option(help="ADDRESS describes the work in words, and the broker chooses the agent.")
+]
+AgentTags = Annotated[
+    tuple[str, ...], option(metavar="TAG", help="Only agents with this tag; can be repeated.")
+]
+Owner = Annotated[
+    str | None, option(metavar="USER", help="Only agents that this user has registered.")
+]
 Verified = Annotated[bool, option(help="Only agents whose card has a trusted signature.")]
 MinConfidence = Annotated[
-    float | None, option(type=share, metavar="0..1", help="Confidence threshold; default: 0.5. 0: any similar agent.")
+    float | None,
+    option(
+        type=share, metavar="0..1", help="Confidence threshold; default: 0.5. 0: any similar agent."
+    ),
 ]
-WaitForOffline = Annotated[bool, option(help="Choose an offline agent if no equally fit one is online.")]
+WaitForOffline = Annotated[
+    bool, option(help="Choose an offline agent if no equally fit one is online.")
+]
 
 
 class Choice(NamedTuple):
@@ -52,5 +63,7 @@ class Choice(NamedTuple):
         if is_capability:
             return self.capability(address)
         if self != Choice():
-            raise click.UsageError("--agent-tag, --owner, --verified, --min-confidence and --wait-for-offline need --capability")
+            raise click.UsageError(
+                "--agent-tag, --owner, --verified, --min-confidence and --wait-for-offline need --capability"
+            )
         return address

@@ -19,7 +19,9 @@ from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
 from mq9.protocol.address import HIDDEN
 
-app = Verbs(help="Run health checks. The exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.")
+app = Verbs(
+    help="Run health checks. The exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown."
+)
 
 OK: Final = 0
 WARNING: Final = 1
@@ -38,7 +40,14 @@ class _Result:
         self.values: dict[str, float] = {}
         self._performance: list[str] = []
 
-    def measure(self, name: str, value: float, unit: str, warning: float | None = None, critical: float | None = None) -> None:
+    def measure(
+        self,
+        name: str,
+        value: float,
+        unit: str,
+        warning: float | None = None,
+        critical: float | None = None,
+    ) -> None:
         """Add a value and compare it with its thresholds. None disables a threshold."""
         self.values[name] = value
         limits = ";".join("" if limit is None else f"{limit:g}" for limit in (warning, critical))
@@ -64,7 +73,14 @@ class _Result:
     def print(self, *, as_json: bool) -> None:
         text = ", ".join(self.texts) or "everything is within its limits"
         if as_json:
-            output.json_line({"probe": self.probe, "status": _LEVEL_NAMES[self.level], "text": text, "values": self.values})
+            output.json_line(
+                {
+                    "probe": self.probe,
+                    "status": _LEVEL_NAMES[self.level],
+                    "text": text,
+                    "values": self.values,
+                }
+            )
         else:
             performance = f" | {' '.join(self._performance)}" if self._performance else ""
             output.line(f"{self.probe} {_LEVEL_NAMES[self.level]}: {text}{performance}")
@@ -92,10 +108,15 @@ def _threshold(text: str) -> Any:
 @command(app, "connection")
 async def connection(
     session: Session,
-    warn: Annotated[float | None, option(type=duration, help="Warning above this round-trip time.")] = None,
-    crit: Annotated[float | None, option(type=duration, help="Critical above this round-trip time.")] = None,
+    warn: Annotated[
+        float | None, option(type=duration, help="Warning above this round-trip time.")
+    ] = None,
+    crit: Annotated[
+        float | None, option(type=duration, help="Critical above this round-trip time.")
+    ] = None,
     warn_certificate: Annotated[
-        float | None, option(type=duration, help="Warning if the broker's certificate expires within this time.")
+        float | None,
+        option(type=duration, help="Warning if the broker's certificate expires within this time."),
     ] = None,
 ) -> None:
     """Connect, and measure the round-trip time of one request."""
@@ -112,7 +133,9 @@ async def connection(
                 left_s = client.certificate_end_s - time()
                 result.measure("certificate", left_s, "s")
                 if warn_certificate is not None and left_s < warn_certificate:
-                    result.worsen(WARNING, f"the certificate of the broker ends in {left_s / 86400:.1f} days")
+                    result.worsen(
+                        WARNING, f"the certificate of the broker ends in {left_s / 86400:.1f} days"
+                    )
             elif warn_certificate is not None:
                 result.fail(UNKNOWN, "this connection has no certificate")
 
@@ -143,9 +166,13 @@ def server(session: MonitorSession) -> None:
 def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:
     """The percentages by name. A broker of an earlier release reports none."""
     found = backlog.get("almost_full", {})
-    percents = {f"the quota of the {each['owner']}": each["percent"] for each in found.get("quotas", ())}
+    percents = {
+        f"the quota of the {each['owner']}": each["percent"] for each in found.get("quotas", ())
+    }
     for each in found.get("mailboxes", ()):
-        address = f"$mailboxes.{each['id']}" if each["mail_address"] == HIDDEN else each["mail_address"]
+        address = (
+            f"$mailboxes.{each['id']}" if each["mail_address"] == HIDDEN else each["mail_address"]
+        )
         percents[f"mailbox {address}"] = each["percent"]
     return percents
 
@@ -154,11 +181,22 @@ def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:
 async def mailbox(
     session: Session,
     address: Annotated[str, argument("Mailbox address.")],
-    group: Annotated[str | None, option("--group", "-g", help="Check the lag of this group; default: the largest lag.")] = None,
-    warn_messages: Annotated[int | None, _threshold("Warning above this number of stored messages.")] = None,
-    crit_messages: Annotated[int | None, _threshold("Critical above this number of stored messages.")] = None,
-    warn_lag: Annotated[int | None, _threshold("Warning above this number of unacknowledged messages in a group.")] = None,
-    crit_lag: Annotated[int | None, _threshold("Critical above this number of unacknowledged messages in a group.")] = None,
+    group: Annotated[
+        str | None,
+        option("--group", "-g", help="Check the lag of this group; default: the largest lag."),
+    ] = None,
+    warn_messages: Annotated[
+        int | None, _threshold("Warning above this number of stored messages.")
+    ] = None,
+    crit_messages: Annotated[
+        int | None, _threshold("Critical above this number of stored messages.")
+    ] = None,
+    warn_lag: Annotated[
+        int | None, _threshold("Warning above this number of unacknowledged messages in a group.")
+    ] = None,
+    crit_lag: Annotated[
+        int | None, _threshold("Critical above this number of unacknowledged messages in a group.")
+    ] = None,
 ) -> None:
     """Check a mailbox's size and consumer lag against thresholds."""
     with _probe(session, "mailbox") as result:
@@ -186,7 +224,12 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("without_primary", len(status.summary.without_primary), "", critical=0)
         result.measure("under_replicated", len(status.summary.under_replicated), "", warning=0)
         result.measure("fenced", status.fenced, "", warning=0)
-        result.measure("meta_unreachable", sum(node["role"] == UNREACHABLE for node in status.meta_nodes), "", warning=0)
+        result.measure(
+            "meta_unreachable",
+            sum(node["role"] == UNREACHABLE for node in status.meta_nodes),
+            "",
+            warning=0,
+        )
         result.measure("wrong_clocks", len(status.wrong_clocks), "", warning=0)
         result.measure("full_disks", len(status.full_disks), "", critical=0)
         result.measure("stalled_jobs", len(stalled(status.jobs)), "", warning=0)

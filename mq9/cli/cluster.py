@@ -41,7 +41,9 @@ _OF_EACH_BROKER: Final = {
 
 Node = Annotated[str, argument("Broker name.")]
 SlotNumber = Annotated[int, argument("Slot number. The command applies to its whole shard.")]
-DataDir = Annotated[Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="Cluster directory.")]
+DataDir = Annotated[
+    Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="Cluster directory.")
+]
 
 
 # --- A cluster on this machine ----------------------------------------------------------------------------------------
@@ -50,24 +52,53 @@ DataDir = Annotated[Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="
 @command(app, "up")
 async def up(
     nodes: Annotated[
-        int | None, option("--nodes", "-n", type=click.IntRange(0, 16), help="Number of brokers; 3 for a new cluster.")
+        int | None,
+        option(
+            "--nodes",
+            "-n",
+            type=click.IntRange(0, 16),
+            help="Number of brokers; 3 for a new cluster.",
+        ),
     ] = None,
     data_dir: DataDir = Path("mq9-cluster"),
-    metas: Annotated[int, option("--meta", help="Number of meta nodes in a new cluster: 1, 3 or 5.")] = 3,
+    metas: Annotated[
+        int, option("--meta", help="Number of meta nodes in a new cluster: 1, 3 or 5.")
+    ] = 3,
     port: Annotated[
-        int | None, option(help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster.")
+        int | None,
+        option(
+            help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster."
+        ),
     ] = None,
     mqtt_port: Annotated[
         int | None,
-        option(envvar="MQ9_MQTT_PORT", type=_PORT, help="The same for MQTT clients, usually 1883. -1: off, as in a new cluster."),
+        option(
+            envvar="MQ9_MQTT_PORT",
+            type=_PORT,
+            help="The same for MQTT clients, usually 1883. -1: off, as in a new cluster.",
+        ),
     ] = None,
     mqtt_ws_port: Annotated[
-        int | None, option(envvar="MQ9_MQTT_WS_PORT", type=_PORT, help="The same for MQTT clients that use WebSocket.")
+        int | None,
+        option(
+            envvar="MQ9_MQTT_WS_PORT",
+            type=_PORT,
+            help="The same for MQTT clients that use WebSocket.",
+        ),
     ] = None,
-    slots: Annotated[int, option(type=click.IntRange(1), help="Number of slots in a new cluster; cannot be changed.")] = 256,
-    restart: Annotated[bool, option("--restart/--no-restart", help="Restart processes that die.")] = True,
-    detach: Annotated[bool, option("--detach", "-d", help="Run in the background until `mq9 cluster down`.")] = False,
-    config: Annotated[str, option(envvar="MQ9_CONFIG", metavar="FILE", help="Broker settings file (TOML).")] = "",
+    slots: Annotated[
+        int,
+        option(type=click.IntRange(1), help="Number of slots in a new cluster; cannot be changed."),
+    ] = 256,
+    restart: Annotated[
+        bool, option("--restart/--no-restart", help="Restart processes that die.")
+    ] = True,
+    detach: Annotated[
+        bool, option("--detach", "-d", help="Run in the background until `mq9 cluster down`.")
+    ] = False,
+    config: Annotated[
+        str, option(envvar="MQ9_CONFIG", metavar="FILE", help="Broker settings file (TOML).")
+    ] = "",
     **settings: Any,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C:
@@ -86,8 +117,17 @@ async def up(
     if detach:
         sys.exit(_detach(data_dir))
     flags = {"port": port, "mqtt_port": mqtt_port, "mqtt_ws_port": mqtt_ws_port, **settings}
-    has_metas = click.get_current_context().get_parameter_source("metas") != click.core.ParameterSource.DEFAULT
-    await cluster_up.run(data_dir, cluster_up.Size(nodes, metas if has_metas else None, slots), flags, config, restart=restart)
+    has_metas = (
+        click.get_current_context().get_parameter_source("metas")
+        != click.core.ParameterSource.DEFAULT
+    )
+    await cluster_up.run(
+        data_dir,
+        cluster_up.Size(nodes, metas if has_metas else None, slots),
+        flags,
+        config,
+        restart=restart,
+    )
 
 
 def _add_settings(command: click.Command) -> None:
@@ -99,7 +139,9 @@ def _add_settings(command: click.Command) -> None:
         # with `envvar`, also a variable with the default replaces the stored port
         if name in _CLIENTS:
             text = f"Port of the first broker for {_CLIENTS[name]} clients. -1: off."
-            command.params.append(click.Option([name, flags], type=_PORT, default=None, envvar=env(name), help=text))
+            command.params.append(
+                click.Option([name, flags], type=_PORT, default=None, envvar=env(name), help=text)
+            )
         else:
             command.params.append(click.Option([name, flags], type=kind, default=None, hidden=True))
 
@@ -120,7 +162,11 @@ def _detach(data_dir: Path) -> int:
         start = log.tell()
         process = subprocess.Popen(  # noqa: S603  # this program with the same arguments
             [sys.executable, "-P", "-m", "mq9.cli", *arguments],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, start_new_session=True, text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,
+            text=True,
         )
     assert process.stdout is not None
     with process.stdout:
@@ -161,22 +207,32 @@ def down(data_dir: DataDir = Path("mq9-cluster")) -> None:
 @command(app, "status")
 async def status(
     session: ClusterSession,
-    slots: Annotated[bool, option(help="Also show every slot with its leader and its replicas.")] = False,
-    groups: Annotated[bool, option(help="Show more consumer groups: each broker's 20 with the most lag.")] = False,
+    slots: Annotated[
+        bool, option(help="Also show every slot with its leader and its replicas.")
+    ] = False,
+    groups: Annotated[
+        bool, option(help="Show more consumer groups: each broker's 20 with the most lag.")
+    ] = False,
 ) -> None:
     """Show the meta nodes, the brokers, the shards, the consumer groups with the largest lag,
     and slots with problems."""
     from mq9.cli.cluster_status import ClusterStatus  # noqa: PLC0415  # needs gRPC
 
-    (await ClusterStatus.read(session)).print(as_json=session.json, with_slots=slots, all_groups=groups)
+    (await ClusterStatus.read(session)).print(
+        as_json=session.json, with_slots=slots, all_groups=groups
+    )
 
 
 @command(app, "offsets")
 async def offsets(
     session: ClusterSession,
-    mailbox: Annotated[str | None, argument("Only this mailbox: its full address, or $mailboxes.ID.")] = None,
+    mailbox: Annotated[
+        str | None, argument("Only this mailbox: its full address, or $mailboxes.ID.")
+    ] = None,
     without_leader: Annotated[bool, option(help="Only the shards that have no leader.")] = False,
-    monitor: Annotated[str, option(envvar="MQ9_MONITOR", help="A broker's monitoring URL, to look up the names.")] = "",
+    monitor: Annotated[
+        str, option(envvar="MQ9_MONITOR", help="A broker's monitoring URL, to look up the names.")
+    ] = "",
 ) -> None:
     """Show each consumer group's acknowledged offset, even while its shard has no leader."""
     from mq9.cli import cluster_offsets  # noqa: PLC0415  # needs gRPC
@@ -216,7 +272,10 @@ def _print_slot(session: ClusterSession, text: str, number: int, slot: meta.Slot
 
 @command(app, "backup")
 def backup(
-    commands: Annotated[tuple[str, ...], argument("For each broker and meta node, such as 'ssh HOST mq9 backup DIR TARGET'.")],
+    commands: Annotated[
+        tuple[str, ...],
+        argument("For each broker and meta node, such as 'ssh HOST mq9 backup DIR TARGET'."),
+    ],
     json: Json = False,
 ) -> None:
     """Take a point-in-time backup of a cluster on several machines."""
@@ -230,9 +289,16 @@ async def drain(
     session: ClusterSession,
     node: Node,
     cancel: Annotated[bool, option(help="Cancel an earlier drain.")] = False,
-    wait: Annotated[bool, option(help="Wait until the broker has handed over all slots that other brokers can take.")] = False,
+    wait: Annotated[
+        bool,
+        option(help="Wait until the broker has handed over all slots that other brokers can take."),
+    ] = False,
     strict: Annotated[
-        bool, option(envvar="MQ9_DRAIN_STRICT", help="With too few other brokers: change nothing, and exit with 1.")
+        bool,
+        option(
+            envvar="MQ9_DRAIN_STRICT",
+            help="With too few other brokers: change nothing, and exit with 1.",
+        ),
     ] = False,
 ) -> None:
     """Move a broker's leadership and replicas to other brokers, as far as their number allows."""
@@ -245,7 +311,10 @@ async def drain(
 async def rebalance(
     session: ClusterSession,
     auto: Annotated[
-        bool | None, option("--auto/--no-auto", help="Turn automatic rebalancing of replicas and leaders on or off.")
+        bool | None,
+        option(
+            "--auto/--no-auto", help="Turn automatic rebalancing of replicas and leaders on or off."
+        ),
     ] = None,
 ) -> None:
     """Rebalance slot leadership now, in proportion to the brokers' weights."""
@@ -268,18 +337,26 @@ async def rebalance(
 @command(app, "copy-rate")
 async def copy_rate(
     session: ClusterSession,
-    mib_per_s: Annotated[float, argument("MiB per second for each broker's outgoing copies; 0: no limit.")],
+    mib_per_s: Annotated[
+        float, argument("MiB per second for each broker's outgoing copies; 0: no limit.")
+    ],
 ) -> None:
     """Throttle shard copies, to leave disk and network bandwidth for clients.
 
     The limit applies at once, and includes replica repairs. `mq9 cluster status` shows the progress of each copy.
     """
     if not (mib_per_s == 0 or COPY_MIB_PER_S_MIN <= mib_per_s <= COPY_MIB_PER_S_MAX):
-        raise click.UsageError(f"give 0, or a number of MiB per second from {COPY_MIB_PER_S_MIN} to {COPY_MIB_PER_S_MAX}")
+        raise click.UsageError(
+            f"give 0, or a number of MiB per second from {COPY_MIB_PER_S_MIN} to {COPY_MIB_PER_S_MAX}"
+        )
     rate = round(mib_per_s * 1024 * 1024)
     async with session.client() as client:
         await change_cluster(client, configure={"copy_bytes_per_s": rate})
-    text = f"each broker copies at most {output.size_text(rate)} per second" if rate else "copies have no limit"
+    text = (
+        f"each broker copies at most {output.size_text(rate)} per second"
+        if rate
+        else "copies have no limit"
+    )
     output.result({"copy_bytes_per_s": rate}, text, as_json=session.json)
 
 
@@ -318,7 +395,9 @@ async def transfer(session: ClusterSession, slot: SlotNumber, node: Node) -> Non
 async def move(
     session: ClusterSession,
     slot: SlotNumber,
-    add: Annotated[tuple[str, ...], option(help="Broker that becomes a replica; can be repeated.")] = (),
+    add: Annotated[
+        tuple[str, ...], option(help="Broker that becomes a replica; can be repeated.")
+    ] = (),
     remove: Annotated[tuple[str, ...], option(help="Replica to remove; can be repeated.")] = (),
     cancel: Annotated[bool, option(help="Cancel the running move.")] = False,
 ) -> None:
@@ -329,7 +408,11 @@ async def move(
         if cancel:
             found = (await change_cluster(client, cancel_move=_version(found))).slot
         elif not (_has_neighbours(found) and _is_moved(found, {*add}, {*remove})):
-            found = (await change_cluster(client, start_move={**_version(found), "add": add, "remove": remove})).slot
+            found = (
+                await change_cluster(
+                    client, start_move={**_version(found), "add": add, "remove": remove}
+                )
+            ).slot
     _print_slot(session, f"slot {slot} {'stays' if cancel else 'is moving'}", slot, found)
 
 
@@ -343,14 +426,20 @@ def _is_moved(slot: meta.Slot, add: set[str], remove: set[str]) -> bool:
 async def elect(
     session: ClusterSession,
     slot: Annotated[str, argument("Slot number, or `all` for every slot without a leader.")],
-    node: Annotated[str | None, argument("Broker name. Default with `all`: the replica with the newest log.")] = None,
-    lose_data: Annotated[bool, option(help="Required: confirms that messages can be lost.")] = False,
+    node: Annotated[
+        str | None, argument("Broker name. Default with `all`: the replica with the newest log.")
+    ] = None,
+    lose_data: Annotated[
+        bool, option(help="Required: confirms that messages can be lost.")
+    ] = False,
 ) -> None:
     """Make an out-of-sync replica the leader of a slot and its shard.
     Messages that only the lost in-sync replicas had are lost."""
     is_all = slot.lower() == "all"
     if not is_all and (node is None or not slot.strip().isdecimal()):
-        raise click.UsageError("name the number of a slot and a broker, or `all` for every slot without a leader")
+        raise click.UsageError(
+            "name the number of a slot and a broker, or `all` for every slot without a leader"
+        )
     if not lose_data:
         raise click.UsageError(
             "this can lose messages; if the in-sync replicas will not return, add --lose-data. "
@@ -364,5 +453,7 @@ async def elect(
             return
         found = await _read_slot(client, int(slot))
         if not (_has_neighbours(found) and found.primary == node):
-            found = (await change_cluster(client, unclean_elect={**_version(found), "to": node})).slot
+            found = (
+                await change_cluster(client, unclean_elect={**_version(found), "to": node})
+            ).slot
     _print_slot(session, f"{node} leads slot {slot} in epoch {found.epoch}", int(slot), found)

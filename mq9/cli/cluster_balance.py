@@ -43,7 +43,9 @@ async def distribute_leaders(client: MetaClient) -> tuple[int, int]:
 def misplaced_slots(view: meta.Delta) -> int:
     """How many slots should get another of their in-sync replicas as their leader."""
     if not follows_plan(view.config):
-        return sum(len(shard_of(shard)) for shard, _ in balancing_transfers(view.brokers, view.slots))
+        return sum(
+            len(shard_of(shard)) for shard, _ in balancing_transfers(view.brokers, view.slots)
+        )
     plan = plan_shards(view.config, places_of(view.brokers), view.slots)
     return sum(bool(plan.next_leader(slot)) for slot in view.slots)
 

@@ -28,7 +28,9 @@ class Drain:
         self.node = node
         self.share = summary(view.config, view.brokers, view.slots).shares.get(node, Share())
         self._running = {broker.id for broker in view.brokers if broker.state != meta.FENCED}
-        self._places = {name: place for name, place in places_of(view.brokers).items() if name != node}
+        self._places = {
+            name: place for name, place in places_of(view.brokers).items() if name != node
+        }
         self._others = self._running.intersection(self._places)  # they can take slots
 
     def too_few(self) -> str:
@@ -37,7 +39,9 @@ class Drain:
         if not self.share.holds or count >= needed:
             return ""
         stopped = ", ".join(sorted(self._places.keys() - self._running))
-        remedy = f"Start {stopped}, or add a broker" if stopped else f"Add {needed - count} more first"
+        remedy = (
+            f"Start {stopped}, or add a broker" if stopped else f"Add {needed - count} more first"
+        )
         return f"each slot needs {needed} replicas, and the number of other running brokers with storage is {count}. {remedy}"
 
     @property
@@ -60,7 +64,9 @@ class Drain:
         if not config.rebalance:
             return MOVES_OFF
         if stopped := self._awaited(own):
-            return f"its slots wait for {', '.join(stopped)}; start these brokers, or drain them too"
+            return (
+                f"its slots wait for {', '.join(stopped)}; start these brokers, or drain them too"
+            )
         return shortage(config, view.brokers, view.slots)
 
     def _count_stuck(self, own: list[meta.Slot]) -> int:
@@ -79,7 +85,9 @@ class Drain:
         return sorted(name for name in stopped if any(name not in slot.replicas for slot in own))
 
 
-async def wait_for_end(read: Callable[[], Awaitable[meta.Delta]], node: str, clock: Clock) -> tuple[Drain, str]:
+async def wait_for_end(
+    read: Callable[[], Awaitable[meta.Delta]], node: str, clock: Clock
+) -> tuple[Drain, str]:
     """The last state of the drain, and the obstacle if it has not ended. `read` returns the next view."""
     free_s, noted, share = clock.monotonic_s(), "", None
     while not (drain := Drain(await read(), node)).is_done:
@@ -93,7 +101,9 @@ async def wait_for_end(read: Callable[[], Awaitable[meta.Delta]], node: str, clo
     return drain, ""
 
 
-async def run(session: ClusterSession, node: str, *, cancel: bool, wait: bool, strict: bool) -> None:
+async def run(
+    session: ClusterSession, node: str, *, cancel: bool, wait: bool, strict: bool
+) -> None:
     """Run the command. Exits with 1 if the drain cannot end."""
     async with session.client() as client:
 
@@ -110,12 +120,24 @@ async def run(session: ClusterSession, node: str, *, cancel: bool, wait: bool, s
             drain, obstacle = Drain(await client.view(), node), ""
     share, undo = drain.share, f"`mq9 cluster drain {node} --cancel`"
     if obstacle:
-        _fail(f"{node} still holds {share.holds} slots: {obstacle}. The drain continues after that, or ends with {undo}")
-    state = "stays" if cancel else "is drained" if not share.holds else "leads nothing" if drain.is_done else "is being drained"
+        _fail(
+            f"{node} still holds {share.holds} slots: {obstacle}. The drain continues after that, or ends with {undo}"
+        )
+    state = (
+        "stays"
+        if cancel
+        else "is drained"
+        if not share.holds
+        else "leads nothing"
+        if drain.is_done
+        else "is being drained"
+    )
     text = f"{node} {state}; it leads {share.leads} slots and holds {share.holds}"
     output.result({"node": node, **share_fields(share)}, text, as_json=session.json)
     if not cancel and (too_few := drain.too_few()):
-        output.note(f"warning: do not remove {node}, which keeps its replicas: {too_few}, or end the drain with {undo}")
+        output.note(
+            f"warning: do not remove {node}, which keeps its replicas: {too_few}, or end the drain with {undo}"
+        )
 
 
 def _fail(text: str) -> NoReturn:

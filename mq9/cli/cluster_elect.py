@@ -18,13 +18,27 @@ _ROUNDS: Final = 3  # a report of a replica can change a slot between the view a
 async def elect_all(client: MetaClient, node: str | None, *, as_json: bool) -> None:
     """Elect `node`, or else the newest replica, in every slot without a leader. Raises UNAVAILABLE if one still has none."""
     elected, waiting = await _elect(client, node)
-    leaders = ", ".join(f"{name} leads {count}" for name, count in sorted(Counter(each.primary for each in elected).items()))
+    leaders = ", ".join(
+        f"{name} leads {count}"
+        for name, count in sorted(Counter(each.primary for each in elected).items())
+    )
     if elected or not waiting:
-        text = f"{len(elected)} slots have a new leader: {leaders}" if elected else "all slots have a leader"
+        text = (
+            f"{len(elected)} slots have a new leader: {leaders}"
+            if elected
+            else "all slots have a leader"
+        )
         output.result({"slots": [slot_fields(each) for each in elected]}, text, as_json=as_json)
     if waiting:
-        cause = f"{node} is no replica of them" if node else "no running broker has a complete copy of them"
-        raise error("UNAVAILABLE", reason=f"{len(waiting)} slots still have no leader, {waiting[0]} among them: {cause}")
+        cause = (
+            f"{node} is no replica of them"
+            if node
+            else "no running broker has a complete copy of them"
+        )
+        raise error(
+            "UNAVAILABLE",
+            reason=f"{len(waiting)} slots still have no leader, {waiting[0]} among them: {cause}",
+        )
 
 
 async def _elect(client: MetaClient, node: str | None) -> tuple[list[meta.Slot], list[int]]:
@@ -34,12 +48,16 @@ async def _elect(client: MetaClient, node: str | None) -> tuple[list[meta.Slot],
     view = meta.Delta()
     for round_ in range(_ROUNDS + 1):
         view = await client.view()
-        running = {broker.id: broker.incarnation for broker in view.brokers if broker.state != meta.FENCED}
+        running = {
+            broker.id: broker.incarnation for broker in view.brokers if broker.state != meta.FENCED
+        }
         if node is not None and node not in running:
             raise error("INVALID_REQUEST", reason=f"no broker with the name {node} is running")
         waiting = [slot for slot in view.slots if slot.replicas and slot.primary not in running]
         for slot in shards_in(waiting) if round_ < _ROUNDS else ():
-            election = meta.UncleanElect(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=node or _newest(slot, running))
+            election = meta.UncleanElect(
+                slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=node or _newest(slot, running)
+            )
             if election.to in slot.replicas:
                 result = (await client.admin(meta.AdminRequest(unclean_elect=election))).result
                 if result.outcome == meta.OK:
@@ -54,6 +72,8 @@ def _newest(slot: meta.Slot, running: dict[str, int]) -> str:
     reports = [
         (each.position.epoch, each.position.offset, each.node)
         for each in slot.reports
-        if each.HasField("position") and each.node in slot.replicas and running.get(each.node) == each.incarnation
+        if each.HasField("position")
+        and each.node in slot.replicas
+        and running.get(each.node) == each.incarnation
     ]
     return max(reports)[2] if reports else ""

@@ -58,7 +58,11 @@ class ClusterFiles:
     @property
     def ports(self) -> set[int]:
         """All ports of its processes."""
-        return {port for ports in (*self.meta.values(), *self.brokers.values()) for port in ports.values()}
+        return {
+            port
+            for ports in (*self.meta.values(), *self.brokers.values())
+            for port in ports.values()
+        }
 
     @property
     def client_urls(self) -> dict[str, str]:
@@ -77,7 +81,12 @@ class ClusterFiles:
     def save(self) -> None:
         """Replace cluster.json atomically."""
         draft = self.root / f"{FILE}.new"
-        content = {"version": VERSION, "meta": self.meta, "brokers": self.brokers, "is_shared": self.is_shared}
+        content = {
+            "version": VERSION,
+            "meta": self.meta,
+            "brokers": self.brokers,
+            "is_shared": self.is_shared,
+        }
         with _disk_errors(draft), draft.open("w") as file:
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
@@ -93,15 +102,25 @@ def load(root: Path) -> ClusterFiles:
     try:
         content: dict[str, Any] = json.loads(path.read_text())
         if content["version"] != VERSION:
-            raise error("INVALID_REQUEST", reason=f"{path} has version {content['version']}, which needs another release")
-        return ClusterFiles(root, content["meta"], content["brokers"], content.get("is_shared", False))
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{path} has version {content['version']}, which needs another release",
+            )
+        return ClusterFiles(
+            root, content["meta"], content["brokers"], content.get("is_shared", False)
+        )
     except FileNotFoundError:
-        raise error("INVALID_REQUEST", reason=f"{root} has no cluster; `mq9 cluster up --data-dir {root}` creates one") from None
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{root} has no cluster; `mq9 cluster up --data-dir {root}` creates one",
+        ) from None
     except (OSError, ValueError, KeyError, TypeError) as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {path}: {failure!r}") from failure
 
 
-def prepare(root: Path, *, brokers: int, metas: int, port: int | None, is_shared: bool = False) -> ClusterFiles:
+def prepare(
+    root: Path, *, brokers: int, metas: int, port: int | None, is_shared: bool = False
+) -> ClusterFiles:
     """Create or extend the files for a cluster of this size.
     `port` is the port of the first broker, or of all if `is_shared`; 0 selects free ports, and None keeps those of an existing
     cluster.
@@ -122,11 +141,15 @@ def prepare(root: Path, *, brokers: int, metas: int, port: int | None, is_shared
         for ports in files.brokers.values():
             ports["client"] = port
     for number in range(1, metas + 1):
-        files.meta.setdefault(f"meta{number}", {"api": next(free), "raft": next(free), "monitor": next(free)})
+        files.meta.setdefault(
+            f"meta{number}", {"api": next(free), "raft": next(free), "monitor": next(free)}
+        )
     for number, name in enumerate(broker_names(brokers)):
         step = 0 if is_shared else number
         client = port + step if port else next(free)
-        files.brokers.setdefault(name, {"client": client, "peer": next(free), "monitor": next(free)})
+        files.brokers.setdefault(
+            name, {"client": client, "peer": next(free), "monitor": next(free)}
+        )
     for name in ("token", "secret"):
         files.secret(name)
     files.save()
@@ -137,10 +160,14 @@ def _check_size(files: ClusterFiles, *, brokers: int, metas: int, is_shared: boo
     """Raise INVALID_REQUEST if the existing cluster cannot become such a one."""
     if files.is_shared != is_shared:
         owner = "mq9 server --workers" if files.is_shared else "mq9 cluster up"
-        raise error("INVALID_REQUEST", reason=f"{files.root} is the directory of `{owner}`; use another --data-dir")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{files.root} is the directory of `{owner}`; use another --data-dir",
+        )
     if files.meta and len(files.meta) != metas:
         raise error(
-            "INVALID_REQUEST", reason=f"the cluster in {files.root} has {len(files.meta)} meta nodes; this number is fixed"
+            "INVALID_REQUEST",
+            reason=f"the cluster in {files.root} has {len(files.meta)} meta nodes; this number is fixed",
         )
     if len(files.brokers) > brokers:
         reason = f"the cluster in {files.root} has {len(files.brokers)} brokers; use `mq9 cluster drain` to remove one"
@@ -235,7 +262,9 @@ def lock(root: Path) -> IO[str]:
         owner = file.read().strip()
         file.close()
         reason = f"the cluster in {root} is already running, as process {owner}; to change it, stop it first"
-        raise error("INVALID_REQUEST", reason=f"{reason}: `mq9 cluster down --data-dir {root}`") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"{reason}: `mq9 cluster down --data-dir {root}`"
+        ) from None
     with _disk_errors(root / "lock"):
         file.truncate(0)
         file.write(f"{os.getpid()}\n")

@@ -15,14 +15,23 @@ from mq9.cli import output
 from mq9.cli.cluster_session import ClusterSession
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error
-from mq9.meta.offsets import SLOTS_PER_READ, GroupOffsets, MailboxNames, lookups, read_offsets, with_names
+from mq9.meta.offsets import (
+    SLOTS_PER_READ,
+    GroupOffsets,
+    MailboxNames,
+    lookups,
+    read_offsets,
+    with_names,
+)
 from mq9.protocol.address import HIDDEN, public_address
 from mq9.protocol.priority import NAMES
 from mq9.settings import NO_ADDRESS
 from mq9.v1 import meta_pb2 as meta
 
 
-async def run(session: ClusterSession, mailbox: str | None, *, without_leader: bool, monitor: str) -> None:
+async def run(
+    session: ClusterSession, mailbox: str | None, *, without_leader: bool, monitor: str
+) -> None:
     """Print the groups of one mailbox, or of all. `monitor`: URLs of monitoring pages, separated by commas."""
     address = public_address(mailbox) if mailbox else None
     groups: list[GroupOffsets] = []
@@ -41,9 +50,13 @@ async def run(session: ClusterSession, mailbox: str | None, *, without_leader: b
         return
     output.table(("MAILBOX", "GROUP", *map(str.upper, NAMES), "SLOT", "LEADER"), map(_row, groups))
     if any(each.id not in names for each in groups):
-        output.note("some names are missing: they need a running replica, and the monitoring pages of a broker (--monitor)")
+        output.note(
+            "some names are missing: they need a running replica, and the monitoring pages of a broker (--monitor)"
+        )
     if address and _id_in(address) is None and any(each.mail_address == HIDDEN for each in groups):
-        output.note(f"a mailbox without a name here is in the slot of {address}, but can be another one")
+        output.note(
+            f"a mailbox without a name here is in the slot of {address}, but can be another one"
+        )
 
 
 def _id_in(address: str) -> int | None:
@@ -54,11 +67,17 @@ def _slots_of(view: meta.Delta, address: str | None) -> list[meta.Slot]:
     if address is None or not view.slots:
         return list(view.slots)
     mailbox_id = _id_in(address)
-    number = slot_of(address.encode(), view.config.slots) if mailbox_id is None else mailbox_id >> SEQUENCE_BITS
+    number = (
+        slot_of(address.encode(), view.config.slots)
+        if mailbox_id is None
+        else mailbox_id >> SEQUENCE_BITS
+    )
     return [slot for slot in view.slots if slot.slot == number]
 
 
-def _of_mailbox(address: str, groups: list[GroupOffsets], names: dict[str, MailboxNames]) -> list[GroupOffsets]:
+def _of_mailbox(
+    address: str, groups: list[GroupOffsets], names: dict[str, MailboxNames]
+) -> list[GroupOffsets]:
     """The monitoring pages do not tell the address of a private mailbox. So each mailbox without a name can be this one."""
     if (mailbox_id := _id_in(address)) is not None:
         return [each for each in groups if each.id == str(mailbox_id)]
@@ -69,7 +88,9 @@ def _of_mailbox(address: str, groups: list[GroupOffsets], names: dict[str, Mailb
 def _brokers(session: ClusterSession, view: meta.Delta, monitor: str) -> MonitorSession:
     """Without an option that names brokers, those that are registered. They get no credentials."""
     running = (each.client_address for each in view.brokers if each.state != meta.FENCED)
-    servers = session.server or ",".join(f"nats://{address}" for address in running if address != NO_ADDRESS)
+    servers = session.server or ",".join(
+        f"nats://{address}" for address in running if address != NO_ADDRESS
+    )
     return MonitorSession(server=servers, monitor=monitor, timeout=session.timeout)
 
 
@@ -78,12 +99,24 @@ def _read_names(brokers: MonitorSession, groups: list[GroupOffsets]) -> dict[str
     has_brokers = bool(brokers.server or brokers.monitor)
     for url in brokers.brokers if groups and has_brokers else ():
         with suppress(Mq9Error):  # the broker does not run, or its release does not have the page
-            pages = [brokers.page(url, f"/groupz?ids={ids}")["mailboxes"] for ids in lookups(groups)]
-            return {number: msgspec.convert(each, MailboxNames) for page in pages for number, each in page.items()}
+            pages = [
+                brokers.page(url, f"/groupz?ids={ids}")["mailboxes"] for ids in lookups(groups)
+            ]
+            return {
+                number: msgspec.convert(each, MailboxNames)
+                for page in pages
+                for number, each in page.items()
+            }
     return {}
 
 
 def _row(group: GroupOffsets) -> list[object]:
     mailbox = f"$mailboxes.{group.id}" if group.mail_address == HIDDEN else group.mail_address
     offsets = [group.offsets.get(priority, "-") for priority in NAMES]
-    return [mailbox, group.group or f"#{group.group_id}", *offsets, group.slot, group.leader or output.Problem("none")]
+    return [
+        mailbox,
+        group.group or f"#{group.group_id}",
+        *offsets,
+        group.slot,
+        group.leader or output.Problem("none"),
+    ]

@@ -40,19 +40,37 @@ class ClusterSession:
     """The options of every command that connects to the meta service."""
 
     server: Server = ""
-    meta: Annotated[str, connection_option(env="MQ9_META", help="Meta node addresses: host:port, comma-separated.")] = ""
+    meta: Annotated[
+        str,
+        connection_option(env="MQ9_META", help="Meta node addresses: host:port, comma-separated."),
+    ] = ""
     data_dir: Annotated[
-        str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of a cluster that `mq9 cluster up` runs.")
+        str,
+        connection_option(
+            env="MQ9_CLUSTER_DIR", help="Directory of a cluster that `mq9 cluster up` runs."
+        ),
     ] = ""
-    cluster_token: Annotated[str, connection_option(env="MQ9_CLUSTER_TOKEN", help="Meta service token.")] = ""
+    cluster_token: Annotated[
+        str, connection_option(env="MQ9_CLUSTER_TOKEN", help="Meta service token.")
+    ] = ""
     cluster_tls_ca: Annotated[
-        str, connection_option(env="MQ9_CLUSTER_TLS_CA", help="Trusted certificates (PEM); enables TLS.")
+        str,
+        connection_option(
+            env="MQ9_CLUSTER_TLS_CA", help="Trusted certificates (PEM); enables TLS."
+        ),
     ] = ""
-    cluster_tls_cert: Annotated[str, connection_option(env="MQ9_CLUSTER_TLS_CERT", help="Client certificate (PEM).")] = ""
+    cluster_tls_cert: Annotated[
+        str, connection_option(env="MQ9_CLUSTER_TLS_CERT", help="Client certificate (PEM).")
+    ] = ""
     cluster_tls_key: Annotated[
-        str, connection_option(env="MQ9_CLUSTER_TLS_KEY", help="Private key (PEM) of --cluster-tls-cert.")
+        str,
+        connection_option(
+            env="MQ9_CLUSTER_TLS_KEY", help="Private key (PEM) of --cluster-tls-cert."
+        ),
     ] = ""
-    timeout: Annotated[float, connection_option(env=[], type=duration, help="Request timeout.")] = 10.0
+    timeout: Annotated[float, connection_option(env=[], type=duration, help="Request timeout.")] = (
+        10.0
+    )
     json: Json = False
 
     @property
@@ -96,7 +114,11 @@ class ClusterSession:
         files = self._local_files()
         token = without_line_break(self.cluster_token) or (files.secret("token") if files else "")
         try:
-            certificates = cluster_tls(Files(self.cluster_tls_cert, self.cluster_tls_key, self.cluster_tls_ca))
+            certificates = cluster_tls(
+                Files(self.cluster_tls_cert, self.cluster_tls_key, self.cluster_tls_ca)
+            )
         except Mq9Error as failure:
             raise click.UsageError(f"cannot use the TLS files: {failure.text}") from None
-        return MetaClient(self.addresses, Access(token, certificates=certificates), deadline_s=self.timeout)
+        return MetaClient(
+            self.addresses, Access(token, certificates=certificates), deadline_s=self.timeout
+        )

@@ -23,7 +23,14 @@ from mq9.v1 import meta_pb2 as meta
 NUMBERS_SHOWN_MAX: Final = 12
 SHARDS_SHOWN_MAX: Final = 64  # with more, the text has only their number
 GROUPS_SHOWN: Final = 5  # without --groups
-CONFIG_FIELDS: Final = ("slots", "replication_factor", "min_in_sync", "rebalance", "feature_level", "copy_bytes_per_s")
+CONFIG_FIELDS: Final = (
+    "slots",
+    "replication_factor",
+    "min_in_sync",
+    "rebalance",
+    "feature_level",
+    "copy_bytes_per_s",
+)
 ELECT: Final = "or accept the loss with `mq9 cluster elect all --lose-data`"
 UNREACHABLE: Final = "unreachable"
 SLOT_LISTS: Final = ("without_primary", "under_replicated", "not_writable", "lost", "moving")
@@ -78,20 +85,38 @@ class ClusterStatus:
     def full_disks(self) -> list[str]:
         """The running brokers whose disk is full."""
         running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
-        return sorted(node for node, heartbeat in self.heartbeats.items() if heartbeat.disk_full and node in running)
+        return sorted(
+            node
+            for node, heartbeat in self.heartbeats.items()
+            if heartbeat.disk_full and node in running
+        )
 
     @property
     def cuts(self) -> list[str]:
         """The pairs of running brokers that have lost each other."""
         running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
-        lost = {(node, other) for node, each in self.heartbeats.items() if node in running for other in each.lost_brokers}
-        return [f"{node} and {other}" for node, other in sorted(lost) if node < other and (other, node) in lost]
+        lost = {
+            (node, other)
+            for node, each in self.heartbeats.items()
+            if node in running
+            for other in each.lost_brokers
+        }
+        return [
+            f"{node} and {other}"
+            for node, other in sorted(lost)
+            if node < other and (other, node) in lost
+        ]
 
     @property
     def other_clusters(self) -> list[PeerStatus]:
         """The peers, with the sums of the running brokers."""
         running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
-        found = [each for node, heartbeat in self.heartbeats.items() if node in running for each in heartbeat.other_clusters]
+        found = [
+            each
+            for node, heartbeat in self.heartbeats.items()
+            if node in running
+            for each in heartbeat.other_clusters
+        ]
         return totals(msgspec.convert(each, PeerStatus, from_attributes=True) for each in found)
 
     @property
@@ -104,10 +129,19 @@ class ClusterStatus:
         slots, full = self.summary, self.full_disks
         fenced = [broker.id for broker in self.view.brokers if broker.state == meta.FENCED]
         unreachable = [node["address"] for node in self.meta_nodes if node["role"] == UNREACHABLE]
-        archives = sorted(node for node, heartbeat in self.heartbeats.items() if heartbeat.archive_fails)
-        clocks = [f"{node} ({error_s:+.0f} s)" for node, error_s in sorted(self.wrong_clocks.items())]
+        archives = sorted(
+            node for node, heartbeat in self.heartbeats.items() if heartbeat.archive_fails
+        )
+        clocks = [
+            f"{node} ({error_s:+.0f} s)" for node, error_s in sorted(self.wrong_clocks.items())
+        ]
         away = [each.name for each in self.other_clusters if not each.connected]
-        holders = {name for slot in self.view.slots if not slot.primary for name in (*slot.isr, *slot.eligible)}
+        holders = {
+            name
+            for slot in self.view.slots
+            if not slot.primary
+            for name in (*slot.isr, *slot.eligible)
+        }
         awaited = sorted(holders.intersection(fenced))
         too_few = shortage(self.view.config, self.view.brokers, self.view.slots)
         waiting = stalled_text(self.jobs)
@@ -138,7 +172,9 @@ class ClusterStatus:
         more = f"; brokers without storage: {others}" if others else ""
         more += f"; jobs that have not ended: {len(self.jobs)}" if self.jobs else ""
         more += f"; {self.upgrade}" if self.upgrade else ""
-        return f"healthy: {len(self.storing)} brokers serve {config.slots} slots with {copies}{more}"
+        return (
+            f"healthy: {len(self.storing)} brokers serve {config.slots} slots with {copies}{more}"
+        )
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
         """Print the status. Without `all_groups`, only the groups with the largest lag."""
@@ -172,25 +208,58 @@ class ClusterStatus:
             "upgrade": self.upgrade,
         }
 
-    def _print_text(self, *, groups: list[dict[str, Any]], shards: list[dict[str, Any]], slots: list[dict[str, Any]]) -> None:
+    def _print_text(
+        self,
+        *,
+        groups: list[dict[str, Any]],
+        shards: list[dict[str, Any]],
+        slots: list[dict[str, Any]],
+    ) -> None:
         problems = self.problems()
-        verdict = output.Problem("; ".join(filter(None, (*problems, self.upgrade)))) if problems else self._healthy()
+        verdict = (
+            output.Problem("; ".join(filter(None, (*problems, self.upgrade))))
+            if problems
+            else self._healthy()
+        )
         output.line(verdict, is_bold=True)
         self._print_meta_nodes()
         self._print_brokers()
         if 0 < len(shards) <= SHARDS_SHOWN_MAX:
-            output.table(("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"), [_shard_row(each) for each in shards])
+            output.table(
+                ("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"),
+                [_shard_row(each) for each in shards],
+            )
         if self.jobs:
-            rows = [_job_row(each) for each in sorted(self.jobs, key=lambda job: -job.idle_s)[:SHARDS_SHOWN_MAX]]
-            output.table(("JOB", "SHARD", "BROKER", "PROGRESS", "REMAINING", "IDLE", "WAITS BECAUSE"), rows)
+            rows = [
+                _job_row(each)
+                for each in sorted(self.jobs, key=lambda job: -job.idle_s)[:SHARDS_SHOWN_MAX]
+            ]
+            output.table(
+                ("JOB", "SHARD", "BROKER", "PROGRESS", "REMAINING", "IDLE", "WAITS BECAUSE"), rows
+            )
         if self.other_clusters:
             print_peers(self.other_clusters)
         if groups:
-            output.table(("MAILBOX", "GROUP", "LAG", "OLDEST", "LEADER"), [_group_row(group) for group in groups])
+            output.table(
+                ("MAILBOX", "GROUP", "LAG", "OLDEST", "LEADER"),
+                [_group_row(group) for group in groups],
+            )
         if slots:
-            columns = ("SLOT", "EPOCH", "PRIMARY", "IN SYNC", "REPLICAS", "ADDING", "REMOVING", "ELIGIBLE")
+            columns = (
+                "SLOT",
+                "EPOCH",
+                "PRIMARY",
+                "IN SYNC",
+                "REPLICAS",
+                "ADDING",
+                "REMOVING",
+                "ELIGIBLE",
+            )
             output.table(columns, [[_cell(value) for value in slot.values()] for slot in slots])
-        conditions = {name.replace("_", " "): _numbers(numbers) for name, numbers in self._slot_lists().items()}
+        conditions = {
+            name.replace("_", " "): _numbers(numbers)
+            for name, numbers in self._slot_lists().items()
+        }
         output.fields({**self._config(), "shards": len(shards), **conditions})
 
     def _print_meta_nodes(self) -> None:
@@ -199,26 +268,68 @@ class ClusterStatus:
         output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "RELEASE"), rows)
 
     def _print_brokers(self) -> None:
-        columns = ("BROKER", "STATE", "CLIENTS", "PEERS", "ZONE", "LEADS", "FOLLOWS", "NOT IN SYNC", "OFFSETS LAG", "DISK FREE")
-        names = ("id", "state", "client", "peer", "zone", "leads", "follows", "not_in_sync", "offsets_lag", "disk_free")
-        brokers = [self._broker(each) for each in sorted(self.view.brokers, key=lambda each: (each.without_storage, each.id))]
+        columns = (
+            "BROKER",
+            "STATE",
+            "CLIENTS",
+            "PEERS",
+            "ZONE",
+            "LEADS",
+            "FOLLOWS",
+            "NOT IN SYNC",
+            "OFFSETS LAG",
+            "DISK FREE",
+        )
+        names = (
+            "id",
+            "state",
+            "client",
+            "peer",
+            "zone",
+            "leads",
+            "follows",
+            "not_in_sync",
+            "offsets_lag",
+            "disk_free",
+        )
+        brokers = [
+            self._broker(each)
+            for each in sorted(self.view.brokers, key=lambda each: (each.without_storage, each.id))
+        ]
         rows = [
-            {**broker, "disk_free": output.size_text(broker["disk_free"]) if broker["disk_free"] else "-"} for broker in brokers
+            {
+                **broker,
+                "disk_free": output.size_text(broker["disk_free"]) if broker["disk_free"] else "-",
+            }
+            for broker in brokers
         ]
         for row in rows:
             if row["without_storage"]:
-                row.update(leads="-", follows="-", not_in_sync="-", offsets_lag="-", disk_free="no storage")
-        output.table((*columns, "RELEASE"), [[_state(row[name]) for name in (*names, "release")] for row in rows])
+                row.update(
+                    leads="-", follows="-", not_in_sync="-", offsets_lag="-", disk_free="no storage"
+                )
+        output.table(
+            (*columns, "RELEASE"),
+            [[_state(row[name]) for name in (*names, "release")] for row in rows],
+        )
 
     def _broker(self, broker: meta.Broker) -> dict[str, Any]:
         """One broker with its slots, and with the unsent consumer
         offsets and free disk space of its last heartbeat."""
         heartbeat = self.heartbeats.get(broker.id)
         return {
-            "id": broker.id, "state": meta.BrokerState.Name(broker.state).lower(), "draining": broker.drain, "zone": broker.zone,
-            "client": broker.client_address, "peer": broker.peer_address, "incarnation": broker.incarnation,
-            "weight": broker.weight, "without_storage": broker.without_storage, **share_fields(self.summary.shares[broker.id]),
-            "offsets_lag": heartbeat.offsets_waiting if heartbeat else 0, "disk_free": heartbeat.free_bytes if heartbeat else 0,
+            "id": broker.id,
+            "state": meta.BrokerState.Name(broker.state).lower(),
+            "draining": broker.drain,
+            "zone": broker.zone,
+            "client": broker.client_address,
+            "peer": broker.peer_address,
+            "incarnation": broker.incarnation,
+            "weight": broker.weight,
+            "without_storage": broker.without_storage,
+            **share_fields(self.summary.shares[broker.id]),
+            "offsets_lag": heartbeat.offsets_waiting if heartbeat else 0,
+            "disk_free": heartbeat.free_bytes if heartbeat else 0,
             "release": heartbeat.release if heartbeat else "",
         }
 
@@ -227,14 +338,25 @@ class ClusterStatus:
         leaders = {slot.slot: slot.primary for slot in self.view.slots}
         groups = [
             {
-                "mailbox": each.address, "group": each.group, "lag": each.lag, "oldest_age_s": each.oldest_age_ms / 1000,
+                "mailbox": each.address,
+                "group": each.group,
+                "lag": each.lag,
+                "oldest_age_s": each.oldest_age_ms / 1000,
                 "leader": broker,
             }
             for broker, heartbeat in self.heartbeats.items()
             for each in heartbeat.groups
             if leaders.get(each.mailbox >> 48) == broker
         ]
-        return sorted(groups, key=lambda group: (-group["lag"], -group["oldest_age_s"], group["mailbox"], group["group"]))
+        return sorted(
+            groups,
+            key=lambda group: (
+                -group["lag"],
+                -group["oldest_age_s"],
+                group["mailbox"],
+                group["group"],
+            ),
+        )
 
 
 async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) -> dict[str, Any]:
@@ -249,7 +371,9 @@ async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) 
         status.ClearField("peer_levels")
     known.MergeFrom(status)
     known.peer_levels.setdefault(status.node, status.feature_level)
-    numbers = {name: getattr(status, name) for name in ("term", "commit_index", "applied_index", "fsyncs")}
+    numbers = {
+        name: getattr(status, name) for name in ("term", "commit_index", "applied_index", "fsyncs")
+    }
     return {
         "node": status.node,
         "address": address,
@@ -263,7 +387,10 @@ async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) 
 def meta_leader(nodes: list[dict[str, Any]]) -> str:
     """The meta node that leads; empty during an election. A former leader may not know yet that it has been replaced."""
     term = max((node.get("term", 0) for node in nodes), default=0)
-    return next((str(node["node"]) for node in nodes if node["role"] == "leader" and node["term"] == term), "")
+    return next(
+        (str(node["node"]) for node in nodes if node["role"] == "leader" and node["term"] == term),
+        "",
+    )
 
 
 def share_fields(share: Share) -> dict[str, int]:
@@ -274,8 +401,13 @@ def share_fields(share: Share) -> dict[str, int]:
 def slot_fields(slot: meta.Slot) -> dict[str, Any]:
     """One slot and its replicas."""
     return {
-        "slot": slot.slot, "epoch": slot.epoch, "primary": slot.primary, "in_sync": list(slot.isr),
-        "replicas": list(slot.replicas), "adding": list(slot.adding), "removing": list(slot.removing),
+        "slot": slot.slot,
+        "epoch": slot.epoch,
+        "primary": slot.primary,
+        "in_sync": list(slot.isr),
+        "replicas": list(slot.replicas),
+        "adding": list(slot.adding),
+        "removing": list(slot.removing),
         "eligible": list(slot.eligible),
     }
 
@@ -288,18 +420,42 @@ def shard_fields(slot: meta.Slot) -> dict[str, Any]:
 
 def job_fields(job: meta.Job) -> dict[str, Any]:
     """One job. `total_bytes` and `remaining_s` are estimates, and 0 if they are unknown."""
-    names = ("last_slot", "kind", "node", "reason", "done_bytes", "total_bytes", "remaining_s", "idle_s")
-    return {"first_slot": job.slot, **{name: getattr(job, name) for name in names}, "expected": job.is_expected}
+    names = (
+        "last_slot",
+        "kind",
+        "node",
+        "reason",
+        "done_bytes",
+        "total_bytes",
+        "remaining_s",
+        "idle_s",
+    )
+    return {
+        "first_slot": job.slot,
+        **{name: getattr(job, name) for name in names},
+        "expected": job.is_expected,
+    }
 
 
 def _job_row(job: meta.Job) -> list[object]:
-    progress = " of ".join(output.size_text(size) for size in (job.done_bytes, job.total_bytes) if size)
+    progress = " of ".join(
+        output.size_text(size) for size in (job.done_bytes, job.total_bytes) if size
+    )
     times = (output.duration_text(each) if each else "-" for each in (job.remaining_s, job.idle_s))
-    return [job.kind, f"{job.slot}-{job.last_slot}", job.node or "-", progress or "-", *times, job.reason or "-"]
+    return [
+        job.kind,
+        f"{job.slot}-{job.last_slot}",
+        job.node or "-",
+        progress or "-",
+        *times,
+        job.reason or "-",
+    ]
 
 
 def _shard_row(shard: dict[str, Any]) -> list[str]:
-    cells = [_cell(shard[name]) for name in ("primary", "in_sync", "replicas", "adding", "removing")]
+    cells = [
+        _cell(shard[name]) for name in ("primary", "in_sync", "replicas", "adding", "removing")
+    ]
     return [f"{shard['first_slot']}-{shard['last_slot']}", *cells]
 
 
@@ -312,7 +468,9 @@ def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
 
 def _state(value: object) -> object:
     """A cell of a table; problems are red."""
-    return output.Problem(value) if value in {UNREACHABLE, "fenced"} else value if value != "" else "-"
+    return (
+        output.Problem(value) if value in {UNREACHABLE, "fenced"} else value if value != "" else "-"
+    )
 
 
 def _cell(value: object) -> str:
@@ -321,5 +479,7 @@ def _cell(value: object) -> str:
 
 def _numbers(numbers: list[int]) -> str:
     """The count and the first slots: `2 (5, 7)`."""
-    shown = ", ".join(map(str, numbers[:NUMBERS_SHOWN_MAX])) + (", ..." if len(numbers) > NUMBERS_SHOWN_MAX else "")
+    shown = ", ".join(map(str, numbers[:NUMBERS_SHOWN_MAX])) + (
+        ", ..." if len(numbers) > NUMBERS_SHOWN_MAX else ""
+    )
     return f"{len(numbers)} ({shown})" if numbers else "0"

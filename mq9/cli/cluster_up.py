@@ -20,14 +20,26 @@ from mq9.settings import FIELDS, WILDCARDS, Settings, check_ports, env, host_por
 
 # What the brokers get, whatever the environment and the settings file say. The addresses are only for the check of the settings.
 _OWN: Final = {
-    "node_id": FIRST_BROKER, "first_broker": FIRST_BROKER, "meta": f"{HOST}:1", "server_dir": "", "workers": 1,
-    "peer_host": HOST, "peer_advertise": "",
+    "node_id": FIRST_BROKER,
+    "first_broker": FIRST_BROKER,
+    "meta": f"{HOST}:1",
+    "server_dir": "",
+    "workers": 1,
+    "peer_host": HOST,
+    "peer_advertise": "",
 }
 # The purpose in cluster.json, by the name of the setting.
 _OPTIONAL_PORTS: Final = {each.port: each.purpose for each in (*OPTIONAL_FOR_CLIENTS, METRICS)}
 _FIXED_PORTS: Final = {each.port: each.purpose for each in (MONITOR, PEERS)}  # each broker has one
 # Their variables are meant for one server, for example in the image. They must not move a cluster, or open it to the network.
-_NOT_FROM_VARIABLES: Final = (NATS.host, NATS.port, MONITOR.host, MONITOR.port, METRICS.port, PEERS.port)
+_NOT_FROM_VARIABLES: Final = (
+    NATS.host,
+    NATS.port,
+    MONITOR.host,
+    MONITOR.port,
+    METRICS.port,
+    PEERS.port,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,23 +51,33 @@ class Size:
     slots: int
 
 
-async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, restart: bool) -> None:
+async def run(
+    root: Path, size: Size, flags: Mapping[str, Any], config: str, *, restart: bool
+) -> None:
     """Run the cluster until SIGTERM or SIGINT. `flags` are settings of the brokers; None stands for a missing flag."""
     for name in _NOT_FROM_VARIABLES:
         os.environ.pop(env(name), None)
     settings = resolve({**flags, **_OWN}, os.environ, config)
-    given = {name for name, field in FIELDS.items() if flags.get(name) is not None or getattr(settings, name) != field.default}
+    given = {
+        name
+        for name, field in FIELDS.items()
+        if flags.get(name) is not None or getattr(settings, name) != field.default
+    }
     ports = {each.port: getattr(settings, each.port) for each in LISTENERS if each.port in given}
     # other users can see arguments
     os.environ.update({env(name): str(getattr(settings, name)) for name in given})
     for name in (*_OWN, *ports, "access_file"):
         os.environ.pop(env(name), None)
     with cluster_files.lock(root):
-        has_server = directory_kinds.prepare_for_cluster(root, settings.access_file, has_brokers=size.nodes != 0)
+        has_server = directory_kinds.prepare_for_cluster(
+            root, settings.access_file, has_brokers=size.nodes != 0
+        )
         if not has_server and not (root / cluster_files.FILE).exists():
             _mention_server(Path(settings.data_dir))
         if has_server and size.slots != SLOTS:
-            output.note(f"the cluster gets {SLOTS} slots, not {size.slots}: the data of a server has this number")
+            output.note(
+                f"the cluster gets {SLOTS} slots, not {size.slots}: the data of a server has this number"
+            )
             size = replace(size, slots=SLOTS)
         files, leaving = _prepare(root, size, ports)
         check_ports(*(_with_ports(settings, each) for each in files.brokers.values()))
@@ -63,7 +85,9 @@ async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, 
 
 
 def _with_ports(settings: Settings, ports: Mapping[str, int]) -> Settings:
-    optional: dict[str, Any] = {name: ports.get(purpose, -1) for name, purpose in _OPTIONAL_PORTS.items()}
+    optional: dict[str, Any] = {
+        name: ports.get(purpose, -1) for name, purpose in _OPTIONAL_PORTS.items()
+    }
     return replace(settings, port=ports["client"], **optional)
 
 
@@ -80,7 +104,9 @@ def _prepare(root: Path, size: Size, ports: Mapping[str, int]) -> tuple[ClusterF
     known = len(existing.brokers) if existing else None
     nodes = next(each for each in (size.nodes, known, 3) if each is not None)
     metas = size.metas or (len(existing.meta) if existing else 3)
-    files = cluster_files.prepare(root.resolve(), brokers=max(nodes, known or 0), metas=metas, port=ports.get("port"))
+    files = cluster_files.prepare(
+        root.resolve(), brokers=max(nodes, known or 0), metas=metas, port=ports.get("port")
+    )
     cluster_files.replace_ports_in_use(files, with_clients=ports.get("port") == 0)
     for name, purpose in _OPTIONAL_PORTS.items():
         cluster_files.assign_ports(files, purpose, ports.get(name))
@@ -103,18 +129,30 @@ class _Cluster:
 
     async def run(self, slots: int, *, restart: bool) -> None:
         nodes = len(self._files.brokers)
-        flags = {"slots": slots, "replication-factor": min(3, nodes or 3), "min-in-sync": min(2, nodes or 2)}
+        flags = {
+            "slots": slots,
+            "replication-factor": min(3, nodes or 3),
+            "min-in-sync": min(2, nodes or 2),
+        }
         await local_cluster.run(
-            self._files, [text for name, value in flags.items() for text in (f"--{name}", str(value))], restart=restart,
-            on_ready=self._print_ready, on_meta_ready=self._on_meta_ready,
-            broker_flags={name: self._flags(number, name) for number, name in enumerate(self._files.brokers)},
+            self._files,
+            [text for name, value in flags.items() for text in (f"--{name}", str(value))],
+            restart=restart,
+            on_ready=self._print_ready,
+            on_meta_ready=self._on_meta_ready,
+            broker_flags={
+                name: self._flags(number, name) for number, name in enumerate(self._files.brokers)
+            },
         )
 
     def _flags(self, number: int, broker: str) -> list[str]:
         """The flags of the broker with this number, from 0, that depend on the settings."""
         settings, ports = self._settings, self._files.brokers[broker]
         flags: dict[str, object] = {"host": settings.host, "monitor-host": settings.monitor_host}
-        flags |= {each.port.replace("_", "-"): ports.get(each.purpose, -1) for each in OPTIONAL_FOR_CLIENTS}
+        flags |= {
+            each.port.replace("_", "-"): ports.get(each.purpose, -1)
+            for each in OPTIONAL_FOR_CLIENTS
+        }
         if settings.monitor_port < 0:
             flags["monitor-port"] = -1
         for name in ("client", "ws", "kafka"):
@@ -132,18 +170,27 @@ class _Cluster:
                 output.note(f"the server in {root} becomes {FIRST_BROKER}, with all its data")
                 await adoption.adopt(replace(self._settings, data_dir=str(root)), client)
                 directory_kinds.finish_conversion(root)
-            if self._settings.access_file and (warning := await adoption.offer_users(self._settings, client)):
+            if self._settings.access_file and (
+                warning := await adoption.offer_users(self._settings, client)
+            ):
                 output.note(warning)
 
     async def _print_ready(self, _: local_cluster.Brokers) -> None:
         files, settings = self._files, self._settings
-        urls = {name: f"nats://{_address(settings.host, ports['client'])}" for name, ports in files.brokers.items()}
+        urls = {
+            name: f"nats://{_address(settings.host, ports['client'])}"
+            for name, ports in files.brokers.items()
+        }
         for name, url in urls.items():
             output.line("  ".join([name, url, *self._other_urls(name)]))
         if (files.root / FIRST_BROKER / server_data.GROWTH_FILE).exists() and len(urls) > 1:
-            output.note("the other brokers now copy the data; `mq9 cluster status` shows how far they are")
+            output.note(
+                "the other brokers now copy the data; `mq9 cluster status` shows how far they are"
+            )
         addresses = ",".join(files.meta_addresses)
-        output.line(f"mq9 {__version__} cluster ready {','.join(urls.values()) or '-'} meta={addresses} data={files.root}")
+        output.line(
+            f"mq9 {__version__} cluster ready {','.join(urls.values()) or '-'} meta={addresses} data={files.root}"
+        )
         sys.stdout.flush()
 
     def _other_urls(self, broker: str) -> list[str]:

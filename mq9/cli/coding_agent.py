@@ -16,17 +16,43 @@ from mq9.errors import error
 
 app = click.Group()
 
-Name = Annotated[str | None, option(envvar="MQ9_AGENT", show_envvar=True, help="Agent name; default: the current folder's name.")]
+Name = Annotated[
+    str | None,
+    option(
+        envvar="MQ9_AGENT", show_envvar=True, help="Agent name; default: the current folder's name."
+    ),
+]
 MailboxOption = Annotated[
     str | None,
-    option("--mailbox", metavar="ADDRESS", envvar="MQ9_MAILBOX", show_envvar=True, help="Default: derived from its name."),
+    option(
+        "--mailbox",
+        metavar="ADDRESS",
+        envvar="MQ9_MAILBOX",
+        show_envvar=True,
+        help="Default: derived from its name.",
+    ),
 ]
-Description = Annotated[str | None, option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery.")]
+Description = Annotated[
+    str | None,
+    option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery."),
+]
 Http = Annotated[
-    int | None, option(metavar="PORT", type=click.IntRange(0, 65535), help="Serve http://127.0.0.1:PORT/mcp; 0: any port.")
+    int | None,
+    option(
+        metavar="PORT",
+        type=click.IntRange(0, 65535),
+        help="Serve http://127.0.0.1:PORT/mcp; 0: any port.",
+    ),
 ]
-Channel = Annotated[bool, option(help="Act as a Claude Code channel, so that an incoming message starts a turn.")]
-Hook = Annotated[bool, option(help="Read a hook event from standard input, and reply to Claude Code, Codex or Cursor.")]
+Channel = Annotated[
+    bool, option(help="Act as a Claude Code channel, so that an incoming message starts a turn.")
+]
+Hook = Annotated[
+    bool,
+    option(
+        help="Read a hook event from standard input, and reply to Claude Code, Codex or Cursor."
+    ),
+]
 
 
 def _name(name: str | None) -> str:
@@ -50,9 +76,16 @@ async def mcp(
     from mq9.integrations.tools import AgentTools  # noqa: PLC0415
 
     if channel and http is not None:
-        raise click.UsageError("--channel does not work with --http: Claude Code starts a channel itself")
+        raise click.UsageError(
+            "--channel does not work with --http: Claude Code starts a channel itself"
+        )
     client = session.client()
-    tools = AgentTools(client, _name(name), description or f"Coding agent in the project {Path.cwd().name}", mailbox=mailbox)
+    tools = AgentTools(
+        client,
+        _name(name),
+        description or f"Coding agent in the project {Path.cwd().name}",
+        mailbox=mailbox,
+    )
     try:
         if http is None:
             await serve_stdio(tools, has_channel=channel)
@@ -91,7 +124,9 @@ def _hook_event() -> dict[str, Any]:
     try:
         return dict(json.load(sys.stdin))
     except (TypeError, ValueError):
-        raise error("INVALID_REQUEST", reason="standard input contains no event of a hook") from None
+        raise error(
+            "INVALID_REQUEST", reason="standard input contains no event of a hook"
+        ) from None
 
 
 def hook_reply(event: dict[str, Any], text: str) -> dict[str, Any] | None:

@@ -32,7 +32,13 @@ if TYPE_CHECKING:
 
 Json = Annotated[bool, option(help="Print JSON: one object, or one object per line.")]
 Server = Annotated[
-    str, connection_option("--server", "-s", env=["MQ9_URL", "NATS_URL"], help="Server URL, or several separated by commas.")
+    str,
+    connection_option(
+        "--server",
+        "-s",
+        env=["MQ9_URL", "NATS_URL"],
+        help="Server URL, or several separated by commas.",
+    ),
 ]
 
 
@@ -44,21 +50,43 @@ class Session:
     user: Annotated[str, connection_option(env="MQ9_USER", help="User name.")] = ""
     password: Annotated[str, connection_option(env="MQ9_PASSWORD", help="Password.")] = ""
     token: Annotated[str, connection_option(env="MQ9_TOKEN", help="Token.")] = ""
-    creds: Annotated[str, connection_option(env=["MQ9_CREDS", "NATS_CREDS"], help="File with a NATS user's key.")] = ""
-    tenant: Annotated[str, connection_option(env="MQ9_TENANT", help="Work in this tenant, see `mq9 tenant`.")] = ""
-    tls_ca: Annotated[str, connection_option(env="MQ9_TLS_CA", help="Trusted certificates (PEM); enables TLS.")] = ""
-    tls_cert: Annotated[str, connection_option(env="MQ9_TLS_CERT", help="Client certificate (PEM).")] = ""
-    tls_key: Annotated[str, connection_option(env="MQ9_TLS_KEY", help="Private key (PEM) of --tls-cert.")] = ""
+    creds: Annotated[
+        str, connection_option(env=["MQ9_CREDS", "NATS_CREDS"], help="File with a NATS user's key.")
+    ] = ""
+    tenant: Annotated[
+        str, connection_option(env="MQ9_TENANT", help="Work in this tenant, see `mq9 tenant`.")
+    ] = ""
+    tls_ca: Annotated[
+        str, connection_option(env="MQ9_TLS_CA", help="Trusted certificates (PEM); enables TLS.")
+    ] = ""
+    tls_cert: Annotated[
+        str, connection_option(env="MQ9_TLS_CERT", help="Client certificate (PEM).")
+    ] = ""
+    tls_key: Annotated[
+        str, connection_option(env="MQ9_TLS_KEY", help="Private key (PEM) of --tls-cert.")
+    ] = ""
     tls_first: Annotated[
-        bool, connection_option(env=[], show_envvar=False, help="Start the TLS handshake before the server's INFO.")
+        bool,
+        connection_option(
+            env=[], show_envvar=False, help="Start the TLS handshake before the server's INFO."
+        ),
     ] = False
     announced_servers: Annotated[
         str,
-        connection_option(env="MQ9_ANNOUNCED_SERVERS", help="Use of addresses that brokers announce: auto, follow or ignore."),
+        connection_option(
+            env="MQ9_ANNOUNCED_SERVERS",
+            help="Use of addresses that brokers announce: auto, follow or ignore.",
+        ),
     ] = ""
-    key_file: Annotated[str, connection_option(env="MQ9_KEY", help="Your key for sealed messages, see `mq9 key`.")] = ""
-    agents_file: Annotated[str, connection_option(env="MQ9_AGENTS", help="Agents' public keys, for sealed messages.")] = ""
-    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")] = 5.0
+    key_file: Annotated[
+        str, connection_option(env="MQ9_KEY", help="Your key for sealed messages, see `mq9 key`.")
+    ] = ""
+    agents_file: Annotated[
+        str, connection_option(env="MQ9_AGENTS", help="Agents' public keys, for sealed messages.")
+    ] = ""
+    timeout: Annotated[
+        float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")
+    ] = 5.0
     json: Json = False
 
     def client(self) -> Client:
@@ -101,10 +129,14 @@ class Session:
 class MailboxSession(Session):
     """The options of a command that reads a mailbox."""
 
-    agent: Annotated[bool, option(help="ADDRESS names one of your agents: open its private mailbox.")] = False
+    agent: Annotated[
+        bool, option(help="ADDRESS names one of your agents: open its private mailbox.")
+    ] = False
 
     @asynccontextmanager
-    async def open(self, address: str | None, *, dead_letters: bool = False) -> AsyncIterator[Client]:
+    async def open(
+        self, address: str | None, *, dead_letters: bool = False
+    ) -> AsyncIterator[Client]:
         """A client that can read the mailbox at `address`, if any. `dead_letters`: it has the dead letters of an agent."""
         from mq9.protocol.agent_names import dead_letter_address  # noqa: PLC0415  # --help does not need it
 
@@ -121,15 +153,23 @@ class MailboxSession(Session):
                     reason = f"the agent {name!r} has no mailbox, or it belongs to another agent key than that of this user"
                     raise error("INVALID_REQUEST", reason=reason)
                 complete = info.mail_address
-                client.own_mailboxes[address] = dead_letter_address(complete) if dead_letters else complete
+                client.own_mailboxes[address] = (
+                    dead_letter_address(complete) if dead_letters else complete
+                )
             elif dead_letters and name == address:
                 await _open_dead_letters(client, address)
             try:
                 yield client
             except Mq9Error as failure:
-                is_about_address = failure.code in {"FORBIDDEN", "MAILBOX_NOT_FOUND", "INVALID_ADDRESS"}
+                is_about_address = failure.code in {
+                    "FORBIDDEN",
+                    "MAILBOX_NOT_FOUND",
+                    "INVALID_ADDRESS",
+                }
                 if is_about_address and not self.agent and await own_mailbox(client, name):
-                    output.note(f"{name} is an agent of yours: its mailbox is private, and --agent opens it")
+                    output.note(
+                        f"{name} is an agent of yours: its mailbox is private, and --agent opens it"
+                    )
                 raise
 
 
@@ -169,14 +209,20 @@ def command(group: click.Group, name: str) -> Callable[[CommandFunction], Comman
         def run(**values: Any) -> None:
             with exit_on_error(as_json=values.get("json", False)):
                 if session:
-                    values["session"] = session.annotation(**connection_values(session_options, values))
+                    values["session"] = session.annotation(
+                        **connection_values(session_options, values)
+                    )
                 result = function(**values)
                 if result is not None:
                     import asyncio  # noqa: PLC0415  # takes 30 ms, which --help and completion do not need
 
                     asyncio.run(result)
 
-        parameters = [*click_parameters(function), *session_options, *([context_option()] if session else [])]
+        parameters = [
+            *click_parameters(function),
+            *session_options,
+            *([context_option()] if session else []),
+        ]
         group.add_command(Command(name, callback=run, params=parameters, help=function.__doc__))
         return function
 

@@ -33,7 +33,10 @@ TARGETS: Final = frozenset({"server", "meta", "monitor", "data_dir"})
 def context_option() -> click.Option:
     """The option --context."""
     return ConnectionOption(
-        ["context_name", "--context"], envvar="MQ9_CONTEXT", show_envvar=True, metavar="NAME",
+        ["context_name", "--context"],
+        envvar="MQ9_CONTEXT",
+        show_envvar=True,
+        metavar="NAME",
         help="Saved connection options, see `mq9 context`.",
     )
 
@@ -53,9 +56,16 @@ def connection_values(options: Sequence[click.Parameter], values: dict[str, Any]
         saved = read_contexts().named(context_name)
         fixed = flags
     else:
-        fixed = flags | {name for name in found if command.get_parameter_source(name) == ParameterSource.ENVIRONMENT}
+        fixed = flags | {
+            name
+            for name in found
+            if command.get_parameter_source(name) == ParameterSource.ENVIRONMENT
+        }
         saved = {} if fixed & TARGETS else read_contexts().current_values()
-    return {**found, **{name: value for name, value in saved.items() if name in found and name not in fixed}}
+    return {
+        **found,
+        **{name: value for name, value in saved.items() if name in found and name not in fixed},
+    }
 
 
 def _is_flag(command: click.Context, option: click.Parameter) -> bool:
@@ -83,7 +93,9 @@ class Contexts:
         if name in others:
             return nats_contexts.read(name)
         known = ", ".join((*self.saved, *others)) or "none"
-        raise error("INVALID_REQUEST", reason=f"there is no context {name}; saved contexts: {known}")
+        raise error(
+            "INVALID_REQUEST", reason=f"there is no context {name}; saved contexts: {known}"
+        )
 
     def current_values(self) -> dict[str, Any]:
         """The options of the selected context; empty if there is none."""
@@ -101,11 +113,19 @@ class Contexts:
 
 def read_contexts() -> Contexts:
     """The saved contexts. Raises INVALID_REQUEST if the file is damaged."""
-    path = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "mq9" / "contexts.json"
+    path = (
+        Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "mq9" / "contexts.json"
+    )
     try:
         content = json.loads(decode_text(path.read_bytes()))
-        return Contexts(path, {name: dict(saved) for name, saved in content["contexts"].items()}, str(content["current"]))
+        return Contexts(
+            path,
+            {name: dict(saved) for name, saved in content["contexts"].items()},
+            str(content["current"]),
+        )
     except FileNotFoundError:
         return Contexts(path, {}, "")
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read the saved contexts in {path}: {failure!r}") from failure
+        raise error(
+            "INVALID_REQUEST", reason=f"cannot read the saved contexts in {path}: {failure!r}"
+        ) from failure

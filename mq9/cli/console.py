@@ -26,11 +26,17 @@ class ConsoleSession:
     server: Server = ""
     data_dir: Annotated[
         Path | str,
-        connection_option(env="MQ9_DATA_DIR", help="The broker's data directory; default: mq9-data.", callback=empty_by_default),
+        connection_option(
+            env="MQ9_DATA_DIR",
+            help="The broker's data directory; default: mq9-data.",
+            callback=empty_by_default,
+        ),
     ] = _DIRECTORY
     monitor: Annotated[
         str,
-        connection_option(env="MQ9_MONITOR", help="Its monitoring URL, if this machine must use a different one."),
+        connection_option(
+            env="MQ9_MONITOR", help="Its monitoring URL, if this machine must use a different one."
+        ),
     ] = ""
     json: Json = False
 
@@ -38,7 +44,9 @@ class ConsoleSession:
 @command(app, "console")
 def console(
     session: ConsoleSession,
-    key: Annotated[bool, option(help="Print only the key, which is a token for other commands.")] = False,
+    key: Annotated[
+        bool, option(help="Print only the key, which is a token for other commands.")
+    ] = False,
 ) -> None:
     """Print a link to the web console. With the data directory, it contains the operator key: keep it secret."""
     from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
@@ -54,7 +62,9 @@ def console(
     other = _monitor_of_server(session) if session.server and not session.data_dir else ""
     # another broker must not get this key
     if other and other not in map(monitor_of, (root, *root.glob("broker*"))):
-        output.note("the link has no key: log in, or name the data directory of this broker with --data-dir")
+        output.note(
+            "the link has no key: log in, or name the data directory of this broker with --data-dir"
+        )
         link = f"{other}/console/"
     else:
         monitor = session.monitor or monitor_of(data_dir) or "http://127.0.0.1:8222"
@@ -65,14 +75,19 @@ def console(
 def _monitor_of_server(session: ConsoleSession) -> str:
     from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help does not need it
 
-    return session.monitor.partition(",")[0].rstrip("/") or endpoints(session.server)[0].monitor(TIMEOUT_S)
+    return session.monitor.partition(",")[0].rstrip("/") or endpoints(session.server)[0].monitor(
+        TIMEOUT_S
+    )
 
 
 def _operator_key(data_dir: Path) -> str:
     from mq9.access.operator_key import read_or_create  # noqa: PLC0415  # --help does not need it
 
     if not (data_dir / "data.mdb").exists():
-        raise error("INVALID_REQUEST", reason=f"{data_dir} is not the data directory of a broker; see --data-dir")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{data_dir} is not the data directory of a broker; see --data-dir",
+        )
     try:
         return read_or_create(data_dir)
     except OSError as failure:

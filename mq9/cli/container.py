@@ -16,7 +16,14 @@ from typing import Any, Final
 from mq9 import settings as broker_settings
 from mq9.backups import check_no_backup
 from mq9.cli import container_token, output
-from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES, Volumes, check_writable, has_data, read_mounts
+from mq9.cli.container_volumes import (
+    IMAGE_VALUES,
+    VARIABLES,
+    Volumes,
+    check_writable,
+    has_data,
+    read_mounts,
+)
 from mq9.errors import Mq9Error, error
 from mq9.service_links import remove_service_links
 
@@ -40,7 +47,9 @@ def main(arguments: list[str]) -> None:
     except Mq9Error as failure:
         sys.exit(f"mq9-entrypoint: {failure.text.removeprefix('invalid request: ')}")
     except OSError as failure:
-        sys.exit(f"mq9-entrypoint: {failure}. The user of the container must own the data: see `chown` and `--user`")
+        sys.exit(
+            f"mq9-entrypoint: {failure}. The user of the container must own the data: see `chown` and `--user`"
+        )
     os.execvp("mq9", ["mq9", *arguments])  # noqa: S606, S607  # the program of the image
 
 
@@ -99,7 +108,11 @@ def _given_settings(arguments: list[str]) -> dict[str, Any] | None:
     except click.UsageError:
         return None
     default = click.core.ParameterSource.DEFAULT
-    return {name: value for name, value in context.params.items() if context.get_parameter_source(name) != default}
+    return {
+        name: value
+        for name, value in context.params.items()
+        if context.get_parameter_source(name) != default
+    }
 
 
 def _valid_settings(role: str, given: dict[str, Any]) -> Any:
@@ -108,7 +121,9 @@ def _valid_settings(role: str, given: dict[str, Any]) -> Any:
 
     flags = {name: value for name, value in given.items() if name != "config"}
     try:
-        return (meta_settings if role == "meta" else broker_settings).resolve(flags, {}, given.get("config", ""))
+        return (meta_settings if role == "meta" else broker_settings).resolve(
+            flags, {}, given.get("config", "")
+        )
     except Mq9Error:
         return None
 
@@ -125,7 +140,9 @@ def _prepare_command(volumes: Volumes, arguments: list[str]) -> None:
         if directory is None:
             return
         os.environ[VARIABLES["broker"]] = str(directory)
-        if (token := container_token.read(directory)) and container_token.is_for_own_server(arguments, os.environ):
+        if (token := container_token.read(directory)) and container_token.is_for_own_server(
+            arguments, os.environ
+        ):
             os.environ["MQ9_TOKEN"] = token
 
 
@@ -133,9 +150,15 @@ def _named_directory(volumes: Volumes, name: str) -> str:
     """`/data` means the data in this volume, and a default directory without data means the directory in use."""
     path = Path(name)
     for role in VARIABLES:
-        if path == volumes.data or (path == volumes.default / role and not has_data(path, if_unreadable=True)):
+        if path == volumes.data or (
+            path == volumes.default / role and not has_data(path, if_unreadable=True)
+        ):
             directory = _directory_in_use(volumes, role)
-            if directory and directory.is_relative_to(volumes.data) and has_data(directory, if_unreadable=True):
+            if (
+                directory
+                and directory.is_relative_to(volumes.data)
+                and has_data(directory, if_unreadable=True)
+            ):
                 return str(directory)
     return name
 

@@ -18,7 +18,14 @@ from mq9.settings import is_local, split_list, url_host
 # The name while the server runs with other credentials, or with none. Commands then neither send nor print the token.
 _UNUSED_FILE: Final = f"{TOKEN_FILE}.unused"
 _CREDENTIAL_FLAGS: Final = ("--token", "--user", "--password", "--creds", "--context")
-_CREDENTIAL_VARIABLES: Final = ("MQ9_TOKEN", "MQ9_USER", "MQ9_PASSWORD", "MQ9_CREDS", "NATS_CREDS", "MQ9_CONTEXT")
+_CREDENTIAL_VARIABLES: Final = (
+    "MQ9_TOKEN",
+    "MQ9_USER",
+    "MQ9_PASSWORD",
+    "MQ9_CREDS",
+    "NATS_CREDS",
+    "MQ9_CONTEXT",
+)
 
 
 def read(directory: Path) -> str:
@@ -37,14 +44,19 @@ def read_or_create(directory: Path) -> str:
         if (directory / _UNUSED_FILE).exists():
             draft = directory / _UNUSED_FILE
         else:
-            with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+            with os.fdopen(
+                os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w"
+            ) as file:
                 file.write(f"{secrets.token_hex(32)}\n")
                 file.flush()
                 sync_file(file.fileno())
         draft.replace(path)
         sync_directory(directory)
     if not (token := read(directory)):
-        raise error("INVALID_REQUEST", reason=f"{path} is empty. Delete it to get a new token, or set MQ9_TOKEN")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{path} is empty. Delete it to get a new token, or set MQ9_TOKEN",
+        )
     return token
 
 
@@ -58,12 +70,20 @@ def is_for_own_server(arguments: Sequence[str], environ: Mapping[str, str]) -> b
     """Whether a command has no credentials, and connects to this container. No other server may get the token."""
     from mq9.cli.connection import read_contexts  # noqa: PLC0415  # needs click, and most containers have no such token
 
-    if any(map(environ.get, _CREDENTIAL_VARIABLES)) or any(flag_values(arguments, flag) for flag in _CREDENTIAL_FLAGS):
+    if any(map(environ.get, _CREDENTIAL_VARIABLES)) or any(
+        flag_values(arguments, flag) for flag in _CREDENTIAL_FLAGS
+    ):
         return False
-    lists = [value for flag in ("--server", "-s", "--monitor") for value in flag_values(arguments, flag)]
+    lists = [
+        value for flag in ("--server", "-s", "--monitor") for value in flag_values(arguments, flag)
+    ]
     lists += [environ.get(name, "") for name in ("MQ9_URL", "NATS_URL", "MQ9_MONITOR")]
     urls = [url if "//" in url else f"//{url}" for text in lists for url in split_list(text)]
-    return all(is_local(url_host(url)) and "@" not in url for url in urls) if urls else not read_contexts().current
+    return (
+        all(is_local(url_host(url)) and "@" not in url for url in urls)
+        if urls
+        else not read_contexts().current
+    )
 
 
 def flag_values(arguments: Sequence[str], flag: str) -> list[str]:

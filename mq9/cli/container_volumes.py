@@ -57,7 +57,9 @@ class Volumes:
         used = [path for path, is_used in candidates.items() if is_used]
         if len(used) > 1:
             remedy = f"Set {VARIABLES[role]} to the one that mq9 must use, or remove the other one"
-            raise error("INVALID_REQUEST", reason=f"both {used[0]} and {used[1]} contain data. {remedy}")
+            raise error(
+                "INVALID_REQUEST", reason=f"both {used[0]} and {used[1]} contain data. {remedy}"
+            )
         return used[0] if used else mounted
 
     def warning(self, role: str, directory: Path) -> str:
@@ -69,7 +71,9 @@ class Volumes:
                 f"{self.data} is not used, because {directory} contains data. "
                 f"To move the data, stop the container, and move this directory to {self.data / role}"
             )
-        if directory not in self.mounts and _UNNAMED_VOLUME.search(self.mounts.get(self.default, "")):
+        if directory not in self.mounts and _UNNAMED_VOLUME.search(
+            self.mounts.get(self.default, "")
+        ):
             return f"the data is in a volume without a name, so a new container starts empty. To keep it: -v mq9-data:{self.data}"
         return ""
 
@@ -92,10 +96,18 @@ def check_writable(directory: Path) -> None:
     directory = directory.absolute()
     folder = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
     if not folder.is_dir():
-        raise error("INVALID_REQUEST", reason=f"{folder} is not a directory. Mount a volume or a folder there")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{folder} is not a directory. Mount a volume or a folder there",
+        )
     if os.statvfs(folder).f_flag & os.ST_RDONLY:
-        raise error("INVALID_REQUEST", reason=f"{folder} is read-only. Mount a volume for {directory}, without `:ro`")
-    rights = {folder: os.R_OK | os.W_OK | os.X_OK} | {directory / name: os.R_OK | os.W_OK for name in _DATA_FILES}
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{folder} is read-only. Mount a volume for {directory}, without `:ro`",
+        )
+    rights = {folder: os.R_OK | os.W_OK | os.X_OK} | {
+        directory / name: os.R_OK | os.W_OK for name in _DATA_FILES
+    }
     for path, needed in rights.items():
         if os.path.lexists(path) and not os.access(path, needed):
             status, user, group = path.lstat(), os.getuid(), os.getgid()
@@ -105,5 +117,6 @@ def check_writable(directory: Path) -> None:
             elif status.st_uid:
                 remedy += f", or start the container with `--user {status.st_uid}:{status.st_gid}`"
             raise error(
-                "INVALID_REQUEST", reason=f"user {user} cannot write to {path}, which user {status.st_uid} owns. {remedy}"
+                "INVALID_REQUEST",
+                reason=f"user {user} cannot write to {path}, which user {status.st_uid} owns. {remedy}",
             )

@@ -16,7 +16,9 @@ from mq9.cli.parameters import Argument, Command, Verbs, argument, connection_op
 from mq9.cli.top import MonitorSession
 from mq9.errors import error
 
-app = Verbs(help="Save connection options under a name, for `mq9 --context NAME` or for all commands.")
+app = Verbs(
+    help="Save connection options under a name, for `mq9 --context NAME` or for all commands."
+)
 
 _USER: Final = re.compile(r"//[^/,]*@")  # in a URL: the name and the password before the host
 
@@ -31,7 +33,11 @@ def _save(name: str, **values: Any) -> None:
     source_of = click.get_current_context().get_parameter_source
     with exit_on_error(as_json=False):
         contexts = read_contexts()
-        contexts.saved[name] = {each: value for each, value in values.items() if source_of(each) != ParameterSource.DEFAULT}
+        contexts.saved[name] = {
+            each: value
+            for each, value in values.items()
+            if source_of(each) != ParameterSource.DEFAULT
+        }
         contexts.current = contexts.current or name
         contexts.write()
 
@@ -71,7 +77,10 @@ def ls(json: Json = False) -> None:
     if json:
         output.json_line({"contexts": rows})
         return
-    cells = [("*" if row["current"] else "", row["name"], row["server"] or "-", row["meta"] or "-") for row in rows]
+    cells = [
+        ("*" if row["current"] else "", row["name"], row["server"] or "-", row["meta"] or "-")
+        for row in rows
+    ]
     output.table(("", "CONTEXT", "SERVER", "META"), cells)
 
 
@@ -91,7 +100,10 @@ def rm(name: Name) -> None:
     contexts = read_contexts()
     contexts.named(name)
     if name not in contexts.saved:
-        raise error("INVALID_REQUEST", reason=f"this context belongs to the NATS command line: nats context rm {name}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"this context belongs to the NATS command line: nats context rm {name}",
+        )
     del contexts.saved[name]
     if contexts.current == name:
         contexts.current = ""

@@ -18,8 +18,12 @@ app = Verbs(help="Cancel or reschedule a message from `mq9 send --delay`.")
 
 Address = Annotated[str, argument("Mailbox address.")]
 DelayId = Annotated[str, argument("The delay id, which `mq9 send --delay` prints after -1.")]
-NewDelay = Annotated[float | None, option(type=duration, help="Deliver after this delay, counted from now.")]
-NewTime = Annotated[str | None, option(metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00.")]
+NewDelay = Annotated[
+    float | None, option(type=duration, help="Deliver after this delay, counted from now.")
+]
+NewTime = Annotated[
+    str | None, option(metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00.")
+]
 
 
 @command(app, "cancel")
@@ -32,7 +36,13 @@ async def cancel(session: Session, address: Address, delay_id: DelayId) -> None:
 
 
 @command(app, "move")
-async def move(session: Session, address: Address, delay_id: DelayId, delay: NewDelay = None, at: NewTime = None) -> None:
+async def move(
+    session: Session,
+    address: Address,
+    delay_id: DelayId,
+    delay: NewDelay = None,
+    at: NewTime = None,
+) -> None:
     """Reschedule a delayed message, and print the new time."""
     at_s = new_time(delay, at)
     async with session.client() as client:
@@ -47,7 +57,9 @@ def new_time(delay: float | None, at: str | None) -> float | None:
         raise click.UsageError("either --delay or --at is needed")
     # `time` reads a duration as a time in the past
     if at is not None and at.strip().lower().endswith(tuple("smhdw")):
-        raise click.UsageError("--at needs a time like 2027-01-31T12:00; for a duration, use --delay")
+        raise click.UsageError(
+            "--at needs a time like 2027-01-31T12:00; for a duration, use --delay"
+        )
     return None if at is None else time(at)
 
 

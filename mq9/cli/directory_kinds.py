@@ -45,7 +45,10 @@ def prepare_for_cluster(root: Path, access_file: str, *, has_brokers: bool) -> b
     if has_two_deployments(root):
         raise error("INVALID_REQUEST", reason=way_out(root))
     if not has_brokers:
-        raise error("INVALID_REQUEST", reason=f"{root} has the data of a server, which needs a broker: use --nodes 1 or more")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{root} has the data of a server, which needs a broker: use --nodes 1 or more",
+        )
     if has_workers:
         _replace_workers(root)
         if not (root / DATA_FILE).exists():
@@ -53,10 +56,15 @@ def prepare_for_cluster(root: Path, access_file: str, *, has_brokers: bool) -> b
     server_data.check_not_copied(root)
     with closing(LmdbStore(root)) as store:  # fails while the server runs
         if read_id(store, CLUSTER_KEY) and not (root / CONVERTING_FILE).exists():
-            raise error("INVALID_REQUEST", reason=f"{root} is the data directory of one member of a cluster: use `mq9 broker`")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{root} is the data directory of one member of a cluster: use `mq9 broker`",
+            )
     # raises an error for a missing file, or a wrong line
     Policy(server_data.users_of(root, access_file))
-    server_data.write_file(root / CONVERTING_FILE, "`mq9 cluster up` converts the data of a server.\n")
+    server_data.write_file(
+        root / CONVERTING_FILE, "`mq9 cluster up` converts the data of a server.\n"
+    )
     return True
 
 
@@ -70,7 +78,11 @@ def finish_conversion(root: Path) -> None:
 
 def has_two_deployments(root: Path) -> bool:
     """Whether `mq9 cluster up` of an earlier release has created a cluster beside the data of a server."""
-    has_both = (root / DATA_FILE).exists() and (root / FILE).exists() and not (root / CONVERTING_FILE).exists()
+    has_both = (
+        (root / DATA_FILE).exists()
+        and (root / FILE).exists()
+        and not (root / CONVERTING_FILE).exists()
+    )
     return has_both and not cluster_files.load(root).is_shared
 
 
@@ -101,7 +113,10 @@ def prepare_for_server(root: Path, workers: int) -> bool:
         return False
     if (root / FILE).exists() and not cluster_files.load(root).is_shared:
         command = f"mq9 cluster up --data-dir {shlex.quote(str(root))}"
-        raise error("INVALID_REQUEST", reason=f"{root} is the directory of `mq9 cluster up`: start it with `{command}`")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{root} is the directory of `mq9 cluster up`: start it with `{command}`",
+        )
     return workers > 1 or (root / FILE).exists() or (root / CARRIED_FILE).exists()
 
 
@@ -137,7 +152,9 @@ def merge_workers(source: Path, target: Path) -> None:
         finish_merge(source)
         if (source / FILE).exists() and not cluster_files.load(source).is_shared:
             reason = f"{source} is the directory of `mq9 cluster up`: move its data with `mq9 backup` and `mq9 restore --merge`"
-            raise error("INVALID_REQUEST", reason=way_out(source) if has_two_deployments(source) else reason)
+            raise error(
+                "INVALID_REQUEST", reason=way_out(source) if has_two_deployments(source) else reason
+            )
         if source == target:
             _replace_workers(source)
         elif (source / FILE).exists():
@@ -174,12 +191,30 @@ def _merge(root: Path, folder: Path) -> None:
     files = cluster_files.load(root)
     output.note(f"merging the data of the workers in {root}")
     meta = root / next(iter(files.meta))
-    view = read_state(shutil.copytree(meta, folder / meta.name)).view if (meta / DATA_FILE).exists() else None
+    view = (
+        read_state(shutil.copytree(meta, folder / meta.name)).view
+        if (meta / DATA_FILE).exists()
+        else None
+    )
     shutil.rmtree(folder / meta.name, ignore_errors=True)
     if view is None and not server_data.is_outside_cluster(root / FIRST_BROKER):
-        raise error("INVALID_REQUEST", reason=f"{meta} is missing, which has the users of the workers: restore a backup")
-    needed = {name for slot in view.slots.values() for name in slot.replicas} if view is not None else set()
-    combine_stores([root / name for name in files.brokers if name in needed or (root / name / DATA_FILE).exists()], folder)
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{meta} is missing, which has the users of the workers: restore a backup",
+        )
+    needed = (
+        {name for slot in view.slots.values() for name in slot.replicas}
+        if view is not None
+        else set()
+    )
+    combine_stores(
+        [
+            root / name
+            for name in files.brokers
+            if name in needed or (root / name / DATA_FILE).exists()
+        ],
+        folder,
+    )
     users = view.config.access if view is not None else ""
     server_data.write_file(folder / CARRIED_FILE, users or server_data.carried_users(root))
 
@@ -190,7 +225,10 @@ def finish_merge(root: Path) -> None:
     if not (folder / FILE).exists():
         return
     if (folder / DATA_FILE).exists() and (root / DATA_FILE).exists():
-        raise error("INVALID_REQUEST", reason=f"{folder} has the data of workers, but {root / DATA_FILE} exists: move it away")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{folder} has the data of workers, but {root / DATA_FILE} exists: move it away",
+        )
     with _disk_errors(root):
         if (folder / CARRIED_FILE).exists():
             (folder / CARRIED_FILE).replace(root / CARRIED_FILE)
@@ -205,4 +243,7 @@ def _disk_errors(root: Path) -> Iterator[None]:
     try:
         yield
     except OSError as failure:
-        raise error("STORAGE_FAILED", reason=f"{root} cannot be converted: {failure}. Correct this, and start again") from failure
+        raise error(
+            "STORAGE_FAILED",
+            reason=f"{root} cannot be converted: {failure}. Correct this, and start again",
+        ) from failure

@@ -26,8 +26,13 @@ PREFIX: Final = "mq9-dead-letter-"
 BATCH: Final = 100
 
 Address = Annotated[str, argument("Dead-letter mailbox, or its agent.")]
-Source = Annotated[str | None, option("--from", metavar="ADDRESS", help="Only messages from this mailbox.")]
-Error = Annotated[str | None, option("--error", metavar="TEXT", help="Only messages whose last error contains this text.")]
+Source = Annotated[
+    str | None, option("--from", metavar="ADDRESS", help="Only messages from this mailbox.")
+]
+Error = Annotated[
+    str | None,
+    option("--error", metavar="TEXT", help="Only messages whose last error contains this text."),
+]
 
 
 async def _origins(session: MailboxSession, client: Client, source: str | None) -> set[str] | None:
@@ -48,22 +53,33 @@ async def _origins(session: MailboxSession, client: Client, source: str | None) 
 def _is_selected(message: Message, origins: set[str] | None, text: str | None) -> bool:
     headers = message.headers
     is_from_source = origins is None or headers.get(PREFIX + "from") in origins
-    return PREFIX + "from" in headers and is_from_source and (text or "") in headers.get(PREFIX + "error", "")
+    return (
+        PREFIX + "from" in headers
+        and is_from_source
+        and (text or "") in headers.get(PREFIX + "error", "")
+    )
 
 
 @command(app, "ls")
 async def ls(
     session: MailboxSession,
-    address: Annotated[str | None, argument("Dead-letter mailbox, or its agent; default: all mailboxes.")] = None,
+    address: Annotated[
+        str | None, argument("Dead-letter mailbox, or its agent; default: all mailboxes.")
+    ] = None,
     from_: Source = None,
     error: Error = None,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox.")] = 1000,
+    limit: Annotated[
+        int,
+        option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox."),
+    ] = 1000,
 ) -> None:
     """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
     rows: list[tuple[object, ...]] = []
     async with session.open(address, dead_letters=True) as client:
         origins = await _origins(session, client, from_)
-        for mailbox in [address] if address is not None else await mailboxes_having(client, "dead_letters"):
+        for mailbox in (
+            [address] if address is not None else await mailboxes_having(client, "dead_letters")
+        ):
             try:
                 messages = await client.query(mailbox, limit=limit)
             except (Forbidden, NotFound) as failure:
@@ -79,7 +95,9 @@ async def ls(
             else:
                 rows += [(*where.values(), *_row(message)) for message in kept]
     if not session.json:
-        output.table((*(() if address else ("MAILBOX",)), "ID", "TIME", "FROM", "DELIVERIES", "ERROR"), rows)
+        output.table(
+            (*(() if address else ("MAILBOX",)), "ID", "TIME", "FROM", "DELIVERIES", "ERROR"), rows
+        )
 
 
 def _row(message: Message) -> tuple[object, ...]:
@@ -93,10 +111,14 @@ def _row(message: Message) -> tuple[object, ...]:
 
 
 @command(app, "show")
-async def show(session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]) -> None:
+async def show(
+    session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]
+) -> None:
     """Print one dead letter, with the error of each attempt."""
     async with session.open(address, dead_letters=True) as client:
-        found = await client.fetch(address, deliver="from_id", from_id=msg_id, num_msgs=BATCH, max_wait_s=0)
+        found = await client.fetch(
+            address, deliver="from_id", from_id=msg_id, num_msgs=BATCH, max_wait_s=0
+        )
     message = next((each for each in found if each.msg_id == msg_id), None)
     if message is None:
         raise make_error("MESSAGE_NOT_FOUND")
@@ -114,7 +136,9 @@ async def redrive(
     all_: Annotated[bool, option("--all", "-a", help="All dead letters.")] = False,
     from_: Source = None,
     error: Error = None,
-    allow_new: Annotated[bool, option(help="If a task cannot be resumed, start a new one. It repeats all steps.")] = False,
+    allow_new: Annotated[
+        bool, option(help="If a task cannot be resumed, start a new one. It repeats all steps.")
+    ] = False,
 ) -> None:
     """Return dead letters to their mailboxes, exactly once, and print how many. A task resumes after its finished steps."""
     if not (msg_id or all_ or from_ or error):
@@ -125,7 +149,10 @@ async def redrive(
 
         # as the origin of a letter, this name means the agent again
         source = client.own_mailboxes.pop(address, address)
-        letters, origins = Redrive(client, source, allows_new=allow_new), await _origins(session, client, from_)
+        letters, origins = (
+            Redrive(client, source, allows_new=allow_new),
+            await _origins(session, client, from_),
+        )
         async for message in letters.read(BATCH):
             if PREFIX + "from" in message.headers:
                 missing.discard(message.msg_id)

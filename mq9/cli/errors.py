@@ -14,7 +14,9 @@ app = Verbs(help="Explain the error codes.")
 
 
 @command(app, "lookup")
-def lookup(code: Annotated[str, argument("For example MAILBOX_NOT_FOUND.")], json: Json = False) -> None:
+def lookup(
+    code: Annotated[str, argument("For example MAILBOX_NOT_FOUND.")], json: Json = False
+) -> None:
     """Explain one error code."""
     row = CODES.get(code.upper())
     if row is None:
@@ -24,7 +26,9 @@ def lookup(code: Annotated[str, argument("For example MAILBOX_NOT_FOUND.")], jso
         output.json_line(row.as_dict())
         return
     retryable = "yes" if row.retryable else "no"
-    output.fields({"code": row.code, "text": row.template, "retryable": retryable, "number in v1": row.status})
+    output.fields(
+        {"code": row.code, "text": row.template, "retryable": retryable, "number in v1": row.status}
+    )
     output.line(f"\n{row.doc}")
 
 

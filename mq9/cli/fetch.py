@@ -16,15 +16,31 @@ from mq9.cli.parameters import argument, option
 app = click.Group()
 
 Address = Annotated[str, argument("Mailbox address.")]
-Group = Annotated[str | None, option("--group", "-g", help="Consumer group. Without it, the broker records nothing.")]
-Deliver = Annotated[str, option(type=click.Choice(["earliest", "latest"]), help="Where to start, or where a new group starts.")]
+Group = Annotated[
+    str | None,
+    option("--group", "-g", help="Consumer group. Without it, the broker records nothing."),
+]
+Deliver = Annotated[
+    str,
+    option(
+        type=click.Choice(["earliest", "latest"]),
+        help="Where to start, or where a new group starts.",
+    ),
+]
 FromId = Annotated[int | None, option(type=click.IntRange(0), help="Start at this message id.")]
-FromTime = Annotated[float | None, option(type=time, help="Start at this time: 15m (ago), 2026-01-31T12:00, or seconds.")]
-Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Only messages with this tag; can be repeated.")]
+FromTime = Annotated[
+    float | None,
+    option(type=time, help="Start at this time: 15m (ago), 2026-01-31T12:00, or seconds."),
+]
+Tags = Annotated[
+    tuple[str, ...], option("--tag", "-t", help="Only messages with this tag; can be repeated.")
+]
 Raw = Annotated[bool, option(help="Print only payloads, each followed by a newline.")]
 
 
-def fetch_options(deliver: str, from_id: int | None, from_time: float | None, tags: Iterable[str]) -> dict[str, Any]:
+def fetch_options(
+    deliver: str, from_id: int | None, from_time: float | None, tags: Iterable[str]
+) -> dict[str, Any]:
     """Where to start, as options of `Client.fetch`."""
     if from_id is not None and from_time is not None:
         raise click.UsageError("--from-id and --from-time exclude each other")
@@ -37,8 +53,12 @@ async def fetch(
     session: MailboxSession,
     address: Address,
     group: Group = None,
-    count: Annotated[int, option("--count", "-n", type=click.IntRange(1), help="Maximum number of messages.")] = 10,
-    wait: Annotated[float, option("--wait", "-w", type=duration, help="How long to wait for the first message.")] = 0.5,
+    count: Annotated[
+        int, option("--count", "-n", type=click.IntRange(1), help="Maximum number of messages.")
+    ] = 10,
+    wait: Annotated[
+        float, option("--wait", "-w", type=duration, help="How long to wait for the first message.")
+    ] = 0.5,
     deliver: Deliver = "earliest",
     from_id: FromId = None,
     from_time: FromTime = None,
@@ -53,13 +73,22 @@ async def fetch(
         raise click.UsageError("--ack needs --group")
     options = fetch_options(deliver, from_id, from_time, tag)
     async with session.open(address) as client:
-        messages = await client.fetch(address, group_name=group, num_msgs=count, max_wait_s=wait, force_deliver=force, **options)
+        messages = await client.fetch(
+            address,
+            group_name=group,
+            num_msgs=count,
+            max_wait_s=wait,
+            force_deliver=force,
+            **options,
+        )
         printed = []
         for message in messages:
             if await files.deliver(message, save, as_json=session.json, raw=raw):
                 printed.append(message.msg_id)
             elif ack and message.is_reference:
-                output.note(f"message {message.msg_id} is a file, and is acknowledged only with --save")
+                output.note(
+                    f"message {message.msg_id} is a file, and is acknowledged only with --save"
+                )
         if ack and group and printed:
             await client.ack(address, group, printed)
 
@@ -71,7 +100,9 @@ async def query(
     key: Annotated[str | None, option(help="Only the message with this key.")] = None,
     tag: Tags = (),
     since: FromTime = None,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of messages.")] = 100,
+    limit: Annotated[
+        int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of messages.")
+    ] = 100,
     raw: Raw = False,
     save: SaveIn = None,
 ) -> None:

@@ -16,16 +16,24 @@ from mq9.cli.parameters import option
 if TYPE_CHECKING:
     from mq9.client.data.message import Message
 
-File = Annotated[str | None, option(metavar="PATH", help="Send this file, of up to 4 GiB; `-` is standard input.")]
+File = Annotated[
+    str | None,
+    option(metavar="PATH", help="Send this file, of up to 4 GiB; `-` is standard input."),
+]
 SaveIn = Annotated[
-    str | None, option(metavar="DIRECTORY", help="Write each payload to a file there, named after its message id.")
+    str | None,
+    option(
+        metavar="DIRECTORY", help="Write each payload to a file there, named after its message id."
+    ),
 ]
 
 
 def file_payload(path: str, *others: object) -> Any:
     """The payload for `--file`. `others` are the values of the parameters that exclude it."""
     if any(each not in (None, False) for each in others):
-        raise click.UsageError("--file sends the bytes of the file, and excludes a payload, --type and --lines")
+        raise click.UsageError(
+            "--file sends the bytes of the file, and excludes a payload, --type and --lines"
+        )
     return sys.stdin.buffer if path == "-" else Path(path)
 
 
@@ -37,17 +45,26 @@ def file_errors() -> Iterator[None]:
     except BrokenPipeError:
         raise
     except OSError as failure:
-        raise click.ClickException(f"{failure.filename or 'the file'}: {failure.strerror or failure}") from None
+        raise click.ClickException(
+            f"{failure.filename or 'the file'}: {failure.strerror or failure}"
+        ) from None
 
 
-async def deliver(message: Message, directory: str | None, *, as_json: bool, raw: bool, **more: str) -> bool:
+async def deliver(
+    message: Message, directory: str | None, *, as_json: bool, raw: bool, **more: str
+) -> bool:
     """Print or save a message. Returns whether the user has got its content, so that it can be acknowledged."""
     if directory is not None and not message.seal_error:
         path = Path(directory, str(message.msg_id))
         with file_errors():
             path.parent.mkdir(parents=True, exist_ok=True)
             await message.save(path)
-        fields = {"msg_id": message.msg_id, "path": str(path), "size": message.size, "headers": message.headers}
+        fields = {
+            "msg_id": message.msg_id,
+            "path": str(path),
+            "size": message.size,
+            "headers": message.headers,
+        }
         output.result(fields | more, str(path), as_json=as_json)
         return True
     if raw and message.is_reference and not sys.stdout.isatty():

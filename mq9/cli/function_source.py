@@ -27,7 +27,9 @@ class FunctionSource:
     def __init__(self, target: str) -> None:
         self._place, _, self._name = target.rpartition(":")
         if not self._place or not all(part.isidentifier() for part in self._name.split(".")):
-            raise click.UsageError(f"{target!r} is not a function like agents:triage or src/agents.py:triage")
+            raise click.UsageError(
+                f"{target!r} is not a function like agents:triage or src/agents.py:triage"
+            )
         self.short_name = self._name.rpartition(".")[2]
         self._earlier = set(sys.modules)
         self._failed: set[str] = set()  # files whose import has failed, so that they are no modules
@@ -39,20 +41,32 @@ class FunctionSource:
         folder, module = self._locate()
         top = module.partition(".")[0]
         if top in self._earlier and Path(folder, f"{top}.py").exists():
-            raise click.UsageError(f"Python has another module with the name {top}; rename {top}.py")
+            raise click.UsageError(
+                f"Python has another module with the name {top}; rename {top}.py"
+            )
         sys.path.insert(0, str(folder))
         try:
             found: Any = import_module(module)
         except Exception as failure:  # noqa: BLE001  # the code of the user can raise anything
-            if isinstance(failure, ModuleNotFoundError) and f"{module}.".startswith(f"{failure.name}."):
-                raise click.UsageError(f"there is no module {module} in {folder} or in the installed packages") from None
+            if isinstance(failure, ModuleNotFoundError) and f"{module}.".startswith(
+                f"{failure.name}."
+            ):
+                raise click.UsageError(
+                    f"there is no module {module} in {folder} or in the installed packages"
+                ) from None
             self._report(failure)
             raise click.ClickException(f"the import of {self._place} has failed") from None
-        own = [name for name, each in vars(found).items() if callable(each) and getattr(each, "__module__", "") == module]
+        own = [
+            name
+            for name, each in vars(found).items()
+            if callable(each) and getattr(each, "__module__", "") == module
+        ]
         for part in self._name.split("."):
             found = getattr(found, part, None)
         if not callable(found):
-            raise click.UsageError(f"{self._place} has no function {self._name}; it has {', '.join(own) or 'none'}")
+            raise click.UsageError(
+                f"{self._place} has no function {self._name}; it has {', '.join(own) or 'none'}"
+            )
         function: Callable[..., Any] = found
         return function
 
@@ -63,7 +77,9 @@ class FunctionSource:
         file = Path(self._place.removesuffix(".py") + ".py").resolve()
         if not file.is_file():
             raise click.UsageError(f"there is no file {file}")
-        folder = next((each for each in file.parents if not (each / "__init__.py").exists()), file.parent)
+        folder = next(
+            (each for each in file.parents if not (each / "__init__.py").exists()), file.parent
+        )
         return folder, ".".join(file.relative_to(folder).with_suffix("").parts)
 
     def _report(self, failure: Exception) -> None:
@@ -77,7 +93,9 @@ class FunctionSource:
 
     def files(self) -> set[str]:
         """The files that the program of the user has imported until now, without installed packages."""
-        modules = [module for name, module in sys.modules.copy().items() if name not in self._earlier]
+        modules = [
+            module for name, module in sys.modules.copy().items() if name not in self._earlier
+        ]
         # lazy modules load at other accesses
         files = {getattr(module, "__dict__", {}).get("__file__") for module in modules}
         return {file for file in files | self._failed if file and not file.startswith(_INSTALLED)}
@@ -93,4 +111,7 @@ class FunctionSource:
 
     def _has_changed(self, file: str) -> bool:
         changed_s = Path(file).stat().st_mtime
-        return self._changed_s.setdefault(file, changed_s) != changed_s or self._started_s < changed_s <= time.time()
+        return (
+            self._changed_s.setdefault(file, changed_s) != changed_s
+            or self._started_s < changed_s <= time.time()
+        )

@@ -27,7 +27,9 @@ _KINDS: Final = {"KV": "key-value", "OBJ": "objects"}  # by the start of the nam
 _CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}
 
 
-async def call_api(client: Client, call: str, name: str = "", /, **fields: object) -> dict[str, Any]:
+async def call_api(
+    client: Client, call: str, name: str = "", /, **fields: object
+) -> dict[str, Any]:
     """The reply to a request of the JetStream API. `name` is that of a stream."""
 
     def decode(payload: bytes) -> dict[str, Any]:
@@ -39,20 +41,29 @@ async def call_api(client: Client, call: str, name: str = "", /, **fields: objec
 
     subject = f"$JS.API.{call}.{name}" if name else f"$JS.API.{call}"
     body = json.dumps(fields).encode() if fields else b""
-    return await client.channel.connection.call(client.channel.attempts(None), subject, body, decode)
+    return await client.channel.connection.call(
+        client.channel.attempts(None), subject, body, decode
+    )
 
 
 def _error(failure: dict[str, Any], name: str) -> Mq9Error:
     code = _CODES.get(failure["code"], "INVALID_REQUEST")
     is_missing = code == "MAILBOX_NOT_FOUND"
-    return from_reply(code, f"stream {name} does not exist; see `mq9 stream ls`" if is_missing else failure["description"])
+    return from_reply(
+        code,
+        f"stream {name} does not exist; see `mq9 stream ls`"
+        if is_missing
+        else failure["description"],
+    )
 
 
 def _checked(text: str) -> str:
     """The name of a stream. People also copy the address of its mailbox."""
     name = text.removeprefix("$js.")
     if not name or not name.isprintable() or not set(name).isdisjoint(".*>~ "):
-        raise error("INVALID_REQUEST", reason=f"{text!r} is not the name of a stream; see `mq9 stream ls`")
+        raise error(
+            "INVALID_REQUEST", reason=f"{text!r} is not the name of a stream; see `mq9 stream ls`"
+        )
     return name
 
 
@@ -83,7 +94,14 @@ async def ls(session: Session) -> None:
     if session.json:
         output.json_line({"streams": streams})
         return
-    rows = [(each["config"]["name"], *_numbers(each["state"]), " ".join(each["config"].get("subjects", ()))) for each in streams]
+    rows = [
+        (
+            each["config"]["name"],
+            *_numbers(each["state"]),
+            " ".join(each["config"].get("subjects", ())),
+        )
+        for each in streams
+    ]
     output.table(("NAME", "MESSAGES", "SIZE", "CONSUMERS", "SUBJECTS"), rows)
 
 
@@ -104,15 +122,26 @@ async def info(session: Session, name: Name) -> None:
         output.json_line({**found, "consumers": consumers})
         return
     config, state = found["config"], found["state"]
-    output.fields({
-        "name": name, "subjects": " ".join(config.get("subjects", ())), "storage": config["storage"],
-        "retention": config["retention"], "messages": state["messages"], "size": output.size_text(state["bytes"]),
-        "sequences": f"{state['first_seq']} to {state['last_seq']}" if state["messages"] else "-",
-        "consumers": state["consumer_count"],
-    })
+    output.fields(
+        {
+            "name": name,
+            "subjects": " ".join(config.get("subjects", ())),
+            "storage": config["storage"],
+            "retention": config["retention"],
+            "messages": state["messages"],
+            "size": output.size_text(state["bytes"]),
+            "sequences": f"{state['first_seq']} to {state['last_seq']}"
+            if state["messages"]
+            else "-",
+            "consumers": state["consumer_count"],
+        }
+    )
     if consumers:
         output.line("")
-        rows = [(each["name"], each["num_pending"], each["num_ack_pending"], each["num_redelivered"]) for each in consumers]
+        rows = [
+            (each["name"], each["num_pending"], each["num_ack_pending"], each["num_redelivered"])
+            for each in consumers
+        ]
         output.table(("CONSUMER", "NOT DELIVERED", "NOT ACKNOWLEDGED", "REDELIVERED"), rows)
 
 
@@ -141,9 +170,20 @@ async def bucket_ls(session: Session) -> None:
         prefix, _, name = each["config"]["name"].partition("_")
         if prefix in _KINDS and name:
             state = {field: each["state"][field] for field in ("messages", "bytes")}
-            buckets.append({"name": name, "kind": _KINDS[prefix], **state, "stream": each["config"]["name"]})
+            buckets.append(
+                {"name": name, "kind": _KINDS[prefix], **state, "stream": each["config"]["name"]}
+            )
     if session.json:
         output.json_line({"buckets": buckets})
         return
-    rows = [(each["name"], each["kind"], each["messages"], output.size_text(each["bytes"]), each["stream"]) for each in buckets]
+    rows = [
+        (
+            each["name"],
+            each["kind"],
+            each["messages"],
+            output.size_text(each["bytes"]),
+            each["stream"],
+        )
+        for each in buckets
+    ]
     output.table(("NAME", "KIND", "MESSAGES", "SIZE", "STREAM"), rows)

@@ -25,7 +25,9 @@ File = Annotated[str, argument("The key file, for example planner.key.")]
 @command(app, "new")
 def new(
     file: File,
-    name: Annotated[str | None, option(help="Agent name; default: the file name without its extension.")] = None,
+    name: Annotated[
+        str | None, option(help="Agent name; default: the file name without its extension.")
+    ] = None,
     json: Json = False,
 ) -> None:
     """Write a new key file, and its public line to a file with the extension .pub. Print this line."""
@@ -34,10 +36,15 @@ def new(
     path = Path(_checked(file))
     key = new_key(path.stem if name is None else name)
     if path.suffix == ".pub":
-        raise click.UsageError("the extension .pub is for the public line; name the key file, for example planner.key")
+        raise click.UsageError(
+            "the extension .pub is for the public line; name the key file, for example planner.key"
+        )
     for each in (path, path.with_suffix(".pub")):
         if each.exists():
-            raise error("INVALID_REQUEST", reason=f"{each} exists; `mq9 key add` adds a new key to a key file")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{each} exists; `mq9 key add` adds a new key to a key file",
+            )
     _write(path, f"{key.private_line()}\n", 0o600)
     _publish(path, [key], as_json=json)
 
@@ -80,7 +87,11 @@ def _publish(path: Path, keys: list[Key], *, as_json: bool) -> None:
 
 def _print(keys: list[Key], *, as_json: bool) -> None:
     for key in keys:
-        output.result({"name": key.name, "id": key.id, "line": key.public_line()}, key.public_line(), as_json=as_json)
+        output.result(
+            {"name": key.name, "id": key.id, "line": key.public_line()},
+            key.public_line(),
+            as_json=as_json,
+        )
 
 
 def _write(path: Path, text: str, mode: int) -> None:

@@ -17,8 +17,27 @@ from mq9.limits import CAPABILITY_BYTES_MAX
 from mq9.text_files import decode_text, lines_of, read_text
 
 # Of several such columns, the one that is first here counts.
-REQUEST_COLUMNS: Final = ("request", "capability", "query", "utterance", "prompt", "question", "text", "task", "input")
-AGENT_COLUMNS: Final = ("expectedagent", "expected", "agent", "agentname", "route", "label", "intent", "skill")
+REQUEST_COLUMNS: Final = (
+    "request",
+    "capability",
+    "query",
+    "utterance",
+    "prompt",
+    "question",
+    "text",
+    "task",
+    "input",
+)
+AGENT_COLUMNS: Final = (
+    "expectedagent",
+    "expected",
+    "agent",
+    "agentname",
+    "route",
+    "label",
+    "intent",
+    "skill",
+)
 SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".txt", ".xlsx")
 DELIMITERS: Final = ",;\t|"
 TITLE_LINES_MAX: Final = 20  # above the header
@@ -47,7 +66,9 @@ def read(file: str) -> list[Labelled]:
     try:
         return parse(decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file))
     except ValueError as failure:
-        raise error("INVALID_REQUEST", reason=f"{'standard input' if file == '-' else file}: {failure}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"{'standard input' if file == '-' else file}: {failure}"
+        ) from None
 
 
 def parse(text: str) -> list[Labelled]:
@@ -80,7 +101,9 @@ def _from_json(text: str) -> Iterator[Labelled]:
             raise ValueError(f"line {line} is not JSON: {failure}") from None
         columns = _columns(list(fields), line) if isinstance(fields, dict) else None
         if columns is None:
-            raise ValueError(f'line {line} needs the fields "request" and "agent"; write "agent": null to expect a refusal')
+            raise ValueError(
+                f'line {line} needs the fields "request" and "agent"; write "agent": null to expect a refusal'
+            )
         values = list(fields.values())
         yield _labelled(line, values[columns[0]], values[columns[1]])
 
@@ -89,7 +112,10 @@ def _from_table(lines: list[str]) -> Iterator[Labelled]:
     above, delimiter, (request, agent) = _find_header(lines)
     padded_quote = re.compile(rf'(?<!")"[ \xa0]+(?={re.escape(delimiter)}|$)')
     reader = csv.reader(
-        (padded_quote.sub('"', each) for each in lines[above:]), delimiter=delimiter, skipinitialspace=True, strict=True
+        (padded_quote.sub('"', each) for each in lines[above:]),
+        delimiter=delimiter,
+        skipinitialspace=True,
+        strict=True,
     )
     header: list[str] = []
     line = above + 1
@@ -101,7 +127,9 @@ def _from_table(lines: list[str]) -> Iterator[Labelled]:
             if any(cells) and cells != header and not is_comment:
                 if len(cells) <= max(request, agent) or any(cells[len(header) :]):
                     advice = f"quote a text that contains {delimiter!r}, and keep the {delimiter!r} before an empty agent"
-                    raise ValueError(f"line {line} has {len(cells)} of {len(header)} columns; {advice}")
+                    raise ValueError(
+                        f"line {line} has {len(cells)} of {len(header)} columns; {advice}"
+                    )
                 yield _labelled(line, cells[request], cells[agent])
             line = above + reader.line_num + 1
     except csv.Error as failure:
@@ -113,7 +141,9 @@ def _find_header(lines: list[str]) -> tuple[int, str, tuple[int, int]]:
     for above, line in enumerate(islice(lines, TITLE_LINES_MAX + 1)):
         for delimiter in DELIMITERS:
             with suppress(csv.Error):
-                if columns := _columns(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)), above + 1):
+                if columns := _columns(
+                    next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)), above + 1
+                ):
                     return above, delimiter, columns
     raise ValueError("there is no header; begin with the line `request,agent`")
 
@@ -121,7 +151,10 @@ def _find_header(lines: list[str]) -> tuple[int, str, tuple[int, int]]:
 def _columns(names: Sequence[str], line: int) -> tuple[int, int] | None:
     """The positions of the request and of the agent."""
     keys = [_PUNCTUATION.sub("", name.casefold()).removesuffix("s") for name in names]
-    request, agent = (next((each for each in known if each in keys), None) for known in (REQUEST_COLUMNS, AGENT_COLUMNS))
+    request, agent = (
+        next((each for each in known if each in keys), None)
+        for known in (REQUEST_COLUMNS, AGENT_COLUMNS)
+    )
     if request is None or agent is None:
         return None
     for key in (request, agent):
@@ -133,8 +166,12 @@ def _columns(names: Sequence[str], line: int) -> tuple[int, int] | None:
 def _labelled(line: int, request: object, expected: object) -> Labelled:
     text = " ".join(request.split()) if isinstance(request, str) else ""
     if not 0 < len(text.encode(errors="replace")) <= CAPABILITY_BYTES_MAX:
-        raise ValueError(f"line {line} needs a request: a text of up to {CAPABILITY_BYTES_MAX} bytes")
-    names: list[Any] = expected if isinstance(expected, list) else [] if expected is None else [expected]
+        raise ValueError(
+            f"line {line} needs a request: a text of up to {CAPABILITY_BYTES_MAX} bytes"
+        )
+    names: list[Any] = (
+        expected if isinstance(expected, list) else [] if expected is None else [expected]
+    )
     if not all(isinstance(name, str) for name in names):
         raise ValueError(f"the agent in line {line} must be a name, a list of names, or null")
     return Labelled(line, text, tuple(name.strip() for name in names if name.strip()))

@@ -89,7 +89,10 @@ class SupervisedProcess:
                     break
         if not is_ready:
             tail = self._plan.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
-            raise error("UNAVAILABLE", reason=f"{self._plan.name} did not start; the end of {self._plan.log}:\n{tail}")
+            raise error(
+                "UNAVAILABLE",
+                reason=f"{self._plan.name} did not start; the end of {self._plan.log}:\n{tail}",
+            )
         self._supervisor = asyncio.create_task(self._supervise(stdout))
 
     async def stop(self) -> None:
@@ -111,8 +114,12 @@ class SupervisedProcess:
         """Start the process and return its standard output."""
         with self._plan.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *self._plan.command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=log,
-                env=self._plan.environ, start_new_session=True,
+                *self._plan.command,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=log,
+                env=self._plan.environ,
+                start_new_session=True,
                 # safe: system calls, and a library that is already loaded
                 preexec_fn=partial(_stop_with_parent, os.getpid()),
             )
@@ -127,11 +134,15 @@ class SupervisedProcess:
             while await stdout.read(65536):
                 pass  # discard the output, because a full pipe would block the process
             code = await self._process.wait()
-            output.note(f"{self._plan.name} ended with {code}{'; restarting it' if self._restart else ''} ({self._plan.log})")
+            output.note(
+                f"{self._plan.name} ended with {code}{'; restarting it' if self._restart else ''} ({self._plan.log})"
+            )
             if not self._restart:
                 return
             is_stable = time.monotonic() - start_s > STABLE_AFTER_S
-            delay_s = next_pause(0 if is_stable else delay_s, RESTART_DELAY_FIRST_S, RESTART_DELAY_MAX_S)
+            delay_s = next_pause(
+                0 if is_stable else delay_s, RESTART_DELAY_FIRST_S, RESTART_DELAY_MAX_S
+            )
             await asyncio.sleep(delay_s)
             stdout = await self._spawn()
 
@@ -160,7 +171,10 @@ async def run(
     c_functions.warn_if_missing(output.note)
     model_runtime.warn_if_missing(output.note)
     metas = [SupervisedProcess(plan, restart=restart) for plan in meta_plans(files, meta_flags)]
-    brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, HOST, broker_flags)}
+    brokers = {
+        plan.name: SupervisedProcess(plan, restart=restart)
+        for plan in broker_plans(files, HOST, broker_flags)
+    }
     with anyio.CancelScope() as scope:
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, scope.cancel)
@@ -198,7 +212,9 @@ async def wait_until_created(client: MetaClient) -> None:
 
 async def _rebuild_if_lost(files: ClusterFiles) -> None:
     """The user cannot run `mq9 cluster rebuild` between the two starts. It is safe, because this directory has the brokers."""
-    directories = [files.root / name for name in files.brokers if (files.root / name / DATA_FILE).exists()]
+    directories = [
+        files.root / name for name in files.brokers if (files.root / name / DATA_FILE).exists()
+    ]
     if not directories:
         return
     async with meta_client(files) as client:
@@ -206,7 +222,10 @@ async def _rebuild_if_lost(files: ClusterFiles) -> None:
         view = await client.view()
         if any(slot.replicas for slot in view.slots):
             return
-        if {await asyncio.to_thread(_stored_cluster, each) for each in directories} - {b"", view.config.cluster_id}:
+        if {await asyncio.to_thread(_stored_cluster, each) for each in directories} - {
+            b"",
+            view.config.cluster_id,
+        }:
             output.note("the meta service has lost its data, and is rebuilt from the brokers")
             await change_cluster(client, rebuild={})
 
@@ -227,7 +246,11 @@ async def _wait_until_led(files: ClusterFiles) -> None:
             view = await client.view()
             brokers = sum(broker.id in files.brokers for broker in view.brokers)
             is_led = bool(view.slots) and all(slot.primary for slot in view.slots)
-            if view.config.cluster_id and brokers == len(files.brokers) and (is_led or brokers < view.config.replication_factor):
+            if (
+                view.config.cluster_id
+                and brokers == len(files.brokers)
+                and (is_led or brokers < view.config.replication_factor)
+            ):
                 return
             await asyncio.sleep(POLL_S)
 
@@ -238,55 +261,120 @@ async def forget_drained(files: ClusterFiles, names: list[str]) -> None:
         return
     async with meta_client(files) as client:
         view = await client.view()
-        if needed := [name for name in names if any(name in (*slot.replicas, *slot.adding) for slot in view.slots)]:
+        if needed := [
+            name
+            for name in names
+            if any(name in (*slot.replicas, *slot.adding) for slot in view.slots)
+        ]:
             count = len(files.brokers) + len(names)
             steps = f"start it with --nodes {count}, and run `mq9 cluster drain {needed[-1]} --wait` first"
-            raise error("INVALID_REQUEST", reason=f"the cluster in {files.root} has {count} brokers, which store data: {steps}")
-        while states := {broker.id: broker.state for broker in (await client.view()).brokers if broker.id in names}:
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the cluster in {files.root} has {count} brokers, which store data: {steps}",
+            )
+        while states := {
+            broker.id: broker.state
+            for broker in (await client.view()).brokers
+            if broker.id in names
+        }:
             # the others have a session still
             for name in (name for name, state in states.items() if state == meta.FENCED):
                 await change_cluster(client, forget={"node": name})
             await asyncio.sleep(POLL_S)
     files.save()
-    output.note(f"removed from the cluster: {', '.join(names)}; you can delete the data of these brokers in {files.root}")
+    output.note(
+        f"removed from the cluster: {', '.join(names)}; you can delete the data of these brokers in {files.root}"
+    )
 
 
 def meta_client(files: ClusterFiles) -> MetaClient:
     """Like the brokers, it uses the certificates in MQ9_CLUSTER_TLS_CERT, _KEY and _CA, if there are any."""
-    certificates = cluster_tls(Files(*(os.environ.get(f"MQ9_CLUSTER_TLS_{name}", "") for name in ("CERT", "KEY", "CA"))))
-    return MetaClient(files.meta_addresses, Access(files.secret("token"), certificates=certificates), deadline_s=READY_TIMEOUT_S)
+    certificates = cluster_tls(
+        Files(*(os.environ.get(f"MQ9_CLUSTER_TLS_{name}", "") for name in ("CERT", "KEY", "CA")))
+    )
+    return MetaClient(
+        files.meta_addresses,
+        Access(files.secret("token"), certificates=certificates),
+        deadline_s=READY_TIMEOUT_S,
+    )
 
 
 def meta_plans(files: ClusterFiles, flags: list[str]) -> list[Plan]:
     """How to start the meta nodes. `flags` are additional flags for all of them."""
-    members = ",".join(f"{name}={HOST}:{ports['raft']}:{ports['api']}" for name, ports in files.meta.items())
+    members = ",".join(
+        f"{name}={HOST}:{ports['raft']}:{ports['api']}" for name, ports in files.meta.items()
+    )
     environ = {"MQ9_META_TOKEN": files.secret("token"), "MQ9_META_SECRET": files.secret("secret")}
     if not os.environ.get("MQ9_META_TLS_CERT"):  # then one certificate is for all processes
-        environ |= {f"MQ9_META_TLS_{name}": os.environ.get(f"MQ9_CLUSTER_TLS_{name}", "") for name in ("CERT", "KEY", "CA")}
+        environ |= {
+            f"MQ9_META_TLS_{name}": os.environ.get(f"MQ9_CLUSTER_TLS_{name}", "")
+            for name in ("CERT", "KEY", "CA")
+        }
     return [
-        _plan(files, name, "meta_service", environ, {
-            "node": name, "members": members, "host": HOST, "port": ports["api"], "raft-host": HOST, "raft-port": ports["raft"],
-            "monitor-port": ports["monitor"],
-        }, flags)
+        _plan(
+            files,
+            name,
+            "meta_service",
+            environ,
+            {
+                "node": name,
+                "members": members,
+                "host": HOST,
+                "port": ports["api"],
+                "raft-host": HOST,
+                "raft-port": ports["raft"],
+                "monitor-port": ports["monitor"],
+            },
+            flags,
+        )
         for name, ports in files.meta.items()
     ]
 
 
-def broker_plans(files: ClusterFiles, host: str = HOST, flags: Mapping[str, list[str]] | None = None) -> list[Plan]:
+def broker_plans(
+    files: ClusterFiles, host: str = HOST, flags: Mapping[str, list[str]] | None = None
+) -> list[Plan]:
     """How to start the brokers. `flags` replace or add flags, by the name of the broker."""
     return [
-        _plan(files, name, "broker_node", {"MQ9_CLUSTER_TOKEN": files.secret("token")}, {
-            "node-id": name, "meta": ",".join(files.meta_addresses), "host": host, "port": ports["client"], "peer-host": HOST,
-            "peer-port": ports["peer"], "monitor-host": HOST, "monitor-port": ports["monitor"],
-            "metrics-port": ports.get("metrics", -1),
-        }, (flags or {}).get(name, ()))
+        _plan(
+            files,
+            name,
+            "broker_node",
+            {"MQ9_CLUSTER_TOKEN": files.secret("token")},
+            {
+                "node-id": name,
+                "meta": ",".join(files.meta_addresses),
+                "host": host,
+                "port": ports["client"],
+                "peer-host": HOST,
+                "peer-port": ports["peer"],
+                "monitor-host": HOST,
+                "monitor-port": ports["monitor"],
+                "metrics-port": ports.get("metrics", -1),
+            },
+            (flags or {}).get(name, ()),
+        )
         for name, ports in files.brokers.items()
     ]
 
 
 def _plan(
-    files: ClusterFiles, name: str, module: str, secrets: dict[str, str], settings: dict[str, Any], flags: Iterable[str] = ()
+    files: ClusterFiles,
+    name: str,
+    module: str,
+    secrets: dict[str, str],
+    settings: dict[str, Any],
+    flags: Iterable[str] = (),
 ) -> Plan:
     words = [word for setting, value in settings.items() for word in (f"--{setting}", str(value))]
-    command = [sys.executable, "-P", "-m", module, "--data-dir", str(files.root / name), *words, *flags]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        module,
+        "--data-dir",
+        str(files.root / name),
+        *words,
+        *flags,
+    ]
     return Plan(name, command, {**os.environ, **secrets}, files.root / f"{name}.log")

@@ -29,7 +29,16 @@ _OPTIONAL: Final = ("session", "storage")
 _MESSAGES: Final = ("delayed", "messages")
 _UNUSED: Final = ("uploads", "empty_task_groups")
 _PURGED: Final = (*_MESSAGES, *_UNUSED, "idle_task_groups", "tasks")
-_PERIODS_S: Final = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3600, "hour": 3600}
+_PERIODS_S: Final = {
+    "s": 1,
+    "sec": 1,
+    "second": 1,
+    "m": 60,
+    "min": 60,
+    "minute": 60,
+    "h": 3600,
+    "hour": 3600,
+}
 
 
 def rate(text: str) -> float:
@@ -45,39 +54,71 @@ def rate(text: str) -> float:
 
 
 Yes = Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")]
-DeadLetter = Annotated[str | None, option(metavar="ADDRESS", help="Mailbox for messages that reach --max-deliver.")]
+DeadLetter = Annotated[
+    str | None, option(metavar="ADDRESS", help="Mailbox for messages that reach --max-deliver.")
+]
 AckWait = Annotated[float | None, option(type=duration, help="Lease time of a fetched message.")]
-RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Backoff before the 2nd, 3rd ... delivery.")]
+RetryDelay = Annotated[
+    tuple[float, ...], option(type=duration, help="Backoff before the 2nd, 3rd ... delivery.")
+]
 AttemptTimeout = Annotated[float | None, option(type=duration, help="Timeout of each attempt.")]
 KeyLimit = Annotated[
-    int | None, option(type=click.IntRange(0), help="Concurrent messages per fair key and group; 1: strict order.")
+    int | None,
+    option(
+        type=click.IntRange(0), help="Concurrent messages per fair key and group; 1: strict order."
+    ),
 ]
-HoldKey = Annotated[bool | None, option("--hold-key/--no-hold-key", help="Count suspended tasks towards --key-limit.")]
-RateLimit = Annotated[float | None, option(type=rate, help="Deliveries per group: 5 (per second), 30/m, 100/h.")]
+HoldKey = Annotated[
+    bool | None,
+    option("--hold-key/--no-hold-key", help="Count suspended tasks towards --key-limit."),
+]
+RateLimit = Annotated[
+    float | None, option(type=rate, help="Deliveries per group: 5 (per second), 30/m, 100/h.")
+]
 OvertakeLimit = Annotated[
-    int | None, option(type=click.IntRange(0), help="How many higher-priority messages may overtake a waiting one.")
+    int | None,
+    option(
+        type=click.IntRange(0), help="How many higher-priority messages may overtake a waiting one."
+    ),
 ]
 Retention = Annotated[
-    str | None, option(type=click.Choice(["until_full", "until_acked", "forever"]), help="Retention of acknowledged messages.")
+    str | None,
+    option(
+        type=click.Choice(["until_full", "until_acked", "forever"]),
+        help="Retention of acknowledged messages.",
+    ),
 ]
 TaskKeep = Annotated[
-    float | None, option(type=duration, help="Retention of finished tasks; 0: 7 days, or until their space is needed.")
+    float | None,
+    option(
+        type=duration,
+        help="Retention of finished tasks; 0: 7 days, or until their space is needed.",
+    ),
 ]
 
 
 @command(app, "create")
 async def create(
     session: Session,
-    name: Annotated[str | None, argument("Name; default: a private mailbox with a random address.")] = None,
+    name: Annotated[
+        str | None, argument("Name; default: a private mailbox with a random address.")
+    ] = None,
     ttl: Annotated[float, option(type=duration, help="Time to live; 0: unlimited.")] = 0,
     desc: Annotated[str | None, option(help="Description.")] = None,
     public: Annotated[bool, option(help="Show the mailbox in the public list.")] = False,
-    private: Annotated[bool, option(help="Add an owner token to the name. Without it, clients can only send.")] = False,
+    private: Annotated[
+        bool, option(help="Add an owner token to the name. Without it, clients can only send.")
+    ] = False,
     exist_ok: Annotated[bool, option(help="Succeed if the mailbox already exists.")] = False,
     storage: Annotated[
-        str | None, option(help="disk; memory: lost when the broker stops; archive: for years, see docs/run/operate.md.")
+        str | None,
+        option(
+            help="disk; memory: lost when the broker stops; archive: for years, see docs/run/operate.md."
+        ),
     ] = None,
-    max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum deliveries of a message.")] = None,
+    max_deliver: Annotated[
+        int | None, option(type=click.IntRange(1), help="Maximum deliveries of a message.")
+    ] = None,
     dead_letter: DeadLetter = None,
     ack_wait: AckWait = None,
     retry_delay: RetryDelay = (),
@@ -87,19 +128,40 @@ async def create(
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
     retention: Retention = None,
-    group_keep: Annotated[float, option(type=duration, help="Remove groups that are idle this long; 0: never.")] = 0,
+    group_keep: Annotated[
+        float, option(type=duration, help="Remove groups that are idle this long; 0: never.")
+    ] = 0,
     task_keep: TaskKeep = None,
 ) -> None:
     """Create a mailbox and print its address."""
     async with session.client() as client:
         mailbox = await client.mailbox_create(
-            name, ttl_s=ttl, desc=desc, public=public or None, private=private or None, exist_ok=exist_ok or None,
-            storage=storage, max_deliver=max_deliver, dead_letter=dead_letter, ack_wait_s=ack_wait,
-            retry_delay_s=list(retry_delay) or None, retention=retention, group_keep_s=math.ceil(group_keep) or None,
-            attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit, overtake_limit=overtake_limit,
-            task_keep_s=math.ceil(task_keep) if task_keep else None, hold_key=hold_key,
+            name,
+            ttl_s=ttl,
+            desc=desc,
+            public=public or None,
+            private=private or None,
+            exist_ok=exist_ok or None,
+            storage=storage,
+            max_deliver=max_deliver,
+            dead_letter=dead_letter,
+            ack_wait_s=ack_wait,
+            retry_delay_s=list(retry_delay) or None,
+            retention=retention,
+            group_keep_s=math.ceil(group_keep) or None,
+            attempt_timeout_s=attempt_timeout,
+            key_limit=key_limit,
+            rate_limit=rate_limit,
+            overtake_limit=overtake_limit,
+            task_keep_s=math.ceil(task_keep) if task_keep else None,
+            hold_key=hold_key,
         )
-    values = {"mail_address": mailbox, "is_new": mailbox.is_new, "ttl": mailbox.ttl_s, "expires_at": mailbox.expires_at}
+    values = {
+        "mail_address": mailbox,
+        "is_new": mailbox.is_new,
+        "ttl": mailbox.ttl_s,
+        "expires_at": mailbox.expires_at,
+    }
     output.result(values, mailbox, as_json=session.json)
 
 
@@ -107,7 +169,9 @@ async def create(
 async def update(
     session: MailboxSession,
     address: Annotated[str, argument("Mailbox address.")],
-    max_deliver: Annotated[int | None, option(type=click.IntRange(0), help="Maximum deliveries of a message.")] = None,
+    max_deliver: Annotated[
+        int | None, option(type=click.IntRange(0), help="Maximum deliveries of a message.")
+    ] = None,
     dead_letter: DeadLetter = None,
     ack_wait: AckWait = None,
     retry_delay: RetryDelay = (),
@@ -124,10 +188,17 @@ async def update(
     if retry_delay and no_retry_delay:
         raise click.UsageError("use either --retry-delay or --no-retry-delay")
     settings: MailboxSettings = {
-        "max_deliver": max_deliver, "dead_letter": dead_letter, "ack_wait_s": ack_wait, "attempt_timeout_s": attempt_timeout,
+        "max_deliver": max_deliver,
+        "dead_letter": dead_letter,
+        "ack_wait_s": ack_wait,
+        "attempt_timeout_s": attempt_timeout,
         "retry_delay_s": list(retry_delay) if retry_delay or no_retry_delay else None,
-        "key_limit": key_limit, "rate_limit": rate_limit, "overtake_limit": overtake_limit,
-        "retention": retention, "task_keep_s": task_keep, "hold_key": hold_key,
+        "key_limit": key_limit,
+        "rate_limit": rate_limit,
+        "overtake_limit": overtake_limit,
+        "retention": retention,
+        "task_keep_s": task_keep,
+        "hold_key": hold_key,
     }
     if all(value is None for value in settings.values()):
         raise click.UsageError("name one or more options to change, for example --rate-limit 5")
@@ -138,10 +209,16 @@ async def update(
 @command(app, "ls")
 async def ls(
     session: Session,
-    text: Annotated[str | None, argument("Only addresses that contain this text, ignoring case.")] = None,
-    all_: Annotated[bool, option("--all", "-a", help="Include non-public mailboxes. For operators and tenants.")] = False,
+    text: Annotated[
+        str | None, argument("Only addresses that contain this text, ignoring case.")
+    ] = None,
+    all_: Annotated[
+        bool, option("--all", "-a", help="Include non-public mailboxes. For operators and tenants.")
+    ] = False,
     prefix: Annotated[str | None, option(help="Only addresses with this prefix.")] = None,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of mailboxes.")] = 1000,
+    limit: Annotated[
+        int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of mailboxes.")
+    ] = 1000,
 ) -> None:
     """List mailboxes. Without --all, only the public ones, because the other addresses are secrets."""
     import msgspec  # noqa: PLC0415  # --help does not need it, nor the next import
@@ -163,7 +240,13 @@ async def ls(
         output.json_line({"mailboxes": [_to_builtins(each) for each in mailboxes]})
         return
     rows = [
-        (each.mail_address, each.messages, output.size_text(each.bytes), output.time_text(each.expires_at), each.desc)
+        (
+            each.mail_address,
+            each.messages,
+            output.size_text(each.bytes),
+            output.time_text(each.expires_at),
+            each.desc,
+        )
         for each in mailboxes
     ]
     output.table(("ADDRESS", "MESSAGES", "SIZE", "EXPIRES", "DESCRIPTION"), rows)
@@ -172,7 +255,9 @@ async def ls(
 
 
 @command(app, "info")
-async def info(session: MailboxSession, address: Annotated[str, argument("Mailbox address.")]) -> None:
+async def info(
+    session: MailboxSession, address: Annotated[str, argument("Mailbox address.")]
+) -> None:
     """Describe one mailbox and its consumer groups."""
     async with session.open(address) as client:
         from mq9.client.requests.purge import mailbox_report  # noqa: PLC0415  # as for session.client()
@@ -181,26 +266,46 @@ async def info(session: MailboxSession, address: Annotated[str, argument("Mailbo
         _describe(report, _problems(report), as_json=session.json)
 
 
-def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, as_json: bool) -> None:
+def _describe(
+    mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, as_json: bool
+) -> None:
     if as_json:
         output.json_line(_to_builtins(mailbox))
         return
-    output.fields({
-        "address": mailbox.mail_address, "description": mailbox.desc or "-", "public": "yes" if mailbox.public else "no",
-        "storage": mailbox.storage or "-", "created": output.time_text(mailbox.created_at),
-        "expires": output.time_text(mailbox.expires_at), "messages": mailbox.messages, "delayed": mailbox.delayed,
-        "size": output.size_text(mailbox.bytes), "last id": mailbox.last_msg_id,
-        "retention": mailbox.retention or "-", "max deliver": mailbox.max_deliver or "-",
-        "dead letter": mailbox.dead_letter or "-", "ack wait": f"{mailbox.ack_wait_s:.10g} s" if mailbox.ack_wait_s else "-",
-        "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
-        "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
-        "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-", "hold key": str(mailbox.hold_key).lower(),
-        "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-", **(problems or {}),
-    })
+    output.fields(
+        {
+            "address": mailbox.mail_address,
+            "description": mailbox.desc or "-",
+            "public": "yes" if mailbox.public else "no",
+            "storage": mailbox.storage or "-",
+            "created": output.time_text(mailbox.created_at),
+            "expires": output.time_text(mailbox.expires_at),
+            "messages": mailbox.messages,
+            "delayed": mailbox.delayed,
+            "size": output.size_text(mailbox.bytes),
+            "last id": mailbox.last_msg_id,
+            "retention": mailbox.retention or "-",
+            "max deliver": mailbox.max_deliver or "-",
+            "dead letter": mailbox.dead_letter or "-",
+            "ack wait": f"{mailbox.ack_wait_s:.10g} s" if mailbox.ack_wait_s else "-",
+            "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
+            "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s"
+            if mailbox.attempt_timeout_s
+            else "-",
+            "key limit": mailbox.key_limit or "-",
+            "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
+            "overtake limit": mailbox.overtake_limit or "-",
+            "hold key": str(mailbox.hold_key).lower(),
+            "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-",
+            **(problems or {}),
+        }
+    )
     if mailbox.groups:
         output.line("")
-        rows = [(group.name, group.lag, group.unacked, output.time_text(group.used_at)) for group in mailbox.groups]
+        rows = [
+            (group.name, group.lag, group.unacked, output.time_text(group.used_at))
+            for group in mailbox.groups
+        ]
         output.table(("GROUP", "LAG", "UNACKED", "LAST USED"), rows)
 
 
@@ -217,8 +322,13 @@ def _problems(mailbox: MailboxReport) -> dict[str, str]:
 async def purge(
     session: MailboxSession,
     address: Annotated[str, argument("Mailbox address.")],
-    what: Annotated[tuple[str, ...], option(type=click.Choice(_PURGED), help="Remove only this; can be repeated.")] = (),
-    of: Annotated[str | None, option(metavar="USER", help="Only this user's, as named by `mq9 mailbox info`.")] = None,
+    what: Annotated[
+        tuple[str, ...],
+        option(type=click.Choice(_PURGED), help="Remove only this; can be repeated."),
+    ] = (),
+    of: Annotated[
+        str | None, option(metavar="USER", help="Only this user's, as named by `mq9 mailbox info`.")
+    ] = None,
     yes: Yes = False,
 ) -> None:
     """Empty a mailbox: remove its messages, unused uploads and empty task groups, and cancel its tasks.
@@ -250,7 +360,9 @@ def _confirm(question: str) -> bool:
 async def rm(
     session: Session,
     address: Annotated[tuple[str, ...], argument("Mailboxes to remove.")] = (),
-    number: Annotated[tuple[int, ...], option("--id", help="Id of a private mailbox in /mailz; needs a grant.")] = (),
+    number: Annotated[
+        tuple[int, ...], option("--id", help="Id of a private mailbox in /mailz; needs a grant.")
+    ] = (),
     yes: Yes = False,
 ) -> None:
     """Remove mailboxes and all their messages. On a terminal, the command asks for confirmation."""
@@ -287,7 +399,8 @@ async def export(
     session: MailboxSession,
     address: Annotated[str, argument("Mailbox address.")],
     files: Annotated[
-        str | None, option(metavar="DIRECTORY", help="Directory in which to save the messages' large files.")
+        str | None,
+        option(metavar="DIRECTORY", help="Directory in which to save the messages' large files."),
     ] = None,
 ) -> None:
     """Export all messages as JSON lines in id order, followed by the delayed ones. The mailbox is unchanged."""
@@ -301,9 +414,16 @@ async def export(
 async def import_(
     session: Session,
     address: Annotated[str, argument("Address of an existing mailbox.")],
-    from_line: Annotated[int, option(type=click.IntRange(1), help="Skip the lines before this one.")] = 1,
-    files: Annotated[str | None, option(metavar="DIRECTORY", help="Directory with the export's large files.")] = None,
-    without: Annotated[tuple[str, ...], option(type=click.Choice(_OPTIONAL), help="Omit this option; can be repeated.")] = (),
+    from_line: Annotated[
+        int, option(type=click.IntRange(1), help="Skip the lines before this one.")
+    ] = 1,
+    files: Annotated[
+        str | None, option(metavar="DIRECTORY", help="Directory with the export's large files.")
+    ] = None,
+    without: Annotated[
+        tuple[str, ...],
+        option(type=click.Choice(_OPTIONAL), help="Omit this option; can be repeated."),
+    ] = (),
 ) -> None:
     """Import the output of `mq9 mailbox export` from standard input, and count the new messages.
     They keep their options, and get new ids and times. A repeated import stores no message twice."""
@@ -314,7 +434,11 @@ async def import_(
         await messages.run()
     if messages.known:
         output.note(f"{messages.known} messages were stored already")
-    output.result({"sent": messages.sent, "known": messages.known}, f"sent {messages.sent} messages", as_json=session.json)
+    output.result(
+        {"sent": messages.sent, "known": messages.known},
+        f"sent {messages.sent} messages",
+        as_json=session.json,
+    )
 
 
 def _to_builtins(info: MailboxInfo) -> Any:

@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 
-AddressOrAll = Annotated[str | None, argument("Mailbox address; default: all mailboxes, for operators and tenants.")]
+AddressOrAll = Annotated[
+    str | None, argument("Mailbox address; default: all mailboxes, for operators and tenants.")
+]
 
 
 async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dict[str, Any], None]:
@@ -33,6 +35,8 @@ async def mailboxes_having(client: Client, what: str) -> dict[str, Any]:
     found = {}
     async for mailbox in find_mailboxes(client, all=True, having=what):
         if what not in mailbox:
-            raise error("INVALID_REQUEST", reason="this list needs a newer broker; name one mailbox")
+            raise error(
+                "INVALID_REQUEST", reason="this list needs a newer broker; name one mailbox"
+            )
         found[mailbox["mail_address"]] = mailbox[what]
     return dict(sorted(found.items()))

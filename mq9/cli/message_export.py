@@ -40,7 +40,9 @@ class Export:
             # some have become due
             await self._print_until((await self._client.mailbox_info(self._address)).last_msg_id)
         if self._references:
-            output.note(f"{self._references} messages contain only a reference to their file: --files saves the files too")
+            output.note(
+                f"{self._references} messages contain only a reference to their file: --files saves the files too"
+            )
 
     async def _print_until(self, last_id: int) -> None:
         while messages := self._newer or sorted(await self._tail.read(0), key=attrgetter("msg_id")):
@@ -54,11 +56,15 @@ class Export:
         after = None
         while after != "":
             try:
-                page = await self._client.command("MSG.DELAYED", self._address, fields={"after": after})
+                page = await self._client.command(
+                    "MSG.DELAYED", self._address, fields={"after": after}
+                )
             except RequestError as failure:
                 if failure.code != "UNKNOWN_COMMAND":
                     raise
-                output.note("the delayed messages are missing: a broker of an earlier release cannot list them")
+                output.note(
+                    "the delayed messages are missing: a broker of an earlier release cannot list them"
+                )
                 return
             for message in map(message_from, page["messages"]):
                 take_context(message)

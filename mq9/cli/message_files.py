@@ -33,22 +33,32 @@ def _reference(payload: bytes, headers: Mapping[str, str], address: str) -> Refe
         return read_reference(payload)
     named = _match_header(header(headers, OBJECT) or "")
     if named is None:
-        raise error("INVALID_HEADER", name=OBJECT, reason="needs the id of the file, a space, and the number of its parts")
+        raise error(
+            "INVALID_HEADER",
+            name=OBJECT,
+            reason="needs the id of the file, a space, and the number of its parts",
+        )
     mailbox = header(headers, "mq9-to") or header(headers, "mq9-dead-letter-from") or address
     return Reference(named[1], mailbox, 0, int(named[2]), "")
 
 
 async def save_file(client: Client, message: Message, address: str, directory: str) -> None:
     """Write the parts of the file of a message."""
-    reference = _reference(message.payload, message.headers, public_address(client.own_mailboxes.get(address, address)))
+    reference = _reference(
+        message.payload, message.headers, public_address(client.own_mailboxes.get(address, address))
+    )
     with file_errors():
         await asyncio.to_thread(Path(directory).mkdir, parents=True, exist_ok=True)
         for first in range(0, reference.parts, PARTS_IN_FLIGHT):
             for number, part in enumerate(await client.objects.get_parts(reference, first), first):
-                await asyncio.to_thread(Path(directory, f"{reference.id}.{number}").write_bytes, part)
+                await asyncio.to_thread(
+                    Path(directory, f"{reference.id}.{number}").write_bytes, part
+                )
 
 
-async def with_own_file(client: Client, message: EncodedMessage, address: str, directory: str | None) -> EncodedMessage:
+async def with_own_file(
+    client: Client, message: EncodedMessage, address: str, directory: str | None
+) -> EncodedMessage:
     """Upload the file of a message from the directory, or from its old mailbox. Returns the message that refers to the upload.
 
     The new id follows from the message, so that a repeated import uploads the same file. Only a sealed file keeps its id.
@@ -60,19 +70,29 @@ async def with_own_file(client: Client, message: EncodedMessage, address: str, d
         new = msgspec.structs.replace(old, id=new_id)
     for first in range(0, old.parts, PARTS_IN_FLIGHT):
         parts = enumerate(await _read_parts(client, old, first, directory), first)
-        await all_results(client.objects.put_part(address, part, {OBJECT: new.id, "mq9-part": str(n)}) for n, part in parts)
+        await all_results(
+            client.objects.put_part(address, part, {OBJECT: new.id, "mq9-part": str(n)})
+            for n, part in parts
+        )
     if new is not old:
-        payload = msgspec.structs.replace(new, mailbox=str(public_address(client.own_mailboxes.get(address, address)))).encoded()
+        payload = msgspec.structs.replace(
+            new, mailbox=str(public_address(client.own_mailboxes.get(address, address)))
+        ).encoded()
     return payload, {**headers, OBJECT: new.header}
 
 
-async def _read_parts(client: Client, reference: Reference, first: int, directory: str | None) -> list[bytes]:
+async def _read_parts(
+    client: Client, reference: Reference, first: int, directory: str | None
+) -> list[bytes]:
     """Raises INVALID_REQUEST if they are missing."""
     try:
         if directory is None:
             return await client.objects.get_parts(reference, first)
         numbers = range(first, min(first + PARTS_IN_FLIGHT, reference.parts))
-        return [await asyncio.to_thread(Path(directory, f"{reference.id}.{number}").read_bytes) for number in numbers]
+        return [
+            await asyncio.to_thread(Path(directory, f"{reference.id}.{number}").read_bytes)
+            for number in numbers
+        ]
     except NotFound:
         reason = "this cluster does not have its file: use `mq9 mailbox export --files` and `mq9 mailbox import --files`"
     except OSError as failure:

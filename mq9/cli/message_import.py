@@ -38,7 +38,14 @@ Run = list[tuple[int, EncodedMessage]]  # with the number of each line
 class Import:
     """One import. `sent` counts the new messages, and `known` those that an earlier import has stored."""
 
-    def __init__(self, client: Client, address: str, from_line: int, directory: str | None, without: Iterable[str]) -> None:
+    def __init__(
+        self,
+        client: Client,
+        address: str,
+        from_line: int,
+        directory: str | None,
+        without: Iterable[str],
+    ) -> None:
         """`directory` has the files of the messages. `without` names headers, without `mq9-`."""
         self.sent = 0
         self.known = 0
@@ -58,7 +65,10 @@ class Import:
         source, file_id = StandardInput(2 * BEGINNING_BYTES), b""
         try:
             async for lines in source.blocks():
-                is_beginning, file_id = not file_id, hashlib.sha256(source.beginning[:BEGINNING_BYTES]).digest()
+                is_beginning, file_id = (
+                    not file_id,
+                    hashlib.sha256(source.beginning[:BEGINNING_BYTES]).digest(),
+                )
                 messages = self._parse(lines, file_id)
                 if is_beginning:
                     self._check("Nothing is stored.")
@@ -71,7 +81,9 @@ class Import:
             if self._next_line > self._from_line:
                 later = f"after {DEDUP_WINDOW_S_DEFAULT // 60} minutes with --from-line {self._next_line}"
                 line_end = "\n" * sys.stderr.isatty()  # of the progress
-                output.note(f"{line_end}The lines before {self._next_line} are stored. Repeat the command to continue, {later}.")
+                output.note(
+                    f"{line_end}The lines before {self._next_line} are stored. Repeat the command to continue, {later}."
+                )
             raise
         self._check("The other messages are stored.")
 
@@ -83,7 +95,9 @@ class Import:
             try:
                 message = parse_message(line, number, file_id, self._kept)
             except (ValueError, Mq9Error) as failure:
-                self._wrong[number] = f"line {number} contains no message: {getattr(failure, 'text', failure)}"
+                self._wrong[number] = (
+                    f"line {number} contains no message: {getattr(failure, 'text', failure)}"
+                )
             else:
                 if message is not None:
                     messages.append((number, message))
@@ -95,7 +109,10 @@ class Import:
             first, *others = list(self._wrong.values())[:REASONS_MAX]
             failure = error("INVALID_REQUEST", reason=first)
             hidden = len(self._wrong) - REASONS_MAX
-            for note in (*others, *([f"{hidden} more lines contain no message"] if hidden > 0 else [])):
+            for note in (
+                *others,
+                *([f"{hidden} more lines contain no message"] if hidden > 0 else []),
+            ):
                 failure.add_note(note)
             failure.add_note(f"{consequence} Correct the file, and repeat the command.")
             raise failure
@@ -107,7 +124,12 @@ class Import:
             has_file = OBJECT in message[1]
             try:
                 run.append(
-                    (number, await with_own_file(self._client, message, self._address, self._directory) if has_file else message)
+                    (
+                        number,
+                        await with_own_file(self._client, message, self._address, self._directory)
+                        if has_file
+                        else message,
+                    )
                 )
             except Mq9Error as failure:
                 self._on_failure(number, failure)
@@ -150,4 +172,8 @@ class Import:
 def _share() -> str:
     """How much of standard input is read, if it is a file."""
     status = os.fstat(sys.stdin.fileno())
-    return f" ({os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) / status.st_size:.0%})" if stat.S_ISREG(status.st_mode) else ""
+    return (
+        f" ({os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) / status.st_size:.0%})"
+        if stat.S_ISREG(status.st_mode)
+        else ""
+    )

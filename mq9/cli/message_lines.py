@@ -17,9 +17,17 @@ from mq9.client.requests.commands import EncodedMessage
 
 _SESSION: Final = "mq9-session"
 _COPY_MARKS: Final = frozenset(("mq9-to", "mq9-dead-letter-from"))
-_NOT_FOR_COPIES: Final = frozenset(("mq9-attempt-timeout", "mq9-max-deliver", "mq9-retry-delay", _SESSION))
+_NOT_FOR_COPIES: Final = frozenset(
+    ("mq9-attempt-timeout", "mq9-max-deliver", "mq9-retry-delay", _SESSION)
+)
 # The other headers of mq9 are fields of the line, or only the broker may write them.
-OPTION_HEADERS: Final = _NOT_FOR_COPIES | {"mq9-type", SEALED, OBJECT, "mq9-fair-key", "mq9-storage"}
+OPTION_HEADERS: Final = _NOT_FOR_COPIES | {
+    "mq9-type",
+    SEALED,
+    OBJECT,
+    "mq9-fair-key",
+    "mq9-storage",
+}
 
 
 class _Line(msgspec.Struct):
@@ -40,7 +48,9 @@ class _Line(msgspec.Struct):
 _decode = msgspec.json.Decoder(_Line).decode
 
 
-def parse_message(line: bytes, number: int, file_id: bytes, kept: frozenset[str] = OPTION_HEADERS) -> EncodedMessage | None:
+def parse_message(
+    line: bytes, number: int, file_id: bytes, kept: frozenset[str] = OPTION_HEADERS
+) -> EncodedMessage | None:
     """The message in a line of a file; None if it has expired. Raises ValueError or an Mq9Error if there is none.
 
     Of the headers of mq9, it has those that are `kept`.
@@ -50,16 +60,28 @@ def parse_message(line: bytes, number: int, file_id: bytes, kept: frozenset[str]
     begin with a number, because ascending ids are cheapest for the broker.
     """
     fields = _decode(line)
-    payload = base64.b64decode(fields.payload, validate=True) if fields.payload_encoding == "base64" else fields.payload.encode()
+    payload = (
+        base64.b64decode(fields.payload, validate=True)
+        if fields.payload_encoding == "base64"
+        else fields.payload.encode()
+    )
     msg_id = _idempotency_id(fields, line, number, file_id)
-    tags = fields.tags if isinstance(fields.tags, str) else [_text("tags", tag) or "" for tag in fields.tags or ()]
+    tags = (
+        fields.tags
+        if isinstance(fields.tags, str)
+        else [_text("tags", tag) or "" for tag in fields.tags or ()]
+    )
     delay_s = _rest_of_delay_s(fields)
     headers = _sent_headers(fields, kept - {_SESSION} if delay_s else kept)  # as in a SEND
     if OBJECT in headers and SEALED not in headers:
         read_reference(payload)  # raises an error before the upload
     options: SendOptions = {
-        "priority": fields.priority or "normal", "key": _text("key", fields.key), "tags": tags, "headers": headers,
-        "msg_id": msg_id, "delay_s": delay_s,
+        "priority": fields.priority or "normal",
+        "key": _text("key", fields.key),
+        "tags": tags,
+        "headers": headers,
+        "msg_id": msg_id,
+        "delay_s": delay_s,
     }
     if fields.expires_at:
         # the time to live begins after the delay

@@ -27,7 +27,9 @@ ClientId = Annotated[str, argument("Client id of the device.")]
 Owner = Annotated[str | None, option("--of", metavar="USER", help="Only sessions of this user.")]
 
 
-async def _sessions(client: Client, text: str | None, owner: str | None) -> AsyncGenerator[dict[str, Any], None]:
+async def _sessions(
+    client: Client, text: str | None, owner: str | None
+) -> AsyncGenerator[dict[str, Any], None]:
     """The sessions whose client id contains the text."""
     async with aclosing(find_mailboxes(client, prefix=_PREFIX, contains=text, all=True)) as queues:
         async for queue in queues:
@@ -41,13 +43,21 @@ def _flat(number: str, queue: dict[str, Any]) -> dict[str, Any]:
 
 async def _find(client: Client, client_id: str, owner: str | None) -> str:
     """The mailbox id of the only session with this client id."""
-    found = [each async for each in _sessions(client, client_id, owner) if each["client_id"] == client_id]
+    found = [
+        each async for each in _sessions(client, client_id, owner) if each["client_id"] == client_id
+    ]
     if not found:
         whose = "" if owner is None else f" of the user {owner!r}"
-        raise error("MAILBOX_NOT_FOUND", name=f"for a persistent session{whose} with the client id {client_id!r}")
+        raise error(
+            "MAILBOX_NOT_FOUND",
+            name=f"for a persistent session{whose} with the client id {client_id!r}",
+        )
     if len(found) > 1:
         users = ", ".join(sorted(repr(each["user"]) for each in found))
-        raise error("INVALID_REQUEST", reason=f"several users have this client id: select one of {users} with --of")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"several users have this client id: select one of {users} with --of",
+        )
     return str(found[0]["id"])
 
 
@@ -62,9 +72,13 @@ def _state(found: dict[str, Any]) -> str:
 @command(app, "ls")
 async def ls(
     session: Session,
-    text: Annotated[str | None, argument("Only client ids that contain this text, ignoring case.")] = None,
+    text: Annotated[
+        str | None, argument("Only client ids that contain this text, ignoring case.")
+    ] = None,
     owner: Owner = None,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of sessions.")] = 1000,
+    limit: Annotated[
+        int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of sessions.")
+    ] = 1000,
 ) -> None:
     """List persistent sessions, the longest queue first."""
     async with session.client() as client:
@@ -76,12 +90,21 @@ async def ls(
         output.json_line({"sessions": found[:limit]})
         return
     rows = [
-        (each["client_id"], each["user"] or "-", _state(each), each["messages"], output.size_text(each["bytes"]), _expiry(each))
+        (
+            each["client_id"],
+            each["user"] or "-",
+            _state(each),
+            each["messages"],
+            output.size_text(each["bytes"]),
+            _expiry(each),
+        )
         for each in found[:limit]
     ]
     output.table(("CLIENT ID", "USER", "STATE", "QUEUED", "SIZE", "EXPIRES"), rows)
     if not found and sys.stderr.isatty():
-        output.note("no persistent session was found; /connz and the console also show clients with a clean session")
+        output.note(
+            "no persistent session was found; /connz and the console also show clients with a clean session"
+        )
 
 
 @command(app, "info")
@@ -93,18 +116,32 @@ async def info(session: Session, client_id: ClientId, owner: Owner = None) -> No
     if session.json:
         output.json_line(found)
         return
-    output.fields({
-        "client id": found["client_id"], "user": found["user"] or "-", "state": _state(found), "broker": found["broker"] or "-",
-        "expires": _expiry(found), "filters": found["filter_count"], "queued": found["messages"],
-        "size": output.size_text(found["bytes"]),
-    })
+    output.fields(
+        {
+            "client id": found["client_id"],
+            "user": found["user"] or "-",
+            "state": _state(found),
+            "broker": found["broker"] or "-",
+            "expires": _expiry(found),
+            "filters": found["filter_count"],
+            "queued": found["messages"],
+            "size": output.size_text(found["bytes"]),
+        }
+    )
     if found["filters"]:
         output.line("")
-        output.table(("FILTER", "QOS"), [(each["filter"], each["qos"]) for each in found["filters"]])
+        output.table(
+            ("FILTER", "QOS"), [(each["filter"], each["qos"]) for each in found["filters"]]
+        )
     if found["next"]:
         output.line("")
         rows = [
-            (each["topic"], each["priority"], output.size_text(each["bytes"]), output.time_text(each["created_at"]))
+            (
+                each["topic"],
+                each["priority"],
+                output.size_text(each["bytes"]),
+                output.time_text(each["created_at"]),
+            )
             for each in found["next"]
         ]
         output.table(("NEXT MESSAGES", "PRIORITY", "SIZE", "STORED"), rows)
@@ -119,7 +156,9 @@ async def rm(
 ) -> None:
     """Remove a persistent session with its queue, and close its connection. On a terminal, the command asks for confirmation."""
     if not yes and sys.stdin.isatty() and sys.stdout.isatty():
-        click.confirm(f"Remove the session {client_id!r} with all messages of its queue?", abort=True)
+        click.confirm(
+            f"Remove the session {client_id!r} with all messages of its queue?", abort=True
+        )
     async with session.client() as client:
         await client.mailbox_remove(f"$mailboxes.{await _find(client, client_id, owner)}")
     output.result({"removed": client_id}, None, as_json=session.json)

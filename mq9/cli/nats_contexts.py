@@ -26,9 +26,14 @@ def read(name: str) -> dict[str, Any]:
     try:
         found = dict(json.loads(decode_text(path.read_bytes())))
     except (OSError, ValueError, TypeError) as failure:  # TypeError: this is no JSON object
-        raise error("INVALID_REQUEST", reason=f"cannot read the NATS context {path}: {failure}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"cannot read the NATS context {path}: {failure}"
+        ) from None
     if unknown := [field for field in UNKNOWN if found.get(field)]:
-        raise error("INVALID_REQUEST", reason=f"mq9 does not support {', '.join(unknown)} in the NATS context {path}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"mq9 does not support {', '.join(unknown)} in the NATS context {path}",
+        )
     # The NATS command line uses the first of these credentials.
     credentials: dict[str, Any] = {}
     if found.get("user"):
@@ -36,7 +41,12 @@ def read(name: str) -> dict[str, Any]:
     elif key := found.get("creds") or found.get("nkey"):
         credentials = {"creds": _expanded(key)}
     files = {f"tls_{name}": _expanded(found.get(name) or "") for name in ("ca", "cert", "key")}
-    options = {"server": found.get("url") or URL_DEFAULT, "token": found.get("token"), **credentials, **files}
+    options = {
+        "server": found.get("url") or URL_DEFAULT,
+        "token": found.get("token"),
+        **credentials,
+        **files,
+    }
     options["tls_first"] = found.get("tls_first")
     return {option: value for option, value in options.items() if value}
 

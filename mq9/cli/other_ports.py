@@ -47,7 +47,9 @@ class Endpoint(NamedTuple):
         except (OSError, ValueError, KeyError, TypeError) as failure:
             if self.port != DEFAULT_PORTS["nats"]:
                 problem = failure if isinstance(failure, OSError) else "it names none"
-                raise error("UNAVAILABLE", reason=f"no monitoring pages of {self}: {problem}; see --monitor") from None
+                raise error(
+                    "UNAVAILABLE", reason=f"no monitoring pages of {self}: {problem}; see --monitor"
+                ) from None
             port = _MONITOR_PORT  # of an earlier release, or of a broker that is still starting
         return f"http://{self.at(port)}"
 
@@ -71,14 +73,18 @@ class Endpoint(NamedTuple):
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             connection = context.wrap_socket(connection, server_hostname=self.host)
         with connection, connection.makefile("rb") as lines:
-            return int(json.loads(lines.readline(_INFO_BYTES_MAX).removeprefix(b"INFO"))["monitor_port"])
+            return int(
+                json.loads(lines.readline(_INFO_BYTES_MAX).removeprefix(b"INFO"))["monitor_port"]
+            )
 
 
 def endpoints(servers: str) -> list[Endpoint]:
     """The brokers in the value of --server. Raises INVALID_REQUEST."""
     return [
         Endpoint(
-            url.scheme, "127.0.0.1" if url.hostname == "localhost" else url.hostname or "", url.port or DEFAULT_PORTS[url.scheme]
+            url.scheme,
+            "127.0.0.1" if url.hostname == "localhost" else url.hostname or "",
+            url.port or DEFAULT_PORTS[url.scheme],
         )
         for url in map(urlsplit, server_list(servers))
     ]

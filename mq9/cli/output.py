@@ -26,7 +26,15 @@ if TYPE_CHECKING:
 
 
 # Control characters start escape sequences. The others change the direction of the text or end a line.
-_CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0), 0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+_CONTROLS: Final = (
+    *range(0x20),
+    *range(0x7F, 0xA0),
+    0x61C,
+    0x200E,
+    0x200F,
+    *range(0x2028, 0x202F),
+    *range(0x2066, 0x206A),
+)
 _REPLACED: Final = {code: "\ufffd" for code in _CONTROLS if chr(code) not in "\t\n"}
 _ESCAPED: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 _CELL: Final = _REPLACED | {ord(char): " " for char in "\t\n"}
@@ -43,13 +51,23 @@ class Problem(str):
 
 def _coloured(text: str, code: int) -> str:
     """`text` in an ANSI colour or style, if standard output shows colours."""
-    return f"\033[{code}m{text}\033[0m" if sys.stdout.isatty() and not os.environ.get("NO_COLOR") else text
+    return (
+        f"\033[{code}m{text}\033[0m"
+        if sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+        else text
+    )
 
 
 def line(text: str, *, is_bold: bool = False) -> None:
     """Print one line of the result."""
     shown = text.translate(_REPLACED)
-    shown = _coloured(shown, _RED) if isinstance(text, Problem) else _coloured(shown, _BOLD) if is_bold else shown
+    shown = (
+        _coloured(shown, _RED)
+        if isinstance(text, Problem)
+        else _coloured(shown, _BOLD)
+        if is_bold
+        else shown
+    )
     sys.stdout.write(f"{shown}\n")
 
 
@@ -81,7 +99,9 @@ def clean_logs() -> None:
 def json_line(value: object) -> None:
     """Print one JSON object on one line. The flush shows it to the reader of a pipe at once."""
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
-    sys.stdout.write(json.dumps(value, ensure_ascii=not is_unicode, default=str).translate(_ESCAPED) + "\n")
+    sys.stdout.write(
+        json.dumps(value, ensure_ascii=not is_unicode, default=str).translate(_ESCAPED) + "\n"
+    )
     sys.stdout.flush()
 
 
@@ -105,7 +125,13 @@ def error(failure: Mq9Error, *, as_json: bool) -> None:
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print aligned rows below column titles; in a pipe, print tab-separated rows without titles."""
-    cells = [[(type(cell) if isinstance(cell, Problem) else str)(str(cell).translate(_CELL)) for cell in row] for row in rows]
+    cells = [
+        [
+            (type(cell) if isinstance(cell, Problem) else str)(str(cell).translate(_CELL))
+            for cell in row
+        ]
+        for row in rows
+    ]
     if not sys.stdout.isatty():
         for row in cells:
             line("\t".join(row))
@@ -114,7 +140,10 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     line("  ".join(map(str.ljust, columns, widths)).rstrip(), is_bold=True)
     for row in cells:
         padded = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
-        shown = [_coloured(text, _RED) if isinstance(cell, Problem) else text for cell, text in zip(row, padded, strict=True)]
+        shown = [
+            _coloured(text, _RED) if isinstance(cell, Problem) else text
+            for cell, text in zip(row, padded, strict=True)
+        ]
         sys.stdout.write("  ".join(shown).rstrip() + "\n")
 
 
@@ -131,7 +160,11 @@ def progress(label: str, total: int) -> ProgressBar[int]:
     import click  # noqa: PLC0415  # `mq9 verify` and tests use this module without it
 
     return click.progressbar(
-        length=total, label=label, show_pos=True, file=sys.stderr, hidden=not sys.stderr.isatty(),
+        length=total,
+        label=label,
+        show_pos=True,
+        file=sys.stderr,
+        hidden=not sys.stderr.isatty(),
         update_min_steps=max(1, total // 200),  # so that the bar costs nothing per message
     )
 
@@ -140,7 +173,11 @@ def time_text(seconds: float) -> str:
     """A time since 1970 as local time; `never` for 0."""
     from datetime import UTC, datetime  # noqa: PLC0415  # only few commands need it
 
-    return datetime.fromtimestamp(seconds, UTC).astimezone().isoformat(sep=" ", timespec="seconds") if seconds else "never"
+    return (
+        datetime.fromtimestamp(seconds, UTC).astimezone().isoformat(sep=" ", timespec="seconds")
+        if seconds
+        else "never"
+    )
 
 
 def duration_text(seconds: float) -> str:
@@ -192,17 +229,33 @@ def message_json(received: Message, **more: object) -> None:
         payload, encoding = base64.b64encode(received.payload).decode(), "base64"
     # only if the message has them
     rare = ("context", "context_omitted", "sender", "sealed_id", "seal_error")
-    json_line({
-        "msg_id": received.msg_id, "priority": received.priority, "create_time": received.create_time,
-        "create_time_ms": received.create_time_ms, "payload": payload, "payload_encoding": encoding, "headers": received.headers,
-        "key": received.key, "tags": received.tags, "deliveries": received.deliveries, "expires_at": received.expires_at,
-        **{name: getattr(received, name) for name in rare if getattr(received, name)}, **more,
-    })
+    json_line(
+        {
+            "msg_id": received.msg_id,
+            "priority": received.priority,
+            "create_time": received.create_time,
+            "create_time_ms": received.create_time_ms,
+            "payload": payload,
+            "payload_encoding": encoding,
+            "headers": received.headers,
+            "key": received.key,
+            "tags": received.tags,
+            "deliveries": received.deliveries,
+            "expires_at": received.expires_at,
+            **{name: getattr(received, name) for name in rare if getattr(received, name)},
+            **more,
+        }
+    )
 
 
 def _message_text(received: Message, *first: str) -> None:
     """One line with the attributes, then the headers and the payload."""
-    attributes = [*first, f"#{received.msg_id}", str(received.priority), time_text(received.create_time)]
+    attributes = [
+        *first,
+        f"#{received.msg_id}",
+        str(received.priority),
+        time_text(received.create_time),
+    ]
     if received.key:
         attributes.append(f"key={received.key}")
     if received.tags:

@@ -17,7 +17,12 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_
 import click
 from click.core import ParameterSource
 
-SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"), ("info", "show", "status", "lookup"), ("rm-group", "remove-group"))
+SYNONYMS: Final = (
+    ("ls", "list"),
+    ("rm", "remove", "delete"),
+    ("info", "show", "status", "lookup"),
+    ("rm-group", "remove-group"),
+)
 
 
 class Argument(click.Argument):
@@ -45,12 +50,21 @@ class Command(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         root = ctx.find_root()
         for option in root.command.params:
-            if option.name not in ctx.params and root.get_parameter_source(option.name or "") == ParameterSource.COMMANDLINE:
-                raise click.UsageError(f"`{ctx.command_path}` does not use {max(option.opts, key=len)}", ctx)
+            if (
+                option.name not in ctx.params
+                and root.get_parameter_source(option.name or "") == ParameterSource.COMMANDLINE
+            ):
+                raise click.UsageError(
+                    f"`{ctx.command_path}` does not use {max(option.opts, key=len)}", ctx
+                )
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], "Connection": []}
+        sections: dict[str, list[tuple[str, str]]] = {
+            "Arguments": [],
+            "Options": [],
+            "Connection": [],
+        }
         for parameter in self.get_params(ctx):
             if record := parameter.get_help_record(ctx):
                 sections[getattr(parameter, "section", "Options")].append(record)
@@ -84,15 +98,30 @@ def option(*names: str, **attributes: Any) -> _Declaration:
     return _Declaration(click.Option, names, attributes)
 
 
-def connection_option(*names: str, env: str | list[str], help: str, **attributes: Any) -> _Declaration:  # noqa: A002  # as in click
+def connection_option(
+    *names: str,
+    env: str | list[str],
+    help: str,  # noqa: A002  # as in click
+    **attributes: Any,
+) -> _Declaration:
     """An option that also reads an environment variable."""
-    attributes = {"envvar": env, "help": help, "show_envvar": True, "show_default": False, **attributes}
+    attributes = {
+        "envvar": env,
+        "help": help,
+        "show_envvar": True,
+        "show_default": False,
+        **attributes,
+    }
     return _Declaration(ConnectionOption, names, attributes)
 
 
 def empty_by_default(ctx: click.Context, parameter: click.Parameter, value: object) -> str:
     """The callback of an option whose default applies only if no other option selects the server."""
-    return "" if ctx.get_parameter_source(parameter.name or "") == ParameterSource.DEFAULT else str(value)
+    return (
+        ""
+        if ctx.get_parameter_source(parameter.name or "") == ParameterSource.DEFAULT
+        else str(value)
+    )
 
 
 @cache  # all commands share the options of their session
@@ -125,8 +154,12 @@ def _click_parameter(name: str, annotation: Any, default: Any) -> click.Paramete
     attributes = {"type": value_type, **({} if is_required else {"default": default}), **given}
     parameter: click.Parameter
     if kind is Argument:
-        parameter = Argument([name], nargs=-1 if is_tuple else 1, required=is_required, **attributes)
+        parameter = Argument(
+            [name], nargs=-1 if is_tuple else 1, required=is_required, **attributes
+        )
     else:
         flags = names or [f"--{name.replace('_', '-')}"]
-        parameter = kind([name, *flags], multiple=is_tuple, is_flag=value_type is bool or None, **attributes)
+        parameter = kind(
+            [name, *flags], multiple=is_tuple, is_flag=value_type is bool or None, **attributes
+        )
     return parameter

@@ -14,7 +14,9 @@ from mq9.errors import Forbidden, Mq9Error, NotFound
 Messages = AsyncGenerator[tuple[str, Message], None]  # each with the address of its mailbox
 
 
-async def matching_messages(client: Client, pattern: str, read: Callable[[str], Messages]) -> Messages:
+async def matching_messages(
+    client: Client, pattern: str, read: Callable[[str], Messages]
+) -> Messages:
     """The messages of `read` for each address. A reader continues, and acknowledges, only when its message is printed."""
     queue: asyncio.Queue[tuple[str, Message, asyncio.Event] | Mq9Error] = asyncio.Queue()
     readers: dict[str, asyncio.Task[None]] = {}
@@ -34,7 +36,13 @@ async def matching_messages(client: Client, pattern: str, read: Callable[[str], 
     async def follow() -> None:
         try:
             async for addresses in matching_addresses(client, pattern):
-                readers.update({each: asyncio.create_task(pass_on(each)) for each in addresses if each not in readers})
+                readers.update(
+                    {
+                        each: asyncio.create_task(pass_on(each))
+                        for each in addresses
+                        if each not in readers
+                    }
+                )
         except Mq9Error as failure:
             queue.put_nowait(failure)
 

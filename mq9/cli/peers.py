@@ -36,10 +36,19 @@ def print_peers(statuses: list[PeerStatus]) -> None:
     """A table with one row for each peer."""
     rows = [
         (
-            each.name, "connected" if each.connected else output.Problem("no link"), each.waiting_messages,
-            output.size_text(each.waiting_bytes), output.duration_text(each.oldest_s) if each.waiting_messages else "-",
-            each.sent, each.refused, each.received, each.problem or "-",
+            each.name,
+            "connected" if each.connected else output.Problem("no link"),
+            each.waiting_messages,
+            output.size_text(each.waiting_bytes),
+            output.duration_text(each.oldest_s) if each.waiting_messages else "-",
+            each.sent,
+            each.refused,
+            each.received,
+            each.problem or "-",
         )
         for each in statuses
     ]
-    output.table(("CLUSTER", "STATE", "WAITING", "SIZE", "OLDEST", "SENT", "REFUSED", "RECEIVED", "PROBLEM"), rows)
+    output.table(
+        ("CLUSTER", "STATE", "WAITING", "SIZE", "OLDEST", "SENT", "REFUSED", "RECEIVED", "PROBLEM"),
+        rows,
+    )

@@ -10,7 +10,9 @@ Item = TypeVar("Item")
 WINDOW = 256  # lines that are sent at the same time
 
 
-async def pipelined(items: AsyncIterator[Item], work: Callable[[Item], Awaitable[None]], window: int) -> None:
+async def pipelined(
+    items: AsyncIterator[Item], work: Callable[[Item], Awaitable[None]], window: int
+) -> None:
     """Call `work` for every item, for up to `window` items at a time.
     The first failure cancels the rest and is raised."""
     import asyncio  # noqa: PLC0415  # takes 15 ms, which --help does not need

@@ -27,7 +27,11 @@ _QUOTES = "Write it in single quotes. Otherwise the shell changes `*` and `>`."
 
 
 def _policy_lines(lines: Lines) -> Lines:
-    return [line.strip() for line in lines if read_line(line).kind in ("check", "pattern", "trust", "require")]
+    return [
+        line.strip()
+        for line in lines
+        if read_line(line).kind in ("check", "pattern", "trust", "require")
+    ]
 
 
 def _subject(line: str) -> list[str]:
@@ -53,11 +57,18 @@ def _new_lines(arguments: tuple[str, ...]) -> Lines:
 def _with_keys(line: str) -> Lines:
     """If a `trust` line names a file, one line for each public key in it: brokers cannot read the file."""
     words = line.split()
-    if words[:1] != ["trust"] or len(words) < 3 or words[2].startswith("{") or not Path(words[2][:255]).is_file():
+    if (
+        words[:1] != ["trust"]
+        or len(words) < 3
+        or words[2].startswith("{")
+        or not Path(words[2][:255]).is_file()
+    ):
         return [line]
     from mq9.cli.signing import sources_in_file  # noqa: PLC0415  # its libraries take long to import
 
-    return [" ".join((*words[:2], source, *words[3:])) for source in sources_in_file(Path(words[2]))]
+    return [
+        " ".join((*words[:2], source, *words[3:])) for source in sources_in_file(Path(words[2]))
+    ]
 
 
 @command(app, "add")
@@ -65,7 +76,9 @@ async def add(
     session: Session,
     line: Annotated[
         tuple[str, ...],
-        argument("check WHERE KIND=ACTION ..., pattern NAME EXPRESSION, trust SIGNER KEYS, or require NAMES signed, in quotes."),
+        argument(
+            "check WHERE KIND=ACTION ..., pattern NAME EXPRESSION, trust SIGNER KEYS, or require NAMES signed, in quotes."
+        ),
     ],
 ) -> None:
     """Add one or more lines. Each replaces the line with the same address, or the pattern with the same name."""
@@ -73,9 +86,14 @@ async def add(
     replaced: Lines = []
 
     def edit(lines: Lines) -> Lines:
-        replaced[:] = [each for each in lines if each not in added and _subject(each) in map(_subject, added)]
+        replaced[:] = [
+            each for each in lines if each not in added and _subject(each) in map(_subject, added)
+        ]
         for new in added:
-            position = next((number for number, each in enumerate(lines) if _subject(each) == _subject(new)), len(lines))
+            position = next(
+                (number for number, each in enumerate(lines) if _subject(each) == _subject(new)),
+                len(lines),
+            )
             lines = [*lines[:position], new, *lines[position + 1 :]]
         return lines
 
@@ -92,19 +110,27 @@ async def add(
 async def remove(
     session: Session,
     line: Annotated[
-        tuple[str, ...], argument("check WHERE, pattern NAME, trust SIGNER [KEYS], or require NAMES, in single quotes.")
+        tuple[str, ...],
+        argument(
+            "check WHERE, pattern NAME, trust SIGNER [KEYS], or require NAMES, in single quotes."
+        ),
     ],
 ) -> None:
     """Remove a line."""
     subjects = [_subject(each) for each in _with_keys(" ".join(line))]
 
     def is_named(line: str) -> bool:
-        return any(len(subject) >= 2 and _subject(line)[: len(subject)] == subject for subject in subjects)
+        return any(
+            len(subject) >= 2 and _subject(line)[: len(subject)] == subject for subject in subjects
+        )
 
     def edit(lines: Lines) -> Lines:
         kept = [each for each in lines if not is_named(each)]
         if kept == lines:
-            raise error("INVALID_REQUEST", reason=f"there is no such line; `mq9 policy list` shows all. {_QUOTES}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"there is no such line; `mq9 policy list` shows all. {_QUOTES}",
+            )
         return kept
 
     await change_document(session, edit)
@@ -123,8 +149,12 @@ async def show_findings(
     session: Session,
     file: Annotated[str, argument("File with the payload; - is standard input.")],
     to: Annotated[str, option(metavar="ADDRESS", required=True, help="Mailbox address.")],
-    sender: Annotated[str, option(metavar="USER", help="The sending user, for lines with unless=.")] = "",
-    access_file: Annotated[str, option(metavar="FILE", help="Use this file's lines instead of the broker's.")] = "",
+    sender: Annotated[
+        str, option(metavar="USER", help="The sending user, for lines with unless=.")
+    ] = "",
+    access_file: Annotated[
+        str, option(metavar="FILE", help="Use this file's lines instead of the broker's.")
+    ] = "",
 ) -> None:
     """Test a message against the policy. The file stays on this machine. The exit code is 1 if it would not arrive."""
     from mq9.access.policy import Policy  # noqa: PLC0415  # --help needs none of these
@@ -139,11 +169,22 @@ async def show_findings(
     elif names := await read_names(session, address):
         policy.checks.names, address = names, address.removesuffix(b"@" + names.own)
     check = policy.checks.line_for(address)
-    grantees = next((user.grantees for user in policy.identities.users() if user.name == sender), {sender})
-    findings = _findings(check, payload) if check is not None and check.unless.isdisjoint(grantees) else []
+    grantees = next(
+        (user.grantees for user in policy.identities.users() if user.name == sender), {sender}
+    )
+    findings = (
+        _findings(check, payload) if check is not None and check.unless.isdisjoint(grantees) else []
+    )
     action = max((each.action for each in findings), default=None)
-    result = {"action": str(action or "accept"), "findings": summary(findings), "line": check and check.text}
-    rows = [f"{action}: {describe(findings)}" if action else "accept", f"line: {check or 'none applies to this address'}"]
+    result = {
+        "action": str(action or "accept"),
+        "findings": summary(findings),
+        "line": check and check.text,
+    }
+    rows = [
+        f"{action}: {describe(findings)}" if action else "accept",
+        f"line: {check or 'none applies to this address'}",
+    ]
     output.result(result, "\n".join(rows), as_json=session.json)
     if action not in (None, Action.TAG):
         sys.exit(exits.FAILED)
@@ -171,5 +212,7 @@ def _findings(check: Check, payload: bytes) -> list[Finding]:
     except EmbeddingFailed as failure:
         output.note(f"no score for prompt injection: {failure}")
         return findings + check.found(UNCHECKED)
-    output.note(f"score for prompt injection: {score:.2f}; from {THRESHOLD:.2f} on, it is a finding")
+    output.note(
+        f"score for prompt injection: {score:.2f}; from {THRESHOLD:.2f} on, it is a finding"
+    )
     return findings + check.found(INJECTION) if score >= THRESHOLD else findings

@@ -25,7 +25,16 @@ _TASK: Final = _PREFIX + "task"
 _NOT_RESUMABLE: Final = ("TASK_NOT_FOUND", "TASK_EVICTED", "TASK_ENDED", "INVALID_REQUEST")
 # Headers of the delivery, and options that need a decision. All others return as they are.
 _REPLACED: Final = frozenset(
-    ("mq9-priority", "mq9-tags", "mq9-msg-id", "mq9-key", "mq9-delay", "mq9-context", "mq9-attempt-timeout", "mq9-rate-limit")
+    (
+        "mq9-priority",
+        "mq9-tags",
+        "mq9-msg-id",
+        "mq9-key",
+        "mq9-delay",
+        "mq9-context",
+        "mq9-attempt-timeout",
+        "mq9-rate-limit",
+    )
 )
 
 
@@ -47,15 +56,25 @@ class Redrive:
     async def fetch(self, count: int) -> list[Message]:
         """The next letters. Unlike those of `Client.fetch`, they have all their headers."""
         config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True}
-        fields = {"group_name": GROUP, "deliver": "earliest", "encoding": "base64", "config": config}
+        fields = {
+            "group_name": GROUP,
+            "deliver": "earliest",
+            "encoding": "base64",
+            "config": config,
+        }
         reply = await self._client.command("MSG.FETCH", self._address, fields=fields)
-        return [replace(message_from(item), headers=item.get("headers") or {}) for item in reply["messages"]]
+        return [
+            replace(message_from(item), headers=item.get("headers") or {})
+            for item in reply["messages"]
+        ]
 
     async def read(self, count: int) -> AsyncIterator[Message]:
         """Each letter once. The new letter of a task that fails again meanwhile stays, so that the command ends."""
         while letters := await self.fetch(count):
             for letter in letters:
-                is_repeated = letter.msg_id in self._held or letter.headers.get(_TASK) in self._started
+                is_repeated = (
+                    letter.msg_id in self._held or letter.headers.get(_TASK) in self._started
+                )
                 self._held[letter.msg_id] = letter.fence
                 if not is_repeated:
                     yield letter
@@ -67,7 +86,9 @@ class Redrive:
             by_fence.setdefault(fence, []).append(msg_id)
         for fence, msg_ids in by_fence.items():
             with suppress(DeliveryLost):  # the end of the connection releases them too
-                await self._client.ack(self._address, GROUP, msg_ids, outcome="release", fence=fence)
+                await self._client.ack(
+                    self._address, GROUP, msg_ids, outcome="release", fence=fence
+                )
 
     async def send_back(self, letter: Message) -> None:
         """Resume the task or send the message to its original mailbox, and remove the dead letter."""
@@ -83,15 +104,22 @@ class Redrive:
         """False: the letter must start a new task. As one, a clean-up would repeat the work that it has to undo."""
         task = letter.headers[_TASK]
         try:
-            await self._client.command("TASK.RETRY", origin, task, fields={}, msg_id=self._client.next_id())
+            await self._client.command(
+                "TASK.RETRY", origin, task, fields={}, msg_id=self._client.next_id()
+            )
         except Mq9Error as failure:
             if failure.code in ("TASK_CHANGED", "TASK_ENDED") and not await self._exists(letter):
                 return True  # its parent, or another user, has just resumed it
-            if failure.code not in _NOT_RESUMABLE or header(letter.headers, "mq9-cleanup") is not None:
+            if (
+                failure.code not in _NOT_RESUMABLE
+                or header(letter.headers, "mq9-cleanup") is not None
+            ):
                 raise
             if self._allows_new:
                 return False
-            failure.add_note("The task cannot be resumed, so its letter stays. With --allow-new, a new task repeats all steps.")
+            failure.add_note(
+                "The task cannot be resumed, so its letter stays. With --allow-new, a new task repeats all steps."
+            )
             raise
         self._started.add(task)
         return True
@@ -103,12 +131,23 @@ class Redrive:
 
     async def _send(self, origin: str, letter: Message) -> None:
         options: SendOptions = {
-            "priority": letter.priority, "tags": letter.tags, "headers": _headers(letter), "delay_s": _rest_of_delay_s(letter),
+            "priority": letter.priority,
+            "tags": letter.tags,
+            "headers": _headers(letter),
+            "delay_s": _rest_of_delay_s(letter),
             "key": await self._free_key(origin, letter),
         }
         sends = [send_item(origin, letter.payload, options)]
-        ack = {"group_name": GROUP, "msg_id": letter.msg_id, "fence": letter.fence, "sends": sends, "allow_new": self._allows_new}
-        reply = await self._client.command("MSG.ACK", self._address, fields=ack, msg_id=self._client.next_id())
+        ack = {
+            "group_name": GROUP,
+            "msg_id": letter.msg_id,
+            "fence": letter.fence,
+            "sends": sends,
+            "allow_new": self._allows_new,
+        }
+        reply = await self._client.command(
+            "MSG.ACK", self._address, fields=ack, msg_id=self._client.next_id()
+        )
         self._started.update(reply.get("tasks", ()))
 
     async def _free_key(self, origin: str, letter: Message) -> str | None:
@@ -121,9 +160,13 @@ class Redrive:
         if not key or earlier_id > letter.msg_id:
             return None
         # both have the same
-        _, separator, token = self._client.own_mailboxes.get(self._address, self._address).partition("~")
+        _, separator, token = self._client.own_mailboxes.get(
+            self._address, self._address
+        ).partition("~")
         try:
-            found = await self._client.command("MSG.QUERY", origin + separator + token, fields={"key": key, "encoding": "base64"})
+            found = await self._client.command(
+                "MSG.QUERY", origin + separator + token, fields={"key": key, "encoding": "base64"}
+            )
         except UnavailableError:
             raise
         except Mq9Error:  # the user may not read the mailbox

@@ -13,24 +13,45 @@ from mq9.cli import output
 from mq9.errors import error
 from mq9.meta.shards import origin_of, shard_of, shards_in
 
-_NOT_ONE_MOMENT: Final = "the parts were copied one after the other, so messages between slots can be lost or doubled"
+_NOT_ONE_MOMENT: Final = (
+    "the parts were copied one after the other, so messages between slots can be lost or doubled"
+)
 
 
-def check_moments(manifests: Mapping[str, Manifest], brokers: Sequence[BrokerDisk], view: View | None) -> tuple[Manifest, bool]:
+def check_moments(
+    manifests: Mapping[str, Manifest], brokers: Sequence[BrokerDisk], view: View | None
+) -> tuple[Manifest, bool]:
     """One manifest for all parts, and whether they are of one moment. Raises INVALID_REQUEST if they are of several backups."""
-    clusters = {broker.cluster_id for broker in brokers if broker.cluster_id} | ({view.config.cluster_id} if view else set())
+    clusters = {broker.cluster_id for broker in brokers if broker.cluster_id} | (
+        {view.config.cluster_id} if view else set()
+    )
     moments = {manifest.moment for manifest in manifests.values()}
     if len(clusters) > 1 or len(moments - {None, "", STOPPED}) > 1:
-        raise error("INVALID_REQUEST", reason=f"these are parts of several backups; keep those of one: {', '.join(manifests)}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"these are parts of several backups; keep those of one: {', '.join(manifests)}",
+        )
     is_one_moment = len(moments) == 1 and all(moments)
     if not is_one_moment and len(brokers) > 1:
         output.note(f"warning: {_NOT_ONE_MOMENT}")
-    files = {f"{url}/{name}": file for url, manifest in manifests.items() for name, file in manifest.files.items()}
+    files = {
+        f"{url}/{name}": file
+        for url, manifest in manifests.items()
+        for name, file in manifest.files.items()
+    }
     oldest = min(manifests.values(), key=lambda manifest: manifest.created)
-    return Manifest(oldest.version, oldest.release, oldest.created, files, oldest.moment), is_one_moment
+    return Manifest(
+        oldest.version, oldest.release, oldest.created, files, oldest.moment
+    ), is_one_moment
 
 
-def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mapping[int, Copy], *, is_one_moment: bool) -> str:
+def find_losses(
+    view: View | None,
+    brokers: Sequence[BrokerDisk],
+    newest: Mapping[int, Copy],
+    *,
+    is_one_moment: bool,
+) -> str:
     """What the parts may lack; empty if nothing.
 
     A slot needs the copy of a holder, because only holders have every committed entry. Its newest copy must also reach the
@@ -39,11 +60,17 @@ def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mappin
     if view is None:
         return "the backup lacks the meta service, which has the users and grants, and knows whether all brokers are there"
     by_id = {broker.disk_id: broker for broker in brokers}
-    present = {name: by_id[broker.disk_id] for name, broker in view.brokers.items() if broker.disk_id in by_id}
+    present = {
+        name: by_id[broker.disk_id]
+        for name, broker in view.brokers.items()
+        if broker.disk_id in by_id
+    }
     behind = set(_behind(view, newest) if is_one_moment else ())
     lost, missing = 0, set[str]()
     for number, slot in view.slots.items():
-        has_holder = any(name in present and number not in present[name].incomplete for name in holders(slot))
+        has_holder = any(
+            name in present and number not in present[name].incomplete for name in holders(slot)
+        )
         if slot.replicas and (slot.lost_disk or number in behind or not has_holder):
             lost += 1
             missing.update(name for name in holders(slot) if name not in present)
@@ -58,7 +85,10 @@ def _behind(view: View, newest: Mapping[int, Copy]) -> Iterator[int]:
     for first in shards_in(view.slots.values()):
         if first.slot not in view.marks:
             continue
-        mark, copies = order(view.marks[first.slot]), {slot: newest.get(slot, NO_COPY) for slot in shard_of(first)}
+        mark, copies = (
+            order(view.marks[first.slot]),
+            {slot: newest.get(slot, NO_COPY) for slot in shard_of(first)},
+        )
         origin = origin_of((copy.shard, *copy.position) for copy in dict.fromkeys(copies.values()))
         # Directly after a split or a merge, the brokers have all rows, but still the old logs.
         if origin != first.origin or mark > (first.origin_epoch, 0):

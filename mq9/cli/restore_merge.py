@@ -50,7 +50,9 @@ def has_data(directory: Path) -> bool:
     return bool(names - {PARTIAL_FILE, *_RESULTS} if PARTIAL_FILE in names else names)
 
 
-def restore_merged(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None, *, lose_data: bool) -> Manifest:
+def restore_merged(
+    url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None, *, lose_data: bool
+) -> Manifest:
     """Restore the backup, or all parts below it. Returns a manifest with the files of all parts.
 
     Raises INVALID_REQUEST if the parts are not one backup; without `lose_data`, DATA_DAMAGED if they are not enough.
@@ -64,7 +66,9 @@ def restore_merged(url: str, directory: Path, mark: Callable[[Path, Manifest], N
         _clear(directory)
         try:
             with storage_errors(directory):
-                manifest, path, users = _merge(find_backups(url, folder, output.note), folder, lose_data=lose_data)
+                manifest, path, users = _merge(
+                    find_backups(url, folder, output.note), folder, lose_data=lose_data
+                )
             if mark is not None:
                 mark(path, manifest)
         except (Mq9Error, OSError):
@@ -94,7 +98,9 @@ def _locked(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise error("INVALID_REQUEST", reason=f"another restore is writing to {directory}") from None
+            raise error(
+                "INVALID_REQUEST", reason=f"another restore is writing to {directory}"
+            ) from None
         yield
     finally:
         os.close(descriptor)
@@ -133,17 +139,31 @@ def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> tuple[Man
         raise error("DATA_DAMAGED", reason="no part of the backup can be read")
     if parts.singles:
         if len(parts.manifests) > 1:
-            raise error("INVALID_REQUEST", reason=f"these are several backups; name one of them: {', '.join(parts.manifests)}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"these are several backups; name one of them: {', '.join(parts.manifests)}",
+            )
         return next(iter(parts.manifests.values())), parts.singles[0], ""
     view = max(parts.metas, key=lambda state: state.last_entry).view if parts.metas else None
     manifest, is_one_moment = check_moments(parts.manifests, parts.brokers, view)
     if losses := find_losses(view, parts.brokers, copies.newest, is_one_moment=is_one_moment):
         if not lose_data:
-            raise error("DATA_DAMAGED", reason=f"{losses}. Use a complete backup, or accept the loss with --lose-data")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"{losses}. Use a complete backup, or accept the loss with --lose-data",
+            )
         output.note(f"warning: {losses}")
-    slots = view.config.slots if view is not None else max([SLOTS, *(slot + 1 for slot in copies.newest)])
+    slots = (
+        view.config.slots
+        if view is not None
+        else max([SLOTS, *(slot + 1 for slot in copies.newest)])
+    )
     if view is None or slots != SLOTS:  # this step is right for any number of slots
-        path = _rewrite(path, "other-slots", lambda source, target: change_slots(source, target, slots, is_known=bool(view)))
+        path = _rewrite(
+            path,
+            "other-slots",
+            lambda source, target: change_slots(source, target, slots, is_known=bool(view)),
+        )
     path = _rewrite(path, "single", lambda source, target: write_single(source, target, slots))
     return manifest, path, view.config.access if view is not None else ""
 

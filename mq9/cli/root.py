@@ -22,17 +22,42 @@ from mq9.cli.parameters import connection_options
 SECTIONS: Final = {
     "Start here": {"server": "server", "work": "work", "task": "task", "console": "console"},
     "Mailboxes and messages": {
-        "mailbox": "mailbox", "send": "send", "fetch": "fetch", "watch": "watch", "query": "fetch", "ack": "ack",
-        "delete": "ack", "dlq": "dlq", "schedule": "schedule", "delayed": "delayed", "webhook": "webhook",
+        "mailbox": "mailbox",
+        "send": "send",
+        "fetch": "fetch",
+        "watch": "watch",
+        "query": "fetch",
+        "ack": "ack",
+        "delete": "ack",
+        "dlq": "dlq",
+        "schedule": "schedule",
+        "delayed": "delayed",
+        "webhook": "webhook",
     },
     "Agents": {"agent": "agent", "mcp": "coding_agent", "inbox": "coding_agent", "a2a": "a2a"},
     "Access": {
-        "context": "context", "user": "access", "grant": "access", "policy": "policy", "key": "key", "audit": "audit",
+        "context": "context",
+        "user": "access",
+        "grant": "access",
+        "policy": "policy",
+        "key": "key",
+        "audit": "audit",
         "tenant": "tenant",
     },
-    "Diagnosis": {"top": "top", "check": "check", "errors": "errors", "bench": "bench", "version": "version"},
+    "Diagnosis": {
+        "top": "top",
+        "check": "check",
+        "errors": "errors",
+        "bench": "bench",
+        "version": "version",
+    },
     "Clusters": {"cluster": "cluster", "broker": "server", "meta": "server", "peers": "peers"},
-    "Data directories": {"backup": "backup", "restore": "backup", "verify": "verify", "repair": "verify"},
+    "Data directories": {
+        "backup": "backup",
+        "restore": "backup",
+        "verify": "verify",
+        "repair": "verify",
+    },
     "JetStream and MQTT": {"stream": "jetstream", "bucket": "jetstream", "mqtt": "mqtt"},
 }
 MODULES: Final = {noun: module for section in SECTIONS.values() for noun, module in section.items()}
@@ -43,7 +68,11 @@ def _paths(group: click.Group, context: click.Context) -> Iterator[str]:
     """All commands of a group in the form `mailbox create`."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)
-        yield from (f"{name} {path}" for path in _paths(command, context)) if isinstance(command, click.Group) else [name]
+        yield from (
+            (f"{name} {path}" for path in _paths(command, context))
+            if isinstance(command, click.Group)
+            else [name]
+        )
 
 
 def _noun(name: str) -> click.Command:
@@ -67,17 +96,25 @@ class NounGroup(click.Group):
         limit = formatter.width - width - 4  # without the indentation and the gap
         for title, nouns in SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(noun.ljust(width), _noun(noun).get_short_help_str(limit)) for noun in nouns])
+                formatter.write_dl(
+                    [(noun.ljust(width), _noun(noun).get_short_help_str(limit)) for noun in nouns]
+                )
         click.Command.format_options(self, ctx, formatter)
 
-    def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
         word = args[0]
         if word in MODULES or word.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         # People also forget the noun: `mq9 create` means `mq9 mailbox create`.
         paths = [path for path in _paths(self, ctx) if path.rpartition(" ")[2] == word]
         similar = get_close_matches(word, MODULES)
-        advice = f"Did you mean {' or '.join(f'`mq9 {path}`' for path in paths or similar)}?" if paths or similar else ""
+        advice = (
+            f"Did you mean {' or '.join(f'`mq9 {path}`' for path in paths or similar)}?"
+            if paths or similar
+            else ""
+        )
         raise click.UsageError(f"No such command {word!r}. {advice}".rstrip(), ctx)
 
 
@@ -96,13 +133,19 @@ def _completion(context: click.Context, option: click.Parameter, value: bool) ->
         file = Path.home() / STARTUP_FILES[shell]
         file.parent.mkdir(parents=True, exist_ok=True)
         with file.open("a") as lines:
-            lines.write("mq9 --show-completion | source\n" if shell == "fish" else 'eval "$(mq9 --show-completion)"\n')
+            lines.write(
+                "mq9 --show-completion | source\n"
+                if shell == "fish"
+                else 'eval "$(mq9 --show-completion)"\n'
+            )
         click.echo(f"{file} now loads the completion; start a new shell")
     context.exit()
 
 
 def _completion_option(name: str, help_: str) -> click.Option:
-    return click.Option([name], is_flag=True, expose_value=False, is_eager=True, callback=_completion, help=help_)
+    return click.Option(
+        [name], is_flag=True, expose_value=False, is_eager=True, callback=_completion, help=help_
+    )
 
 
 app = NounGroup(
@@ -113,8 +156,12 @@ app = NounGroup(
     """,
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
     params=[
-        _completion_option("--install-completion", "Install command completion for the current shell."),
-        _completion_option("--show-completion", "Print the completion script of the current shell."),
+        _completion_option(
+            "--install-completion", "Install command completion for the current shell."
+        ),
+        _completion_option(
+            "--show-completion", "Print the completion script of the current shell."
+        ),
         *connection_options(Session),
         context_option(),
     ],

@@ -28,20 +28,40 @@ Name = Annotated[str, argument("Schedule name.")]
 async def set_(
     session: MailboxSession,
     address: Address,
-    payload: Annotated[str | None, argument("Payload of each message; standard input if missing or '-'.")] = None,
-    cron: Annotated[str | None, option(metavar="'0 7 * * mon-fri'", help="Minute, hour, day, month, day of the week.")] = None,
-    every: Annotated[float | None, option(type=duration, help="Interval between runs, such as 15m.")] = None,
-    at: Annotated[str | None, option(metavar="TIME", help="Run once, such as 2027-01-31T12:00.")] = None,
+    payload: Annotated[
+        str | None, argument("Payload of each message; standard input if missing or '-'.")
+    ] = None,
+    cron: Annotated[
+        str | None,
+        option(metavar="'0 7 * * mon-fri'", help="Minute, hour, day, month, day of the week."),
+    ] = None,
+    every: Annotated[
+        float | None, option(type=duration, help="Interval between runs, such as 15m.")
+    ] = None,
+    at: Annotated[
+        str | None, option(metavar="TIME", help="Run once, such as 2027-01-31T12:00.")
+    ] = None,
     name: Annotated[str, option(help="A schedule with the same name is replaced.")] = "default",
     timezone: Annotated[
-        str | None, option(metavar="ZONE", help="Such as Europe/Berlin. Default: UTC for --cron, local time for --at.")
+        str | None,
+        option(
+            metavar="ZONE",
+            help="Such as Europe/Berlin. Default: UTC for --cron, local time for --at.",
+        ),
     ] = None,
-    missed: Annotated[str, option(type=click.Choice(("once", "all", "skip")), help="What to do about missed runs.")] = "once",
+    missed: Annotated[
+        str,
+        option(type=click.Choice(("once", "all", "skip")), help="What to do about missed runs."),
+    ] = "once",
     task: Annotated[bool, option(help="Each run submits a task.")] = False,
     priority: Priority = "normal",
-    key: Annotated[str | None, option(help="Each message replaces the previous one with this key.")] = None,
+    key: Annotated[
+        str | None, option(help="Each message replaces the previous one with this key.")
+    ] = None,
     fair_key: FairKey = None,
-    ttl: Annotated[float, option(type=duration, help="Time to live of each message; 0: the mailbox's.")] = 0,
+    ttl: Annotated[
+        float, option(type=duration, help="Time to live of each message; 0: the mailbox's.")
+    ] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
     type_: Type = None,
@@ -51,13 +71,28 @@ async def set_(
 
     if [cron, every, at].count(None) != 2:
         raise click.UsageError("use exactly one of --cron, --every and --at")
-    fields = {"name": name, "cron": cron, "every": every, "at": at and _moment(at, timezone), "timezone": timezone}
+    fields = {
+        "name": name,
+        "cron": cron,
+        "every": every,
+        "at": at and _moment(at, timezone),
+        "timezone": timezone,
+    }
     headers = dict(header_) | ({"mq9-task": "new"} if task else {})
-    options: SendOptions = {"priority": priority, "key": key, "fair_key": fair_key, "ttl_s": ttl, "tags": tag, "headers": headers}
+    options: SendOptions = {
+        "priority": priority,
+        "key": key,
+        "fair_key": fair_key,
+        "ttl_s": ttl,
+        "tags": tag,
+        "headers": headers,
+    }
     message = send_item(address, typed(read_payload(payload), type_), options)
     del message["to"]
     async with session.open(address) as client:
-        reply = await client.command("SCHEDULE.SET", address, fields={**fields, "missed": missed, "message": message})
+        reply = await client.command(
+            "SCHEDULE.SET", address, fields={**fields, "missed": missed, "message": message}
+        )
     schedule = reply["schedule"]
     if session.json:
         output.json_line({**schedule, "is_new": reply["is_new"], "upcoming": reply["upcoming"]})
@@ -65,7 +100,11 @@ async def set_(
     if not reply["is_new"]:
         output.note(f"this replaces the schedule {schedule['name']!r}; --name adds another one")
     if not reply["upcoming"]:
-        output.note("it is paused: see `mq9 schedule resume`" if schedule["paused"] else "its time has passed")
+        output.note(
+            "it is paused: see `mq9 schedule resume`"
+            if schedule["paused"]
+            else "its time has passed"
+        )
     for text in reply["upcoming"]:
         output.line(_with_weekday(text))
 
@@ -80,7 +119,8 @@ async def ls(session: MailboxSession, address: AddressOrAll = None) -> None:
             schedules = [
                 {"mail_address": mailbox, **each}
                 for mailbox, first in (await mailboxes_having(client, "schedules")).items()
-                for each in first["schedules"] + await _schedules_after(client, mailbox, first["next"])
+                for each in first["schedules"]
+                + await _schedules_after(client, mailbox, first["next"])
             ]
     if session.json:
         output.json_line({"schedules": schedules})
@@ -88,12 +128,19 @@ async def ls(session: MailboxSession, address: AddressOrAll = None) -> None:
     rows = [
         (
             *(() if address else (each["mail_address"],)),
-            each["name"], _when(each), _next(each), output.time_text(each["last_ms"] / 1000), each["runs"],
+            each["name"],
+            _when(each),
+            _next(each),
+            output.time_text(each["last_ms"] / 1000),
+            each["runs"],
             output.Problem(each["problem"]),
         )
         for each in schedules
     ]
-    output.table((*(() if address else ("MAILBOX",)), "NAME", "WHEN", "NEXT", "LAST", "RUNS", "PROBLEM"), rows)
+    output.table(
+        (*(() if address else ("MAILBOX",)), "NAME", "WHEN", "NEXT", "LAST", "RUNS", "PROBLEM"),
+        rows,
+    )
 
 
 async def _schedules_after(client: Client, address: str, after: str | None) -> list[dict[str, Any]]:
@@ -112,7 +159,11 @@ async def run(session: MailboxSession, address: Address, name: Name = "default")
     async with session.open(address) as client:
         reply = await client.command("SCHEDULE.RUN", address, fields={"name": name})
     task = f"{reply['mail_address']}/{reply['task']}" if "task" in reply else None
-    output.result({"msg_id": reply["msg_id"], "task": task}, task or str(reply["msg_id"]), as_json=session.json)
+    output.result(
+        {"msg_id": reply["msg_id"], "task": task},
+        task or str(reply["msg_id"]),
+        as_json=session.json,
+    )
 
 
 @command(app, "pause")
@@ -137,7 +188,11 @@ async def rm(session: MailboxSession, address: Address, name: Name = "default") 
 
 async def _set_paused(session: MailboxSession, address: str, name: str, *, is_paused: bool) -> None:
     async with session.open(address) as client:
-        schedule = (await client.command("SCHEDULE.PAUSE", address, fields={"name": name, "paused": is_paused}))["schedule"]
+        schedule = (
+            await client.command(
+                "SCHEDULE.PAUSE", address, fields={"name": name, "paused": is_paused}
+            )
+        )["schedule"]
     output.result(schedule, _next(schedule), as_json=session.json)
 
 
@@ -148,10 +203,16 @@ def _moment(text: str, zone: str | None) -> float:
 
     # other commands read a duration as a time in the past
     if text.strip()[-1:].lower() in tuple("smhdw"):
-        raise click.UsageError("--at needs a time like 2027-01-31T12:00; for a message after some time, see `mq9 send --delay`")
+        raise click.UsageError(
+            "--at needs a time like 2027-01-31T12:00; for a message after some time, see `mq9 send --delay`"
+        )
     seconds = time(text)
     with suppress(ValueError):  # the text is a number
-        if zone and not text.isdigit() and (moment := datetime.fromisoformat(text.strip())).tzinfo is None:
+        if (
+            zone
+            and not text.isdigit()
+            and (moment := datetime.fromisoformat(text.strip())).tzinfo is None
+        ):
             try:
                 return moment.replace(tzinfo=ZoneInfo(zone)).timestamp()
             except (KeyError, ValueError, OSError):
@@ -170,7 +231,11 @@ def _with_weekday(text: str) -> str:
 def _when(schedule: dict[str, Any]) -> str:
     if schedule["cron"]:
         return f"{schedule['cron']} ({schedule['timezone']})"
-    return f"every {schedule['every']}s" if schedule["every"] else f"at {output.time_text(schedule['at'])}"
+    return (
+        f"every {schedule['every']}s"
+        if schedule["every"]
+        else f"at {output.time_text(schedule['at'])}"
+    )
 
 
 def _next(schedule: dict[str, Any]) -> str:

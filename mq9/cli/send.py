@@ -8,7 +8,15 @@ import click
 
 from mq9.cli import output
 from mq9.cli.arguments import Type, duration, header, read_payload, typed
-from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
+from mq9.cli.capability import (
+    AgentTags,
+    Choice,
+    IsCapability,
+    MinConfidence,
+    Owner,
+    Verified,
+    WaitForOffline,
+)
 from mq9.cli.command import Session, command
 from mq9.cli.files import File, file_errors, file_payload
 from mq9.cli.parameters import argument, option
@@ -24,27 +32,50 @@ app = click.Group()
 PRIORITIES = ("critical", "urgent", "normal", "low")
 STORAGES = ("memory", "disk", "archive")
 
-Priority = Annotated[str, option("--priority", "-p", type=click.Choice(PRIORITIES), help="Message priority.")]
+Priority = Annotated[
+    str, option("--priority", "-p", type=click.Choice(PRIORITIES), help="Message priority.")
+]
 Headers = Annotated[
-    tuple[tuple[str, str], ...], option("--header", "-H", type=header, metavar="'NAME: VALUE'", help="Header; can be repeated.")
+    tuple[tuple[str, str], ...],
+    option("--header", "-H", type=header, metavar="'NAME: VALUE'", help="Header; can be repeated."),
 ]
-SealFor = Annotated[str | None, option(metavar="NAME", help="Encrypt for this agent, listed in --agents-file.")]
-SessionAddress = Annotated[str | None, option("--session", metavar="ADDRESS", help="Conversation mailbox that gets a copy.")]
+SealFor = Annotated[
+    str | None, option(metavar="NAME", help="Encrypt for this agent, listed in --agents-file.")
+]
+SessionAddress = Annotated[
+    str | None,
+    option("--session", metavar="ADDRESS", help="Conversation mailbox that gets a copy."),
+]
 ContextBytes = Annotated[
-    int | None, option(type=click.IntRange(1), help="Attach up to this many bytes of earlier --session messages.")
+    int | None,
+    option(
+        type=click.IntRange(1), help="Attach up to this many bytes of earlier --session messages."
+    ),
 ]
-FairKey = Annotated[str | None, option(help="Whose work this is, such as a customer. Keys are served round-robin.")]
+FairKey = Annotated[
+    str | None, option(help="Whose work this is, such as a customer. Keys are served round-robin.")
+]
 AttemptTimeout = Annotated[float, option(type=duration, help="Timeout of each attempt.")]
-MaxDeliver = Annotated[int | None, option(type=click.IntRange(1), help="Maximum number of attempts.")]
-RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Backoff before the 2nd, 3rd ... attempt; can be repeated.")]
+MaxDeliver = Annotated[
+    int | None, option(type=click.IntRange(1), help="Maximum number of attempts.")
+]
+RetryDelay = Annotated[
+    tuple[float, ...],
+    option(type=duration, help="Backoff before the 2nd, 3rd ... attempt; can be repeated."),
+]
 
 
 def work_options(
-    fair_key: str | None, timeout_s: float, max_deliver: int | None, retry_delay_s: tuple[float, ...]
+    fair_key: str | None,
+    timeout_s: float,
+    max_deliver: int | None,
+    retry_delay_s: tuple[float, ...],
 ) -> SendOptions:
     """The options that say how workers get a message or a task."""
     return {
-        "fair_key": fair_key, "attempt_timeout_s": timeout_s or None, "max_deliver": max_deliver,
+        "fair_key": fair_key,
+        "attempt_timeout_s": timeout_s or None,
+        "max_deliver": max_deliver,
         "retry_delay_s": retry_delay_s or None,
     }
 
@@ -55,14 +86,21 @@ async def send(
     address: Annotated[str, argument("Mailbox address.")],
     payload: Annotated[str | None, argument("Payload; standard input if missing or '-'.")] = None,
     priority: Priority = "normal",
-    key: Annotated[str | None, option(help="The mailbox keeps only the newest message per key.")] = None,
+    key: Annotated[
+        str | None, option(help="The mailbox keeps only the newest message per key.")
+    ] = None,
     delay: Annotated[float, option(type=duration, help="Deliver the message after this time.")] = 0,
     ttl: Annotated[float, option(type=duration, help="Time to live; 0: the mailbox's.")] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
-    msg_id: Annotated[str | None, option(help="Idempotency key: repeated sends with it store one message.")] = None,
+    msg_id: Annotated[
+        str | None, option(help="Idempotency key: repeated sends with it store one message.")
+    ] = None,
     storage: Annotated[
-        str | None, option(type=click.Choice(STORAGES), help="memory: may be lost; archive: is kept for years.")
+        str | None,
+        option(
+            type=click.Choice(STORAGES), help="memory: may be lost; archive: is kept for years."
+        ),
     ] = None,
     session_: SessionAddress = None,
     context_bytes: ContextBytes = None,
@@ -86,12 +124,25 @@ async def send(
     if lines and (payload is not None or msg_id is not None):
         raise click.UsageError("--lines reads standard input and excludes a payload and --msg-id")
     choice = Choice(
-        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+        tags=agent_tag,
+        owner=owner,
+        verified=verified,
+        min_confidence=min_confidence,
+        wait_for_offline=wait_for_offline,
     )
     address = choice.recipient(address, is_capability=capability)
     options: SendOptions = {
-        "priority": priority, "key": key, "delay_s": delay, "ttl_s": ttl, "tags": tag, "headers": dict(header_), "msg_id": msg_id,
-        "storage": storage, "session": session_, "context": context_bytes, "seal_for": seal_for,
+        "priority": priority,
+        "key": key,
+        "delay_s": delay,
+        "ttl_s": ttl,
+        "tags": tag,
+        "headers": dict(header_),
+        "msg_id": msg_id,
+        "storage": storage,
+        "session": session_,
+        "context": context_bytes,
+        "seal_for": seal_for,
     }
     options |= work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     source = None if file is None else file_payload(file, payload, type_, lines)
@@ -118,7 +169,9 @@ def _print_receipt(session: Session, receipt: Receipt, *, is_routed: bool) -> No
             output.note(f"to cancel or move it with `mq9 delayed`, use the id {receipt.delay_id}")
     if receipt.quarantined:
         fields["quarantined"], text = True, f"{text} quarantined"
-        output.note("the content policy holds the message back: the recipient gets it only after a review")
+        output.note(
+            "the content policy holds the message back: the recipient gets it only after a review"
+        )
     if is_routed:
         fields["mail_address"], text = receipt.mail_address, f"{text} {receipt.mail_address}"
     output.result(fields, text, as_json=session.json)

@@ -75,7 +75,9 @@ def broker(settings: Settings) -> int:
     The broker that --first-broker names can start with the data directory of `mq9 server`.
     """
     if not (settings.node_id and settings.meta):
-        raise click.UsageError("a broker of a cluster needs --node-id and --meta; `mq9 server` runs a single broker")
+        raise click.UsageError(
+            "a broker of a cluster needs --node-id and --meta; `mq9 server` runs a single broker"
+        )
     return server(settings)
 
 
@@ -109,7 +111,11 @@ def _register(module: ModuleType, run: Callable[[Any], int]) -> None:
 
     def callback(config: str | None, **values: Any) -> None:
         context = click.get_current_context()
-        given = {name: value for name, value in values.items() if context.get_parameter_source(name) != ParameterSource.DEFAULT}
+        given = {
+            name: value
+            for name, value in values.items()
+            if context.get_parameter_source(name) != ParameterSource.DEFAULT
+        }
         try:
             # click has already read the environment variables
             settings = module.resolve(given, {}, config or "")
@@ -124,9 +130,16 @@ def _register(module: ModuleType, run: Callable[[Any], int]) -> None:
         end_on_interrupt()
         sys.exit(run(settings))
 
-    config = click.Option(["--config"], envvar=f"{module.ENV_PREFIX}CONFIG", metavar="FILE", help="Settings file (TOML).")
+    config = click.Option(
+        ["--config"],
+        envvar=f"{module.ENV_PREFIX}CONFIG",
+        metavar="FILE",
+        help="Settings file (TOML).",
+    )
     options = [_option(name, field, module.ENV_PREFIX) for name, field in module.FIELDS.items()]
-    app.add_command(Command(run.__name__, callback=callback, params=[config, *options], help=run.__doc__))
+    app.add_command(
+        Command(run.__name__, callback=callback, params=[config, *options], help=run.__doc__)
+    )
 
 
 _register(broker_settings, server)

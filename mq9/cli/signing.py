@@ -30,22 +30,29 @@ from mq9.text_files import decode_text, lines_of, read_text
 _REST_CHARS: Final = 72  # of a `trust` line beside its keys
 # A block without its end is a damaged key, and not an explanation.
 _KEY_IN_TEXT: Final = re.compile(
-    r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*", re.MULTILINE
+    r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*",
+    re.MULTILINE,
 )
 
 
-def print_signed(file: str, key_file: Path, binding: Binding, kid: str, *, is_new_key: bool) -> None:
+def print_signed(
+    file: str, key_file: Path, binding: Binding, kid: str, *, is_new_key: bool
+) -> None:
     """Print the card with a signature, and the line with which a broker trusts it."""
     try:
         card = _read_card(file)
         key = _create_key(key_file) if is_new_key else _read_key(key_file)
         if not hasattr(key, "public_key"):
-            raise click.UsageError(f"{key_file} has a public key, and a signature needs the private one")
+            raise click.UsageError(
+                f"{key_file} has a public key, and a signature needs the private one"
+            )
         signed = sign(card, key, binding, kid)
     except ValueError as failure:
         raise click.UsageError(f"cannot sign {file}: {failure}") from None
     output.json_line(signed)
-    output.note(f"An operator trusts this key with: mq9 policy add 'trust SIGNER {source_of(key.public_key())}'")
+    output.note(
+        f"An operator trusts this key with: mq9 policy add 'trust SIGNER {source_of(key.public_key())}'"
+    )
 
 
 def sources_in_file(file: Path) -> list[str]:
@@ -55,7 +62,11 @@ def sources_in_file(file: Path) -> list[str]:
     for number, part in enumerate(parts, 1):
         place = f"{file}, key {number}" if len(parts) > 1 else str(file)
         try:
-            source = part if part.startswith(("{", "did:key:")) else source_of(_public_part(_load_key(part, place)))
+            source = (
+                part
+                if part.startswith(("{", "did:key:"))
+                else source_of(_public_part(_load_key(part, place)))
+            )
             keys_in_line(source)
         except ValueError as failure:
             raise click.UsageError(f"{place}: {failure}") from None
@@ -69,7 +80,10 @@ def _as_one_line(text: str) -> list[str]:
     """A JWK or a key set stays whole if a line has room for it, so that its file finds the line again."""
     with suppress(ValueError):
         keys_in_line(text)
-        if text.startswith("{") and len(whole := msgspec.json.format(text, indent=-1)) < GRANT_CHARS_MAX - _REST_CHARS:
+        if (
+            text.startswith("{")
+            and len(whole := msgspec.json.format(text, indent=-1)) < GRANT_CHARS_MAX - _REST_CHARS
+        ):
             return [whole]
     return []
 
@@ -86,7 +100,9 @@ def _json_keys(text: str, file: Path) -> list[str]:
     except ValueError as failure:
         raise click.UsageError(f"{file}: {failure}") from None
     if any("d" in each for each in keys):
-        raise click.UsageError(f"{file}: this is a private key; the broker needs only the public one")
+        raise click.UsageError(
+            f"{file}: this is a private key; the broker needs only the public one"
+        )
     for_signatures = [each for each in keys if each.get("use") != "enc"]
     return [msgspec.json.encode(each).decode() for each in for_signatures or keys]
 
@@ -107,8 +123,12 @@ def _read_card(file: str) -> dict[str, Any]:
     card = msgspec.json.decode(shallow(text)) if text.lstrip().startswith("{") else {}
     if not (isinstance(card.get("name"), str) and card["name"].strip()):
         raise ValueError("a card is one JSON object with a name")
-    if has_settings(card) or hide_owner_tokens(str(card.get("mailbox"))) != str(card.get("mailbox")):
-        raise ValueError("a signed card is published completely, so remove prompts, keys and owner tokens from it")
+    if has_settings(card) or hide_owner_tokens(str(card.get("mailbox"))) != str(
+        card.get("mailbox")
+    ):
+        raise ValueError(
+            "a signed card is published completely, so remove prompts, keys and owner tokens from it"
+        )
     check_urls(card)
     return dict(card)
 
@@ -132,16 +152,24 @@ def _load_key(text: str, place: str) -> Any:
             return serialization.load_ssh_public_key(text.encode())
         if "PUBLIC KEY-----" in text:
             return serialization.load_pem_public_key(text.encode())
-        load = serialization.load_ssh_private_key if "BEGIN OPENSSH" in text else serialization.load_pem_private_key
+        load = (
+            serialization.load_ssh_private_key
+            if "BEGIN OPENSSH" in text
+            else serialization.load_pem_private_key
+        )
         return load(text.encode(), None)
     except (TypeError, ValueError, UnsupportedAlgorithm, jwt.PyJWTError):
         kind = "this is a certificate, and " if "CERTIFICATE-----" in text else ""
-        raise click.UsageError(f"{place}: {kind}the file must contain a key without a password, as PEM or JWK") from None
+        raise click.UsageError(
+            f"{place}: {kind}the file must contain a key without a password, as PEM or JWK"
+        ) from None
 
 
 def _create_key(file: Path) -> ec.EllipticCurvePrivateKey:
     key = ec.generate_private_key(ec.SECP256R1())  # ES256 is the algorithm that most libraries have
-    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     try:
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
             stream.write(pem)

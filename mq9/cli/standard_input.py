@@ -118,5 +118,6 @@ def _decoded(decoder: codecs.IncrementalDecoder, data: bytes, *, is_last: bool =
         return decoder.decode(data, is_last).encode()
     except UnicodeError as failure:
         raise error(
-            "INVALID_REQUEST", reason=f"standard input begins as UTF-16 and continues as something else: {failure}"
+            "INVALID_REQUEST",
+            reason=f"standard input begins as UTF-16 and continues as something else: {failure}",
         ) from None

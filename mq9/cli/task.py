@@ -11,10 +11,26 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.cli import output, task_repair, task_replay, task_search, task_show, task_stream, task_watch
+from mq9.cli import (
+    output,
+    task_repair,
+    task_replay,
+    task_search,
+    task_show,
+    task_stream,
+    task_watch,
+)
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.bulk import Bulk
-from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
+from mq9.cli.capability import (
+    AgentTags,
+    Choice,
+    IsCapability,
+    MinConfidence,
+    Owner,
+    Verified,
+    WaitForOffline,
+)
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
 from mq9.cli.files import File, file_errors, file_payload
@@ -71,23 +87,34 @@ PAGE = 1000  # tasks in one reply
 GroupId = Annotated[str, argument("The id from `mq9 task submit-many`: ADDRESS/GROUP.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Searchable tag; can be repeated.")]
 Delay = Annotated[float, option(type=duration, help="Start the task after this delay.")]
-Deadline = Annotated[float, option(type=duration, help="Fail the task if it is unfinished this long after it is due.")]
+Deadline = Annotated[
+    float,
+    option(type=duration, help="Fail the task if it is unfinished this long after it is due."),
+]
 
 
 @command(app, "submit")
 async def submit(
     session: Session,
     address: Annotated[str, argument("Name or address of the agent.")],
-    payload: Annotated[str | None, argument("Input of the task; standard input if it is missing or `-`.")] = None,
+    payload: Annotated[
+        str | None, argument("Input of the task; standard input if it is missing or `-`.")
+    ] = None,
     type_: Type = None,
     session_: SessionAddress = None,
     context_bytes: ContextBytes = None,
     seal_for: SealFor = None,
-    msg_id: Annotated[str | None, option(help="Idempotency key: the same key returns the same task.")] = None,
+    msg_id: Annotated[
+        str | None, option(help="Idempotency key: the same key returns the same task.")
+    ] = None,
     tag: Tags = (),
     signal_: Annotated[
         str | None,
-        option("--signal", metavar="NAME[=VALUE]", help="Also send this signal, to the task with --msg-id if it exists."),
+        option(
+            "--signal",
+            metavar="NAME[=VALUE]",
+            help="Also send this signal, to the task with --msg-id if it exists.",
+        ),
     ] = None,
     priority: Priority = "normal",
     delay: Delay = 0,
@@ -108,12 +135,24 @@ async def submit(
 ) -> None:
     """Submit a task, and print its id or its result."""
     choice = Choice(
-        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+        tags=agent_tag,
+        owner=owner,
+        verified=verified,
+        min_confidence=min_confidence,
+        wait_for_offline=wait_for_offline,
     )
     address = choice.recipient(address, is_capability=capability)
-    value = typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
+    value = (
+        typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
+    )
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
-    options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
+    options |= {
+        "priority": priority,
+        "delay_s": delay,
+        "ttl_s": ttl,
+        "msg_id": msg_id,
+        "seal_for": seal_for,
+    }
     options |= {"session": session_, "context": context_bytes, "tags": tag}
     async with session.client() as client:
         with file_errors():
@@ -122,7 +161,9 @@ async def submit(
             else:
                 name, has_value, text = signal_.partition("=")
                 sent = signal_value(text.encode(), None) if has_value else True
-                task = await client.signal_or_submit(address, value, signal=name, value=sent, **options)
+                task = await client.signal_or_submit(
+                    address, value, signal=name, value=sent, **options
+                )
         if wait or save is not None:
             await wait_for_result(session, task, save)
         else:
@@ -133,10 +174,14 @@ async def submit(
 async def submit_many(
     session: Session,
     address: Annotated[str, argument("Name or address of the agent.")],
-    file: Annotated[str, argument("Text file with one input per line; standard input if it is missing or `-`.")] = "-",
+    file: Annotated[
+        str, argument("Text file with one input per line; standard input if it is missing or `-`.")
+    ] = "-",
     type_: Type = None,
     seal_for: SealFor = None,
-    msg_id: Annotated[str | None, option(help="Idempotency key: a repeat sends only the group's missing tasks.")] = None,
+    msg_id: Annotated[
+        str | None, option(help="Idempotency key: a repeat sends only the group's missing tasks.")
+    ] = None,
     tag: Tags = (),
     priority: Priority = "normal",
     delay: Delay = 0,
@@ -154,12 +199,22 @@ async def submit_many(
 ) -> None:
     """Submit one task per line, and print the task group's id."""
     choice = Choice(
-        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+        tags=agent_tag,
+        owner=owner,
+        verified=verified,
+        min_confidence=min_confidence,
+        wait_for_offline=wait_for_offline,
     )
     address = choice.recipient(address, is_capability=capability)
     values = _read_lines(file, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
-    options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
+    options |= {
+        "priority": priority,
+        "delay_s": delay,
+        "ttl_s": ttl,
+        "msg_id": msg_id,
+        "seal_for": seal_for,
+    }
     options["tags"] = tag
     async with session.client() as client:
         group = await client.submit_many(address, values, **options)
@@ -172,7 +227,9 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
     if file == "-" and sys.stdin.isatty():
         output.note("reading one input from each line of the terminal; press Ctrl-D at the end")
     try:
-        lines = list(lines_of(decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file)))
+        lines = list(
+            lines_of(decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file))
+        )
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
     while lines and not lines[-1]:
@@ -193,9 +250,16 @@ async def ls(
     session: SearchSession,
     address: AddressOrAll = None,
     all_: Annotated[bool, option("--all", "-a", help="Include finished tasks.")] = False,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of tasks.")] = 100,
-    id_: Annotated[str | None, option("--id", help="Only tasks whose id begins with this text, or with this msg_id.")] = None,
-    to: Annotated[str, option(metavar="AGENT", help="Only agents whose name or address contains this text.")] = "",
+    limit: Annotated[
+        int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of tasks.")
+    ] = 100,
+    id_: Annotated[
+        str | None,
+        option("--id", help="Only tasks whose id begins with this text, or with this msg_id."),
+    ] = None,
+    to: Annotated[
+        str, option(metavar="AGENT", help="Only agents whose name or address contains this text.")
+    ] = "",
 ) -> None:
     """List the tasks of a mailbox or of all mailboxes, most recently changed first.
 
@@ -213,32 +277,49 @@ async def ls(
             tasks += await _tasks_of(client, each, limit + 1, id=id_, **filters)
             # a msg_id can have a slash too
             if id_ and id_.startswith(prefix := f"{client.channel.destination(each)}/"):
-                tasks += await _tasks_of(client, each, limit + 1, id=id_.removeprefix(prefix), **filters)
+                tasks += await _tasks_of(
+                    client, each, limit + 1, id=id_.removeprefix(prefix), **filters
+                )
             tasks = sorted(tasks, key=lambda task: -task.updated_ms)[: limit + 1]
         if len(tasks) > limit:
             output.note(f"there are more than {limit} tasks; see --limit, and `mq9 task count`")
             del tasks[limit:]
         questions = {
-            task.id: await _question(client, task) for task in tasks if task.waiting_code == "answer" or task.state in ASKING
+            task.id: await _question(client, task)
+            for task in tasks
+            if task.waiting_code == "answer" or task.state in ASKING
         }
     _print_tasks(tasks, questions, as_json=session.json)
 
 
 def _print_tasks(tasks: list[TaskStatus], questions: dict[str, str], *, as_json: bool) -> None:
     if as_json:
-        output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
+        output.json_line(
+            {
+                "tasks": [
+                    {**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks
+                ]
+            }
+        )
         return
     columns = ("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON")
     rows = [_task_row(task, questions.get(task.id, "")) for task in tasks]
     if sys.stdout.isatty() or any(task.msg_id or task.tags for task in tasks):
-        rows = [(*row, task.msg_id or "-", task.input_preview[:INPUT_CHARS]) for row, task in zip(rows, tasks, strict=True)]
+        rows = [
+            (*row, task.msg_id or "-", task.input_preview[:INPUT_CHARS])
+            for row, task in zip(rows, tasks, strict=True)
+        ]
         output.table((*columns, "MSG ID", "INPUT"), rows)
     else:
         output.table(columns, rows)
 
 
 def _task_row(task: TaskStatus, question: str) -> tuple[object, ...]:
-    reason = f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason
+    reason = (
+        f"due {output.time_text(task.due_ms / 1000)}"
+        if task.due_ms
+        else task.waiting or task.reason
+    )
     if task.running:
         reason = f"runs {', '.join(task.running)}"
     return (
@@ -256,7 +337,9 @@ async def _tasks_of(client: Client, address: str, limit: float, **filters: Any) 
     tasks: list[TaskStatus] = []
     after: str | None = None
     while len(tasks) < limit:
-        page = await client.task_list(address, limit=int(min(limit - len(tasks), PAGE)), after=after, **filters)
+        page = await client.task_list(
+            address, limit=int(min(limit - len(tasks), PAGE)), after=after, **filters
+        )
         tasks += page.tasks
         after = page.next
         if not after:
@@ -268,7 +351,11 @@ async def _question(client: Client, task: TaskStatus) -> str:
     """What a waiting task asks. This is its latest event, or else the first question of a subtask."""
     if task.state not in ASKING:
         questions = questions_in(await tree_of(client.task(task.id)))
-        return f"{questions[0].agent or 'a subtask'} asks: {one_line(questions[0].value)}" if questions else ""
+        return (
+            f"{questions[0].agent or 'a subtask'} asks: {one_line(questions[0].value)}"
+            if questions
+            else ""
+        )
     events = client.task(task.id).events(after=task.generation - 1, follow=False)
     return "".join([one_line(event.value) async for event in events if event.state in ASKING])
 
@@ -279,7 +366,10 @@ async def answer(
     task_id: TaskId,
     payload: Answer = None,
     type_: AnswerType = None,
-    question: Annotated[str | None, option(metavar="ID", help="One of several questions, as `mq9 task show` names it.")] = None,
+    question: Annotated[
+        str | None,
+        option(metavar="ID", help="One of several questions, as `mq9 task show` names it."),
+    ] = None,
 ) -> None:
     """Answer the question of a task, or of one of its subtasks."""
     words = read_payload(payload)
@@ -287,9 +377,13 @@ async def answer(
         task = task_of(client, task_id)
         found = [each for each in questions_in(await tree_of(task)) if question in (None, each.id)]
         if len(found) > 1:
-            raise click.UsageError("several questions are open; select one with --question, see `mq9 task show`")
+            raise click.UsageError(
+                "several questions are open; select one with --question, see `mq9 task show`"
+            )
         asked = found[0] if found else None
-        if not await task.answer(answer_value(words, type_, asked), question=asked.id if asked else question):
+        if not await task.answer(
+            answer_value(words, type_, asked), question=asked.id if asked else question
+        ):
             raise click.ClickException("the task does not wait for an answer")
     output.result({"answered": task_id}, None, as_json=session.json)
 
@@ -302,9 +396,15 @@ async def signal(
     value: Annotated[str, argument("Its value; standard input if it is `-`.")] = "true",
     type_: Annotated[
         str | None,
-        option("--type", type=click.Choice(("json", "text")), help="Default: text; but true, false, objects and lists are JSON."),
+        option(
+            "--type",
+            type=click.Choice(("json", "text")),
+            help="Default: text; but true, false, objects and lists are JSON.",
+        ),
     ] = None,
-    msg_id: Annotated[str | None, option(help="Idempotency key: signals with the same key count once.")] = None,
+    msg_id: Annotated[
+        str | None, option(help="Idempotency key: signals with the same key count once.")
+    ] = None,
 ) -> None:
     """Send a signal to a task. It is buffered until the task waits for it."""
     sent = signal_value(read_payload(value), type_)
@@ -325,7 +425,10 @@ async def answer_all(
     session: MailboxSession,
     question: Annotated[str, argument("Part of the question, ignoring case.")],
     payload: Answer = None,
-    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: all mailboxes, for operators and tenants.")] = None,
+    mailbox: Annotated[
+        str | None,
+        option(metavar="ADDRESS", help="Default: all mailboxes, for operators and tenants."),
+    ] = None,
     type_: AnswerType = None,
 ) -> None:
     """Give the same answer to all waiting tasks whose question contains a text, and print their ids."""
@@ -334,12 +437,16 @@ async def answer_all(
     bulk = Bulk(as_json=session.json)
     async with session.open(mailbox) as client:
         async for address in addresses_of(client, mailbox, sorted(ASKING)):
-            async for task_id in _answer_in(client, address, question, words=words, type_=type_, bulk=bulk):
+            async for task_id in _answer_in(
+                client, address, question, words=words, type_=type_, bulk=bulk
+            ):
                 answered.append(task_id)
                 if not session.json:
                     output.line(task_id)
     if not (answered or bulk.failures):
-        raise click.ClickException("no task waits with such a question; `mq9 task ls` shows the questions")
+        raise click.ClickException(
+            "no task waits with such a question; `mq9 task ls` shows the questions"
+        )
     bulk.finish({"answered": answered})
 
 
@@ -350,13 +457,21 @@ async def _answer_in(
     for status in await _tasks_of(client, address, math.inf, state=sorted(ASKING)):
         task = client.task(status.id)  # it answers only the question that it has read
         with bulk.guard(status.id):
-            events = [event async for event in task.events(after=status.generation - 1, follow=False)]
-            if events and question.casefold() in one_line(events[-1].value).casefold() and await _answer_own(task, words, type_):
+            events = [
+                event async for event in task.events(after=status.generation - 1, follow=False)
+            ]
+            if (
+                events
+                and question.casefold() in one_line(events[-1].value).casefold()
+                and await _answer_own(task, words, type_)
+            ):
                 yield status.id
 
 
 @command(app, "move")
-async def move(session: Session, task_id: TaskId, delay: NewDelay = None, at: NewTime = None) -> None:
+async def move(
+    session: Session, task_id: TaskId, delay: NewDelay = None, at: NewTime = None
+) -> None:
     """Reschedule a delayed task, and print the new time."""
     at_s = new_time(delay, at)
     async with session.client() as client:
@@ -378,7 +493,9 @@ async def group_status(session: Session, group_id: GroupId) -> None:
         return
     answers = {"ended": status.ended, "group canceled": status.canceled}
     words = {name: "yes" if answer else "no" for name, answer in answers.items()}
-    output.fields({"tasks": status.count, "sent": status.sent, **dict(sorted(status.states.items())), **words})
+    output.fields(
+        {"tasks": status.count, "sent": status.sent, **dict(sorted(status.states.items())), **words}
+    )
 
 
 @command(groups, "wait")
@@ -402,8 +519,16 @@ async def _print_end(task: Task, *, as_json: bool) -> None:
             result = printable(await task.result())
     except NotFound as failure:
         state, result, reason = "evicted" if failure.code == "TASK_EVICTED" else "deleted", None, ""
-    text = " ".join((as_text(result) if state == "completed" else reason).replace("\t", " ").splitlines())
-    fields = {"index": task.index, "id": task.id, "state": state, "result": as_builtins(result), "reason": reason}
+    text = " ".join(
+        (as_text(result) if state == "completed" else reason).replace("\t", " ").splitlines()
+    )
+    fields = {
+        "index": task.index,
+        "id": task.id,
+        "state": state,
+        "result": as_builtins(result),
+        "reason": reason,
+    }
     output.result(fields, f"{task.index}\t{state}\t{text}", as_json=as_json)
     sys.stdout.flush()
 
@@ -412,14 +537,18 @@ async def _print_end(task: Task, *, as_json: bool) -> None:
 async def group_questions(
     session: Session,
     group_id: GroupId,
-    follow: Annotated[bool, option("--follow", "-f", help="Also print new questions, until the group has ended.")] = False,
+    follow: Annotated[
+        bool, option("--follow", "-f", help="Also print new questions, until the group has ended.")
+    ] = False,
 ) -> None:
     """Print the questions of a group's tasks and their subtasks, each with its index and task id."""
     async with session.client() as client:
         async for task in client.task_group(group_id).questions(follow=follow):
             fields = {"index": task.index, "id": task.id, "question": as_builtins(task.question)}
             fields["question_id"] = task.asked and task.asked.id  # for `mq9 task answer --question`
-            output.result(fields, f"{task.index}\t{task.id}\t{one_line(task.question)}", as_json=session.json)
+            output.result(
+                fields, f"{task.index}\t{task.id}\t{one_line(task.question)}", as_json=session.json
+            )
             sys.stdout.flush()
 
 
@@ -454,15 +583,21 @@ async def group_answer(
                 yield task
 
     async with session.client() as client:
-        await pipelined(matching(client.task_group(group_id).questions(follow=False)), answer_one, WINDOW)
+        await pipelined(
+            matching(client.task_group(group_id).questions(follow=False)), answer_one, WINDOW
+        )
     if not (answered or bulk.failures):
-        raise click.ClickException("no task waits with such a question; `mq9 task group questions` shows the questions")
+        raise click.ClickException(
+            "no task waits with such a question; `mq9 task group questions` shows the questions"
+        )
     bulk.finish({"answered": answered})
 
 
 @command(groups, "cancel")
 async def group_cancel(
-    session: Session, group_id: GroupId, reason: Annotated[str, option(help="Reason shown to the caller.")] = ""
+    session: Session,
+    group_id: GroupId,
+    reason: Annotated[str, option(help="Reason shown to the caller.")] = "",
 ) -> None:
     """Cancel a group's unfinished tasks."""
     async with session.client() as client:

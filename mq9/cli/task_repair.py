@@ -26,18 +26,28 @@ if TYPE_CHECKING:
 
 app = click.Group()
 
-_PARTICIPLES: Final = {"retry": "retried", "cancel": "canceled", "resume": "resumed", "delete": "deleted"}
+_PARTICIPLES: Final = {
+    "retry": "retried",
+    "cancel": "canceled",
+    "resume": "resumed",
+    "delete": "deleted",
+}
 _PROGRESS_S: Final = 1.0  # between two lines
 
 Targets = Annotated[
-    tuple[str, ...], argument("Tasks, as ADDRESS/TASK or ADDRESS/MSG_ID. With filters: one mailbox; default: all mailboxes.")
+    tuple[str, ...],
+    argument(
+        "Tasks, as ADDRESS/TASK or ADDRESS/MSG_ID. With filters: one mailbox; default: all mailboxes."
+    ),
 ]
 
 
 def _time(text: str) -> float:
     """`rm --until 6M` must not delete all tasks that are older than six minutes."""
     if str(text).strip().endswith("M"):
-        raise click.BadParameter(f"{text!r} is ambiguous; use m for minutes, and d or w instead of months")
+        raise click.BadParameter(
+            f"{text!r} is ambiguous; use m for minutes, and d or w instead of months"
+        )
     return arguments.time(text)
 
 
@@ -45,11 +55,23 @@ def _time(text: str) -> float:
 class RepairSession(SearchSession):
     """The options of a command that changes tasks."""
 
-    since: Annotated[float | None, option(type=_time, help="Only tasks last changed after this time, such as 15m (ago).")] = None
-    until: Annotated[float | None, option(type=_time, help="Only tasks last changed before this time.")] = None
-    dry_run: Annotated[bool, option(help="With filters: count the matching tasks, and change nothing.")] = False
-    rate: Annotated[float | None, option(type=parse_rate, help="With filters: tasks per second, or a rate such as 30/m.")] = None
-    yes: Annotated[bool, option("--yes", "-y", help="With filters: skip the confirmation prompt.")] = False
+    since: Annotated[
+        float | None,
+        option(type=_time, help="Only tasks last changed after this time, such as 15m (ago)."),
+    ] = None
+    until: Annotated[
+        float | None, option(type=_time, help="Only tasks last changed before this time.")
+    ] = None
+    dry_run: Annotated[
+        bool, option(help="With filters: count the matching tasks, and change nothing.")
+    ] = False
+    rate: Annotated[
+        float | None,
+        option(type=parse_rate, help="With filters: tasks per second, or a rate such as 30/m."),
+    ] = None
+    yes: Annotated[
+        bool, option("--yes", "-y", help="With filters: skip the confirmation prompt.")
+    ] = False
 
 
 @command(app, "retry")
@@ -57,10 +79,15 @@ async def retry(
     session: RepairSession,
     task_id: Targets = (),
     from_step: Annotated[
-        str | None, option(metavar="NAME", help='Rerun this step and all later ones; "" reruns all steps.')
+        str | None,
+        option(metavar="NAME", help='Rerun this step and all later ones; "" reruns all steps.'),
     ] = None,
     from_number: Annotated[
-        int | None, option(type=click.IntRange(1), help="Like --from-step, with a step number from `mq9 task show`.")
+        int | None,
+        option(
+            type=click.IntRange(1),
+            help="Like --from-step, with a step number from `mq9 task show`.",
+        ),
     ] = None,
     wait: Wait = False,
 ) -> None:
@@ -72,10 +99,18 @@ async def retry(
         raise click.UsageError("use either --from-step or --from-number")
     if session.filters():
         if wait or from_number:
-            raise click.UsageError("--wait and --from-number require task ids, and cannot be used with filters")
+            raise click.UsageError(
+                "--wait and --from-number require task ids, and cannot be used with filters"
+            )
         await _change_matching(session, task_id, "retry", from_step=from_step)
     else:
-        await _change_named(session, task_id, "retry", lambda task: _retry(task, from_number or from_step), wait=wait)
+        await _change_named(
+            session,
+            task_id,
+            "retry",
+            lambda task: _retry(task, from_number or from_step),
+            wait=wait,
+        )
 
 
 async def _retry(task: Task, from_step: str | int | None) -> None:
@@ -88,7 +123,9 @@ async def _retry(task: Task, from_step: str | int | None) -> None:
 
 @command(app, "cancel")
 async def cancel(
-    session: RepairSession, task_id: Targets = (), reason: Annotated[str, option(help="The reason that the caller sees.")] = ""
+    session: RepairSession,
+    task_id: Targets = (),
+    reason: Annotated[str, option(help="The reason that the caller sees.")] = "",
 ) -> None:
     """Cancel tasks. Their workers stop within a second."""
     if session.filters():
@@ -129,11 +166,15 @@ async def _change_named(
     wait: bool = False,
 ) -> None:
     if not ids:
-        raise click.UsageError("give task ids, or select tasks with filters such as --state and --tag")
+        raise click.UsageError(
+            "give task ids, or select tasks with filters such as --state and --tag"
+        )
     if session.dry_run or session.rate:
         raise click.UsageError("--dry-run and --rate require filters, such as --state and --tag")
     bulk = Bulk(as_json=session.json, is_single=len(ids) == 1)
-    async with session.open(ids[0].partition("/")[0] if session.agent or action == "delete" else None) as client:
+    async with session.open(
+        ids[0].partition("/")[0] if session.agent or action == "delete" else None
+    ) as client:
         for each in dict.fromkeys(ids):
             with bulk.item(each):
                 await change(task_of(client, each))
@@ -144,7 +185,9 @@ async def _change_named(
         bulk.finish({_PARTICIPLES[action]: bulk.done})
 
 
-async def _change_matching(session: RepairSession, targets: tuple[str, ...], action: BulkAction, **options: Any) -> None:
+async def _change_matching(
+    session: RepairSession, targets: tuple[str, ...], action: BulkAction, **options: Any
+) -> None:
     if len(targets) > 1:
         raise click.UsageError("with filters, give at most one mailbox")
     address, participle = next(iter(targets), None), _PARTICIPLES[action]
@@ -155,18 +198,30 @@ async def _change_matching(session: RepairSession, targets: tuple[str, ...], act
             await _note_canceled(client, address, session.filters())
         if session.dry_run:
             total = await _count(client, addresses, action, options)
-            output.result({"total": total}, f"{_tasks(total)} would be {participle}", as_json=session.json)
+            output.result(
+                {"total": total}, f"{_tasks(total)} would be {participle}", as_json=session.json
+            )
             return
         must_ask = sys.stdin.isatty() and sys.stdout.isatty() and not session.yes
         if must_ask and (total := await _count(client, addresses, action, options)):
             click.confirm(f"{action.capitalize()} {_tasks(total)}?", abort=True)
         options["rate"] = session.rate or None
-        results = [await client.task_bulk(each, action, on_progress=_Progress(each), **options) for each in addresses]
+        results = [
+            await client.task_bulk(each, action, on_progress=_Progress(each), **options)
+            for each in addresses
+        ]
     _report(results, participle, as_json=session.json)
 
 
-async def _count(client: Client, addresses: list[str], action: BulkAction, options: dict[str, Any]) -> int:
-    return sum([(await client.task_bulk(each, action, dry_run=True, **options)).total for each in addresses])
+async def _count(
+    client: Client, addresses: list[str], action: BulkAction, options: dict[str, Any]
+) -> int:
+    return sum(
+        [
+            (await client.task_bulk(each, action, dry_run=True, **options)).total
+            for each in addresses
+        ]
+    )
 
 
 async def _note_canceled(client: Client, address: str | None, filters: dict[str, Any]) -> None:
@@ -174,7 +229,9 @@ async def _note_canceled(client: Client, address: str | None, filters: dict[str,
         return
     addresses = [each async for each in addresses_of(client, address, ["canceled"])]
     if total := await _count(client, addresses, "retry", filters | {"state": "canceled"}):
-        output.note(f"skipping {_tasks(total)} in the state canceled; use --state canceled to retry those")
+        output.note(
+            f"skipping {_tasks(total)} in the state canceled; use --state canceled to retry those"
+        )
 
 
 def _tasks(count: int) -> str:

@@ -21,8 +21,12 @@ app = click.Group()
 def replay(
     session: Session,
     address: Annotated[str, argument("The name of the agent, or the address of its mailbox.")],
-    function: Annotated[str, argument("The new code: MODULE:FUNCTION or FILE.py:FUNCTION, as for `mq9 work`.")],
-    strict: Annotated[bool, option(help="Fail at any difference, as a strict worker would pause.")] = False,
+    function: Annotated[
+        str, argument("The new code: MODULE:FUNCTION or FILE.py:FUNCTION, as for `mq9 work`.")
+    ],
+    strict: Annotated[
+        bool, option(help="Fail at any difference, as a strict worker would pause.")
+    ] = False,
 ) -> None:
     """Replay the open tasks against a Python function, and fail if one would pause. No step runs, and no task changes."""
     import asyncio  # noqa: PLC0415  # --help needs neither

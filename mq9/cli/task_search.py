@@ -25,19 +25,38 @@ app = click.Group()
 class SearchSession(MailboxSession):
     """The options of a command that selects tasks."""
 
-    state: Annotated[tuple[str, ...], option(help="Only tasks in this state, such as failed or open; can be repeated.")] = ()
-    msg_id: Annotated[tuple[str, ...], option(help="Only tasks submitted with this id.")] = ()
-    tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Only tasks with this tag; can be repeated.")] = ()
-    waiting: Annotated[
-        tuple[str, ...], option(metavar="CODE", help="Only tasks with this waiting reason, such as signal or paused.")
+    state: Annotated[
+        tuple[str, ...],
+        option(help="Only tasks in this state, such as failed or open; can be repeated."),
     ] = ()
-    error: Annotated[tuple[str, ...], option(help="Only tasks whose error contains this text.")] = ()
-    error_group: Annotated[tuple[str, ...], option(help="Only tasks in this error group from `mq9 task count`.")] = ()
+    msg_id: Annotated[tuple[str, ...], option(help="Only tasks submitted with this id.")] = ()
+    tag: Annotated[
+        tuple[str, ...], option("--tag", "-t", help="Only tasks with this tag; can be repeated.")
+    ] = ()
+    waiting: Annotated[
+        tuple[str, ...],
+        option(
+            metavar="CODE", help="Only tasks with this waiting reason, such as signal or paused."
+        ),
+    ] = ()
+    error: Annotated[
+        tuple[str, ...], option(help="Only tasks whose error contains this text.")
+    ] = ()
+    error_group: Annotated[
+        tuple[str, ...], option(help="Only tasks in this error group from `mq9 task count`.")
+    ] = ()
     since: Annotated[
-        float | None, option(type=arguments.time, help="Only tasks last changed after this time, such as 15m (ago).")
+        float | None,
+        option(
+            type=arguments.time, help="Only tasks last changed after this time, such as 15m (ago)."
+        ),
     ] = None
-    until: Annotated[float | None, option(type=arguments.time, help="Only tasks last changed before this time.")] = None
-    fair_key: Annotated[str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")] = None
+    until: Annotated[
+        float | None, option(type=arguments.time, help="Only tasks last changed before this time.")
+    ] = None
+    fair_key: Annotated[
+        str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")
+    ] = None
 
     def filters(self) -> dict[str, Any]:
         """Those that are given, with their names in the client."""
@@ -62,13 +81,18 @@ def _single(name: str, values: tuple[str, ...]) -> str | None:
     return next(iter(values), None)
 
 
-async def addresses_of(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:
+async def addresses_of(
+    client: Client, address: str | None, states: Sequence[str], agent: str = ""
+) -> AsyncIterator[str]:
     """The address or, if there is none, all mailboxes that have tasks in these states. No states: in any."""
     if address is not None:
         yield address
         return
     async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *OUTCOMES]):
-        if any(agent.casefold() in mailbox.get(field, "").casefold() for field in ("agent", "mail_address")):
+        if any(
+            agent.casefold() in mailbox.get(field, "").casefold()
+            for field in ("agent", "mail_address")
+        ):
             yield mailbox["mail_address"]
 
 
@@ -89,4 +113,6 @@ async def count(session: SearchSession, address: AddressOrAll = None) -> None:
     output.fields({"total": states.total(), **dict(states.most_common())})
     if errors:
         output.line("")
-        output.table(("FAILED", "ERROR GROUP"), [(number, group) for group, number in errors.most_common()])
+        output.table(
+            ("FAILED", "ERROR GROUP"), [(number, group) for group, number in errors.most_common()]
+        )

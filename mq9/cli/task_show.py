@@ -14,7 +14,16 @@ import msgspec
 from mq9.cli import output
 from mq9.cli.command import Session, command, own_mailbox
 from mq9.cli.parameters import option
-from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text, usage_text
+from mq9.cli.task_steps import (
+    ARRIVAL,
+    StepLines,
+    StepReader,
+    place_of_event,
+    place_of_step,
+    signal_fields,
+    span_text,
+    usage_text,
+)
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line, task_of
 from mq9.errors import Mq9Error
 from mq9.protocol.routing import Routing
@@ -46,9 +55,14 @@ async def show(
     session: Session,
     task_id: TaskId,
     agent: Annotated[
-        bool, option(help="With access control: use your agent key instead of a grant to see tracebacks and step results.")
+        bool,
+        option(
+            help="With access control: use your agent key instead of a grant to see tracebacks and step results."
+        ),
     ] = False,
-    all_: Annotated[bool, option("--all", "-a", help="Print all steps, with their complete results.")] = False,
+    all_: Annotated[
+        bool, option("--all", "-a", help="Print all steps, with their complete results.")
+    ] = False,
 ) -> None:
     """Describe a task: its input and result, why it waits, its attempts with their tracebacks, its subtasks, steps and events."""
     async with session.client() as client:
@@ -60,19 +74,28 @@ async def show(
         # the client has no methods for most details
         reply = await task.reader.get(limit=0, details=True)
         if reply.get("task", "") not in status.id:  # the user has given a msg_id
-            status = msgspec.structs.replace(status, id=f"{address.partition('~')[0]}/{reply['task']}")
+            status = msgspec.structs.replace(
+                status, id=f"{address.partition('~')[0]}/{reply['task']}"
+            )
         details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
         waiting = reply.get("waiting", {})
-        details |= {name: waiting[name] for name in ("expected", "actual", "version") if name in waiting}
+        details |= {
+            name: waiting[name] for name in ("expected", "actual", "version") if name in waiting
+        }
         details["input"], tree = await task.input(), await tree_of(task)
         events = [event async for event in task.events(follow=False)]
         steps = await StepReader(client, task, reply).read()
     if session.json:
         details["steps"] = [each for each in steps if each.kind != ARRIVAL]
         details["signals"] = [signal_fields(each) for each in steps if each.kind == ARRIVAL]
-        output.json_line(as_builtins({**as_builtins(status), **details, "tree": tree, "events": events}))
+        output.json_line(
+            as_builtins({**as_builtins(status), **details, "tree": tree, "events": events})
+        )
         return
-    output.fields(_summary(status, details) | {f"question {each.id}": question_text(each) for each in questions_in(tree)})
+    output.fields(
+        _summary(status, details)
+        | {f"question {each.id}": question_text(each) for each in questions_in(tree)}
+    )
     _print_attempts(details.get("attempts", ()))
     if len(tree) > 1:
         output.line("")
@@ -81,7 +104,9 @@ async def show(
     _print_timeline(events, steps, is_complete=all_)
 
 
-def _print_timeline(events: Sequence[TaskEvent], steps: Sequence[Step], *, is_complete: bool) -> None:
+def _print_timeline(
+    events: Sequence[TaskEvent], steps: Sequence[Step], *, is_complete: bool
+) -> None:
     texts = StepLines(is_complete=is_complete)
     of_events = [(place_of_event(each), event_text(each)) for each in events]
     of_steps = [(place_of_step(each), texts.line(each)) for each in steps]
@@ -113,7 +138,9 @@ def questions_in(tree: Sequence[TaskNode]) -> list[Question]:
 def question_text(question: Question) -> str:
     """With the possible answers."""
     wanted = " | ".join(map(one_line, question.choices)) or question.type
-    until = f" until {output.time_text(question.deadline_ms / 1000)}" if question.deadline_ms else ""
+    until = (
+        f" until {output.time_text(question.deadline_ms / 1000)}" if question.deadline_ms else ""
+    )
     return one_line(question.value) + (f" [{wanted}]" if wanted else "") + until
 
 
@@ -121,23 +148,37 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
     parent, address = details.get("parent"), status.id.rpartition("/")[0]
     routing = msgspec.convert(details.get("routing"), Routing | None)
     optional = {
-        "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
-        "msg id": status.msg_id, "tags": ", ".join(status.tags), "running": ", ".join(status.running),
-        "expected call": details.get("expected"), "actual call": details.get("actual"), "worker version": details.get("version"),
+        "due": status.due_ms and output.time_text(status.due_ms / 1000),
+        "waiting": status.waiting,
+        "msg id": status.msg_id,
+        "tags": ", ".join(status.tags),
+        "running": ", ".join(status.running),
+        "expected call": details.get("expected"),
+        "actual call": details.get("actual"),
+        "worker version": details.get("version"),
         "unread signals": ", ".join(each["name"] for each in details.get("unread_signals", ())),
-        "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
-        "routed": routing and str(routing), "passed over": routing and ", ".join(map(str, routing.candidates[1:])),
-        "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
+        "input": details["input"] is not None and as_text(details["input"]),
+        "agent": details.get("agent"),
+        "routed": routing and str(routing),
+        "passed over": routing and ", ".join(map(str, routing.candidates[1:])),
+        "fair key": details.get("key"),
+        "parent": parent and f"{parent['mail_address']}/{parent['task']}",
         "models": status.usage and usage_text(status.usage),
         "dead letter": details.get("dead_letter", {}).get("mail_address"),
         "clean-up": "cleanup" in details and f"{address}/{details['cleanup']}",
         "clean-up of": "cleanup_of" in details and f"{address}/{details['cleanup_of']}",
     }
     return {
-        "task": status.id, "state": status.state, "reason": status.reason or "-",
-        "result": "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else as_text(status.result),
-        "attempt": status.attempt and status.failed_attempts + 1, "created": output.time_text(status.created_ms / 1000),
-        "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
+        "task": status.id,
+        "state": status.state,
+        "reason": status.reason or "-",
+        "result": "(large: `mq9 task watch --save PATH` stores it)"
+        if status.result_object
+        else as_text(status.result),
+        "attempt": status.attempt and status.failed_attempts + 1,
+        "created": output.time_text(status.created_ms / 1000),
+        "deadline": output.time_text(status.deadline_ms / 1000),
+        "session": status.session or "-",
         **{name: value for name, value in optional.items() if value},
     }
 

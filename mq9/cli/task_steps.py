@@ -33,7 +33,9 @@ class StepReader:
     def __init__(self, client: Client, task: Task, details: dict[str, Any]) -> None:
         """`details`: the reply of a TASK.GET with this field."""
         self._client, self._task = client, task
-        self._is_sealed = any(name.lower() == "mq9-sealed" for name in details.get("input", {}).get("headers") or ())
+        self._is_sealed = any(
+            name.lower() == "mq9-sealed" for name in details.get("input", {}).get("headers") or ()
+        )
         self._last_step = self._last_signal = 0
         self._is_evicted = False
 
@@ -55,7 +57,11 @@ class StepReader:
         # only for the replay
         steps = [each for each in steps if each.kind not in ("checkpoint", "calls")]
         found = list(merge(signals, steps, key=place_of_step))
-        return [replace(each, name="", error="", result=None) for each in found] if self._is_sealed else found
+        return (
+            [replace(each, name="", error="", result=None) for each in found]
+            if self._is_sealed
+            else found
+        )
 
     async def _signals(self) -> list[Step]:
         from mq9 import Step  # noqa: PLC0415  # --help does not need it
@@ -65,9 +71,17 @@ class StepReader:
         signals: list[Step] = []
         reply: dict[str, Any] = {"next": self._last_signal, "more": True}
         while reply.get("more"):
-            reply = await self._client.command("TASK.SIGNALS", address, task, fields={"after": reply["next"]})
+            reply = await self._client.command(
+                "TASK.SIGNALS", address, task, fields={"after": reply["next"]}
+            )
             signals += [
-                Step(each["number"], ARRIVAL, each["name"], time_ms=each["time_ms"], result=each.get("value"))
+                Step(
+                    each["number"],
+                    ARRIVAL,
+                    each["name"],
+                    time_ms=each["time_ms"],
+                    result=each.get("value"),
+                )
                 for each in reply["signals"]
             ]
         return signals
@@ -75,7 +89,12 @@ class StepReader:
 
 def signal_fields(signal: Step) -> dict[str, object]:
     """A step of the kind ARRIVAL, as TASK.SIGNALS has it."""
-    return {"number": signal.number, "name": signal.name, "time_ms": signal.time_ms, "value": signal.result}
+    return {
+        "number": signal.number,
+        "name": signal.name,
+        "time_ms": signal.time_ms,
+        "value": signal.result,
+    }
 
 
 def place_of_step(step: Step) -> tuple[int, int]:
@@ -111,11 +130,19 @@ class StepLines:
             self._names.add(step.name)
         result = "" if step.result is None else f"= {self._result_text(step.result)}"
         usage = f"{one_line(step.model)} ({usage_text(step.usage)})".strip() if step.usage else ""
-        text = "  ".join(filter(None, (output.time_text(step.time_ms / 1000), title, self._outcome(step), usage, result)))
+        text = "  ".join(
+            filter(
+                None,
+                (output.time_text(step.time_ms / 1000), title, self._outcome(step), usage, result),
+            )
+        )
         return output.Problem(text) if step.kind == "failure" else text
 
     def _outcome(self, step: Step) -> str:
-        took, due = span_text(step.duration_ms), step.due_ms and output.time_text(step.due_ms / 1000)
+        took, due = (
+            span_text(step.duration_ms),
+            step.due_ms and output.time_text(step.due_ms / 1000),
+        )
         if step.kind == "step":
             attempts = self._failures.pop(step.name, 0) + 1
             return f"{took}, {attempts} attempts" if attempts > 1 else took
@@ -124,7 +151,11 @@ class StepLines:
         if step.kind == "failure":
             self._failures[step.name] += 1
             failed = f"attempt {self._failures[step.name]} has failed after {took}"
-            return failed + (f": {one_line(step.error)}" if step.error else "") + (f"; next attempt at {due}" if due else "")
+            return (
+                failed
+                + (f": {one_line(step.error)}" if step.error else "")
+                + (f"; next attempt at {due}" if due else "")
+            )
         return f"until {due}" if due else ""
 
     def _result_text(self, result: object) -> str:

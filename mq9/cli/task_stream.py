@@ -30,7 +30,9 @@ async def stream(session: Session, task_id: TaskId) -> None:
                 part = type(item)(item.kind, printable(item.value), item.omitted)
                 if session.json:
                     label = {"source": item.source, "id": item.id} if item.source or item.id else {}
-                    output.json_line({"kind": part.kind, "value": part.value, "omitted": part.omitted, **label})
+                    output.json_line(
+                        {"kind": part.kind, "value": part.value, "omitted": part.omitted, **label}
+                    )
                 else:
                     printer.add(part)
         finally:
@@ -64,12 +66,20 @@ class _Printer:
             self._texts.clear()
             self._note("a new attempt has begun; the output above is void")
         if part.omitted:
-            self._note(f"the broker does not have {part.omitted} {'part' if part.omitted == 1 else 'parts'} of the output")
+            self._note(
+                f"the broker does not have {part.omitted} {'part' if part.omitted == 1 else 'parts'} of the output"
+            )
         if part.text:
             self._texts.append(part.text)
             self._write(part.text)
-        elif (part.kind == "part" and part.value != "") or (part.kind == "result" and not self._is_printed(part.value)):
-            self._line(part.value if isinstance(part.value, str) else json.dumps(part.value, ensure_ascii=False))
+        elif (part.kind == "part" and part.value != "") or (
+            part.kind == "result" and not self._is_printed(part.value)
+        ):
+            self._line(
+                part.value
+                if isinstance(part.value, str)
+                else json.dumps(part.value, ensure_ascii=False)
+            )
 
     def _is_printed(self, result: object) -> bool:
         return result is None or result == "".join(self._texts)

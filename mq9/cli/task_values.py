@@ -59,16 +59,18 @@ def one_line(value: object) -> str:
 def printable(result: object) -> object:
     """The result of a task, or a remark instead of the bytes of a file."""
     if isinstance(result, bytes):
-        return f"(a file of {output.size_text(len(result))}: `mq9 task watch --save PATH` stores it)"
+        return (
+            f"(a file of {output.size_text(len(result))}: `mq9 task watch --save PATH` stores it)"
+        )
     return as_builtins(result)
 
 
 def event_text(event: TaskEvent) -> str:
     """Its further lines are indented, so that a value cannot look like another event."""
     value = "" if event.value is None else as_text(event.value)
-    return "  ".join(filter(None, (output.time_text(event.time_ms / 1000), event.state, value, event.reason))).replace(
-        "\n", "\n  "
-    )
+    return "  ".join(
+        filter(None, (output.time_text(event.time_ms / 1000), event.state, value, event.reason))
+    ).replace("\n", "\n  ")
 
 
 def answer_value(payload: bytes, kind: str | None, question: Question | None) -> Any:
@@ -103,4 +105,6 @@ def signal_value(payload: bytes, kind: str | None) -> Any:
 def task_of(client: Client, text: str) -> Task:
     """The task for a `TaskId`. A msg_id can contain any character, also a slash."""
     address, slash, name = text.strip().partition("/")
-    return client.task(address + slash + (name if _is_task(name.rpartition("/")[2]) else quote_msg_id(name)))
+    return client.task(
+        address + slash + (name if _is_task(name.rpartition("/")[2]) else quote_msg_id(name))
+    )

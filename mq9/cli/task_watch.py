@@ -15,7 +15,14 @@ from mq9.cli.command import Session, command
 from mq9.cli.files import file_errors
 from mq9.cli.parameters import option
 from mq9.cli.task_show import question_text, questions_in, tree_of
-from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields
+from mq9.cli.task_steps import (
+    ARRIVAL,
+    StepLines,
+    StepReader,
+    place_of_event,
+    place_of_step,
+    signal_fields,
+)
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, printable, task_of
 from mq9.errors import Mq9Error
 
@@ -27,25 +34,36 @@ app = click.Group()
 # between two looks at a task for which a person waits: no event reports a new step or reason
 LOOK_S: Final = 2.0
 
-Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
-Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
+Wait = Annotated[
+    bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")
+]
+Save = Annotated[
+    str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")
+]
 
 
 @command(app, "watch")
 async def watch(
     session: Session,
     task_id: TaskId,
-    after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number, and later steps.")] = 0,
+    after: Annotated[
+        int,
+        option(type=click.IntRange(0), help="Only events with a higher number, and later steps."),
+    ] = 0,
     save: Save = None,
 ) -> None:
     """Print a task's history, follow its events and steps until it finishes, and print its result."""
     async with session.client() as client:
         task = task_of(client, task_id)
         details = await task.reader.get(after=max(0, after - 1), limit=1, details=True)
-        timeline = _Timeline(StepReader(client, task, details), details["generation"], as_json=session.json)
+        timeline = _Timeline(
+            StepReader(client, task, details), details["generation"], as_json=session.json
+        )
         await timeline.read_steps()
         if after:
-            timeline.skip_until(details["events"][0]["time_ms"] if details["events"] else details["updated_ms"])
+            timeline.skip_until(
+                details["events"][0]["time_ms"] if details["events"] else details["updated_ms"]
+            )
         async with _looking(timeline.print_new_steps, _Reasons(task).print_if_new):
             async for event in task.events(after=after):
                 await timeline.print_event(event)
@@ -96,7 +114,10 @@ class _Reasons:
         self._told: list[str] = []
 
     async def print_if_new(self) -> None:
-        asked = [f"`mq9 task answer` for: {question_text(each)}" for each in questions_in(await tree_of(self._task))]
+        asked = [
+            f"`mq9 task answer` for: {question_text(each)}"
+            for each in questions_in(await tree_of(self._task))
+        ]
         status = await self._task.status()
         # the other texts contain numbers that change often
         is_planned = status.waiting_code in ("sleep", "signal")

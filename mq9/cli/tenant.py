@@ -25,7 +25,15 @@ from mq9.access.tenants import (
     tenant_with_mail_of,
 )
 from mq9.cli import output
-from mq9.cli.access import Lines, agents_in, change_document, grants_in, note_if_open, read_lines, users_in
+from mq9.cli.access import (
+    Lines,
+    agents_in,
+    change_document,
+    grants_in,
+    note_if_open,
+    read_lines,
+    users_in,
+)
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, RequestError, error
@@ -33,7 +41,9 @@ from mq9.errors import Forbidden, RequestError, error
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
-app = Verbs(help="Add, list and remove tenants: separate mailboxes, agents, subjects and streams for each customer.")
+app = Verbs(
+    help="Add, list and remove tenants: separate mailboxes, agents, subjects and streams for each customer."
+)
 
 _REMOVER: Final = "removal:"  # and the name of the tenant: a temporary user of earlier releases
 _OLDER_BROKERS: Final = "not all brokers have the newest release"
@@ -55,7 +65,9 @@ async def _state_of(client: Client, name: str, **fields: object) -> _State | Non
     state, partition = _State(), 0
     while True:
         try:
-            reply = await client.command("TENANT.STATE", str(partition), fields={"name": name, **fields})
+            reply = await client.command(
+                "TENANT.STATE", str(partition), fields={"name": name, **fields}
+            )
         except RequestError as failure:
             if failure.code != "UNKNOWN_COMMAND":
                 raise
@@ -80,7 +92,9 @@ async def add(
     connections: Annotated[int, option(type=click.IntRange(1), help="Connection quota.")] = 100,
     mailboxes: Annotated[int, option(type=click.IntRange(1), help="Mailbox quota.")] = 1000,
     size: Annotated[str, option("--bytes", help="Storage quota, such as 500MB or 10GiB.")] = "1GiB",
-    adopt: Annotated[bool, option(help="Adopt existing data with its prefix, and allow full names.")] = False,
+    adopt: Annotated[
+        bool, option(help="Adopt existing data with its prefix, and allow full names.")
+    ] = False,
 ) -> None:
     """Add a tenant with its grants, its quota and a user of the same name. Prints the API key."""
     from mq9.access.identities import new_api_key  # noqa: PLC0415  # --help does not need it
@@ -95,7 +109,10 @@ async def add(
         if name in map(tenant_in, lines):
             raise error("INVALID_REQUEST", reason=f"the tenant {name} exists; see `mq9 tenant ls`")
         if _members(name, lines) or _without({name, f"group:{group}"}, lines) != lines:
-            raise error("INVALID_REQUEST", reason=f"the access document already has lines for {name} or for the group {group}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the access document already has lines for {name} or for the group {group}",
+            )
 
     check(lines := await read_lines(session))
     state = await _existing_state(session, name)
@@ -112,11 +129,15 @@ async def add(
     output.result({"added": name, "key": key}, key, as_json=session.json)
     _note_other_lines(name, lines)
     if sys.stderr.isatty():
-        output.note(f"Its programs need MQ9_TENANT={name}, and this key as MQ9_TOKEN. The key is shown only once.")
+        output.note(
+            f"Its programs need MQ9_TENANT={name}, and this key as MQ9_TOKEN. The key is shown only once."
+        )
 
 
 async def _existing_state(session: Session, name: str) -> _State | None:
-    unchecked = f"Existing data with the prefix {name} will belong to the tenant, and was not looked for"
+    unchecked = (
+        f"Existing data with the prefix {name} will belong to the tenant, and was not looked for"
+    )
     try:
         async with session.client() as client:
             state = await _state_of(client, name)
@@ -131,7 +152,8 @@ async def _existing_state(session: Session, name: str) -> _State | None:
 def _check_unused(name: str, lines: Lines, state: _State | None, *, may_adopt: bool) -> None:
     if agents := _colliding_agents(name, lines, state):
         raise error(
-            "INVALID_REQUEST", reason=f"a tenant {name} could read the mail of the agent {agents[0]!r}: choose another name"
+            "INVALID_REQUEST",
+            reason=f"a tenant {name} could read the mail of the agent {agents[0]!r}: choose another name",
         )
     if state is not None and state.found and not may_adopt:
         kinds = ", ".join(sorted(state.found))
@@ -145,7 +167,9 @@ def _note_other_lines(name: str, lines: Lines) -> None:
     for line in lines_of_kind(lines, "grant", "check", "trust", "require"):
         words = line.text.replace(",", " ").replace("=", " ").split()
         if any(word.startswith(starts) or word == f"group:{GROUP_PREFIX}{name}" for word in words):
-            output.note(f"Line {line.number} of the access document applies to each tenant with the name {name}.")
+            output.note(
+                f"Line {line.number} of the access document applies to each tenant with the name {name}."
+            )
 
 
 @command(app, "ls")
@@ -153,22 +177,32 @@ async def ls(session: Session) -> None:
     """List the tenants with their users and quotas, and the names that collide."""
     session = replace(session, tenant="")
     lines = await read_lines(session)
-    quotas = {words[1]: " ".join(words[2:]) for words in (line.words for line in lines_of_kind(lines, "limit"))}
+    quotas = {
+        words[1]: " ".join(words[2:])
+        for words in (line.words for line in lines_of_kind(lines, "limit"))
+    }
     users, tenants = users_in(lines), []
     async with session.client() as client:
-        for name, line in sorted({tenant_in(line): line for line in lines if tenant_in(line)}.items()):
+        for name, line in sorted(
+            {tenant_in(line): line for line in lines if tenant_in(line)}.items()
+        ):
             tenant = {
                 "name": name,
                 "state": "removing" if set(grants_of(name, "never")) <= set(lines) else "active",
                 "users": [each.name for each in users if GROUP_PREFIX + name in each.groups],
                 "quota": quotas.get(f"group:{GROUP_PREFIX}{name}", ""),
-                "collisions": _collisions(name, line, _colliding_agents(name, lines, await _state_of(client, name))),
+                "collisions": _collisions(
+                    name, line, _colliding_agents(name, lines, await _state_of(client, name))
+                ),
             }
             tenants.append(tenant)
     if session.json:
         output.json_line({"tenants": tenants})
         return
-    rows = [(each["name"], each["state"], ",".join(each["users"]) or "-", each["quota"] or "-") for each in tenants]
+    rows = [
+        (each["name"], each["state"], ",".join(each["users"]) or "-", each["quota"] or "-")
+        for each in tenants
+    ]
     output.table(("NAME", "STATE", "USERS", "QUOTA"), rows)
     for each in tenants:
         for collision in each["collisions"]:
@@ -176,7 +210,9 @@ async def ls(session: Session) -> None:
 
 
 def _collisions(name: str, line: str, agents: list[str]) -> list[str]:
-    found = [f"it can read the mail of the agent {agent!r}, which needs another name" for agent in agents]
+    found = [
+        f"it can read the mail of the agent {agent!r}, which needs another name" for agent in agents
+    ]
     if name in RESERVED:
         found.append(f"mq9 uses this name for {RESERVED[name]}")
     if EXACT not in read_line(line).words:
@@ -186,7 +222,9 @@ def _collisions(name: str, line: str, agents: list[str]) -> list[str]:
 
 @command(app, "rm")
 async def rm(
-    session: Session, name: Name, yes: Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")] = False
+    session: Session,
+    name: Name,
+    yes: Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Remove a tenant with its users and all its data. After an interruption, repeat the command."""
     session, group = replace(session, tenant=""), f"group:{GROUP_PREFIX}{check_name(name)}"
@@ -208,7 +246,9 @@ async def rm(
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("this removes all data of the tenant: add --yes")
-        click.confirm(f"Remove the tenant {name} with its users and all its data?", abort=True, err=True)
+        click.confirm(
+            f"Remove the tenant {name} with its users and all its data?", abort=True, err=True
+        )
     async with session.client() as client:
         collisions = _known(await _state_of(client, name)).collisions
         await change_document(session, begin)
@@ -224,7 +264,9 @@ async def rm(
 
 def _known(state: _State | None) -> _State:
     if state is None:
-        raise error("INVALID_REQUEST", reason=f"the data of a tenant cannot be found: {_OLDER_BROKERS}")
+        raise error(
+            "INVALID_REQUEST", reason=f"the data of a tenant cannot be found: {_OLDER_BROKERS}"
+        )
     return state
 
 

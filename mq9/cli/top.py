@@ -49,9 +49,15 @@ class MonitorSession:
         ),
     ] = DEFAULT_URL
     data_dir: Annotated[
-        str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of `mq9 cluster up` or `mq9 server` on this machine.")
+        str,
+        connection_option(
+            env="MQ9_CLUSTER_DIR",
+            help="Directory of `mq9 cluster up` or `mq9 server` on this machine.",
+        ),
     ] = ""
-    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")] = 5.0
+    timeout: Annotated[
+        float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")
+    ] = 5.0
     json: Json = False
 
     @property
@@ -78,15 +84,24 @@ class MonitorSession:
         if not directory and self.monitor in ("", DEFAULT_URL) and os.name == "posix":
             from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
-            directory = running_here() or (SERVER_DIRECTORY if monitor_of(Path(SERVER_DIRECTORY)) == DEFAULT_URL else "")
+            directory = running_here() or (
+                SERVER_DIRECTORY if monitor_of(Path(SERVER_DIRECTORY)) == DEFAULT_URL else ""
+            )
         if not directory:
-            return dict.fromkeys(url.strip().rstrip("/") for url in (self.monitor or DEFAULT_URL).split(",") if url.strip())
+            return dict.fromkeys(
+                url.strip().rstrip("/")
+                for url in (self.monitor or DEFAULT_URL).split(",")
+                if url.strip()
+            )
         from mq9.cli.cluster_files import HOST, load  # noqa: PLC0415  # as above
 
         root = Path(directory)
         if url := monitor_of(root):
             return {url: root}
-        return {f"http://{HOST}:{ports['monitor']}": root / name for name, ports in load(root).brokers.items()}
+        return {
+            f"http://{HOST}:{ports['monitor']}": root / name
+            for name, ports in load(root).brokers.items()
+        }
 
     def page(self, url: str, path: str) -> dict[str, Any]:
         """One page. Raises UNAVAILABLE if the broker does not answer."""
@@ -96,7 +111,9 @@ class MonitorSession:
 
         if not url.startswith(("http://", "https://")):
             if self.monitor:
-                raise error("INVALID_REQUEST", reason=f"{url} is not a URL like http://127.0.0.1:8222")
+                raise error(
+                    "INVALID_REQUEST", reason=f"{url} is not a URL like http://127.0.0.1:8222"
+                )
             from mq9.cli.other_ports import endpoints  # noqa: PLC0415
 
             url = endpoints(url)[0].monitor(self.timeout)
@@ -118,7 +135,9 @@ class MonitorSession:
 class _Broker:
     """The newest pages of one broker, and the rates since the pages before."""
 
-    def __init__(self, session: MonitorSession, url: str, data_dir: Path | None, sort: str, limit: int) -> None:
+    def __init__(
+        self, session: MonitorSession, url: str, data_dir: Path | None, sort: str, limit: int
+    ) -> None:
         self._session = session
         self._url = url
         self._data_dir = data_dir
@@ -142,7 +161,11 @@ class _Broker:
             self.failure = failure
             # other brokers take its mailboxes over
             self._page, self.mailboxes, self._next_list_s = {}, [], 0.0
-            return {"broker": self._name, "status": failure.text, **dict.fromkeys((*PRESENT, *(f"{name}_s" for name in RATES)))}
+            return {
+                "broker": self._name,
+                "status": failure.text,
+                **dict.fromkeys((*PRESENT, *(f"{name}_s" for name in RATES))),
+            }
 
     def _read(self) -> dict[str, Any]:
         page, now_s = self._session.page(self._url, "/varz"), monotonic()
@@ -152,17 +175,32 @@ class _Broker:
         health = self._session.page(self._url, "/healthz")
         self._page, self._read_s = page, now_s
         has_name = page["server_name"] != page["server_id"]
-        self._name = page["server_name"] if has_name else page.get("cluster", {}).get("node") or self._url
+        self._name = (
+            page["server_name"] if has_name else page.get("cluster", {}).get("node") or self._url
+        )
         if now_s >= self._next_list_s:
             rows = self._session.page(self._url, self._path)["mailboxes"]
             self._find_names([row["id"] for row in rows if not row["public"]], page["port"])
             self.mailboxes = [
-                {"broker": self._name, **row, "mail_address": self._names.get(row["id"], row["mail_address"])} for row in rows
+                {
+                    "broker": self._name,
+                    **row,
+                    "mail_address": self._names.get(row["id"], row["mail_address"]),
+                }
+                for row in rows
             ]
             self._next_list_s = now_s + (monotonic() - now_s) / LIST_TIME_SHARE
-        rates = {f"{name}_s": round((page[name] - before[name]) / passed_s, 1) if before else None for name in RATES}
+        rates = {
+            f"{name}_s": round((page[name] - before[name]) / passed_s, 1) if before else None
+            for name in RATES
+        }
         present = {name: page[name] for name in PRESENT}
-        return {"broker": self._name, "status": health.get("error", health.get("warning", "ok")), **present, **rates}
+        return {
+            "broker": self._name,
+            "status": health.get("error", health.get("warning", "ok")),
+            **present,
+            **rates,
+        }
 
     def _find_names(self, ids: Sequence[str], port: int) -> None:
         """Ask for the addresses that the monitoring pages hide. If this fails, the list shows the ids."""
@@ -171,12 +209,20 @@ class _Broker:
             import asyncio  # noqa: PLC0415  # --help does not need it
 
             with suppress(Mq9Error, OSError):
-                asyncio.run(self._ask_names([each for each in ids if each not in self._names], port, self._data_dir))
+                asyncio.run(
+                    self._ask_names(
+                        [each for each in ids if each not in self._names], port, self._data_dir
+                    )
+                )
 
     async def _ask_names(self, ids: Sequence[str], port: int, data_dir: Path) -> None:
         from mq9.access.operator_key import read_or_create  # noqa: PLC0415  # --help does not need it
 
-        session = Session(server=f"nats://127.0.0.1:{port}", token=read_or_create(data_dir), timeout=NAMES_TIMEOUT_S)
+        session = Session(
+            server=f"nats://127.0.0.1:{port}",
+            token=read_or_create(data_dir),
+            timeout=NAMES_TIMEOUT_S,
+        )
         async with session.client() as client:
             for each in ids:
                 self._names[each] = (await client.mailbox_info(f"$mailboxes.{each}")).mail_address
@@ -185,15 +231,26 @@ class _Broker:
 @command(app, "top")
 def top(
     session: MonitorSession,
-    sort: Annotated[str, option(type=click.Choice(["bytes", "messages"]), help="Sort order of the mailboxes.")] = "bytes",
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 100), help="Number of mailboxes.")] = 15,
-    interval: Annotated[float, option(type=click.FloatRange(0.1), help="Seconds between updates.")] = 2.0,
-    count: Annotated[int | None, option(type=click.IntRange(1), help="Exit after this many updates; in a pipe: 1.")] = None,
+    sort: Annotated[
+        str, option(type=click.Choice(["bytes", "messages"]), help="Sort order of the mailboxes.")
+    ] = "bytes",
+    limit: Annotated[
+        int, option("--limit", "-n", type=click.IntRange(1, 100), help="Number of mailboxes.")
+    ] = 15,
+    interval: Annotated[
+        float, option(type=click.FloatRange(0.1), help="Seconds between updates.")
+    ] = 2.0,
+    count: Annotated[
+        int | None,
+        option(type=click.IntRange(1), help="Exit after this many updates; in a pipe: 1."),
+    ] = None,
 ) -> None:
     """Show the load of brokers and their largest mailboxes until Ctrl-C."""
     from time import sleep  # noqa: PLC0415  # a command without an event loop
 
-    brokers = [_Broker(session, url, data_dir, sort, limit) for url, data_dir in session.brokers.items()]
+    brokers = [
+        _Broker(session, url, data_dir, sort, limit) for url, data_dir in session.brokers.items()
+    ]
     is_live = sys.stdout.isatty() and not session.json
     left = count or (0 if is_live else 1)
     while True:
@@ -221,22 +278,46 @@ def _text(value: Any, write: Callable[[Any], str] = str) -> str:
 
 
 def _print(states: Sequence[dict[str, Any]], mailboxes: Sequence[dict[str, Any]]) -> None:
-    columns = ("BROKER", "STATUS", "UPTIME", "CLIENTS", "MEMORY", "CPU %", "IN/S", "OUT/S", "BYTES IN/S", "BYTES OUT/S")
-    output.table(columns, [
-        (
-            state["broker"], state["status"] if state["status"] == "ok" else output.Problem(state["status"]),
-            _text(state["uptime"]), _text(state["connections"]), _text(state["mem"], output.size_text), _text(state["cpu"]),
-            *(_text(state[f"{name}_s"], "{:,.0f}".format) for name in RATES[:2]),
-            *(_text(state[f"{name}_s"], output.size_text) for name in RATES[2:]),
-        )
-        for state in states
-    ])
+    columns = (
+        "BROKER",
+        "STATUS",
+        "UPTIME",
+        "CLIENTS",
+        "MEMORY",
+        "CPU %",
+        "IN/S",
+        "OUT/S",
+        "BYTES IN/S",
+        "BYTES OUT/S",
+    )
+    output.table(
+        columns,
+        [
+            (
+                state["broker"],
+                state["status"] if state["status"] == "ok" else output.Problem(state["status"]),
+                _text(state["uptime"]),
+                _text(state["connections"]),
+                _text(state["mem"], output.size_text),
+                _text(state["cpu"]),
+                *(_text(state[f"{name}_s"], "{:,.0f}".format) for name in RATES[:2]),
+                *(_text(state[f"{name}_s"], output.size_text) for name in RATES[2:]),
+            )
+            for state in states
+        ],
+    )
     output.line("")
-    output.table(("MAILBOX", "MESSAGES", "SIZE", "LARGEST LAG", "OLDEST", "BROKER"), [
-        (
-            f"id {row['id']}" if row["mail_address"] == HIDDEN else row["mail_address"],
-            row["messages"], output.size_text(row["bytes"]),
-            max((group["lag"] for group in row["groups"]), default="-"), output.duration_text(row["oldest_age_s"]), row["broker"],
-        )
-        for row in mailboxes
-    ])
+    output.table(
+        ("MAILBOX", "MESSAGES", "SIZE", "LARGEST LAG", "OLDEST", "BROKER"),
+        [
+            (
+                f"id {row['id']}" if row["mail_address"] == HIDDEN else row["mail_address"],
+                row["messages"],
+                output.size_text(row["bytes"]),
+                max((group["lag"] for group in row["groups"]), default="-"),
+                output.duration_text(row["oldest_age_s"]),
+                row["broker"],
+            )
+            for row in mailboxes
+        ],
+    )

@@ -17,7 +17,10 @@ app = click.Group()
 
 
 @command(app, "verify")
-def verify(directory: Annotated[Path, argument("Data directory of a stopped server, or a backup.")], json: Json = False) -> None:
+def verify(
+    directory: Annotated[Path, argument("Data directory of a stopped server, or a backup.")],
+    json: Json = False,
+) -> None:
     """Check a data directory, and list its corrupt records. Changes nothing.
     Exits with 1 if there is corruption, or if a backup has changed."""
     import broker_node.storage.lmdb_store  # noqa: F401, PLC0415  # fails before the first result if the server packages are missing
@@ -26,10 +29,15 @@ def verify(directory: Annotated[Path, argument("Data directory of a stopped serv
 
     report = verify_backups(directory) or verify_directory(directory)
     if json:
-        output.json_line({
-            "ok": report.ok, "rows": report.rows, "mailboxes": report.mailboxes,
-            "findings": [str(finding) for finding in report.findings], "findings_dropped": report.findings_dropped,
-        })
+        output.json_line(
+            {
+                "ok": report.ok,
+                "rows": report.rows,
+                "mailboxes": report.mailboxes,
+                "findings": [str(finding) for finding in report.findings],
+                "findings_dropped": report.findings_dropped,
+            }
+        )
     else:
         for text in report.lines():
             output.line(text)
@@ -39,20 +47,32 @@ def verify(directory: Annotated[Path, argument("Data directory of a stopped serv
 @command(app, "repair")
 def repair(
     directory: Annotated[Path, argument("Data directory of a stopped server.")],
-    lose_data: Annotated[bool, option(help="Required: confirms that all changes after the corruption are lost.")] = False,
+    lose_data: Annotated[
+        bool, option(help="Required: confirms that all changes after the corruption are lost.")
+    ] = False,
     json: Json = False,
 ) -> None:
     """Accept the data loss in a corrupt directory, so that the server can start. Keeps the corrupt files."""
     from broker_node.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
 
     if not lose_data:
-        raise click.UsageError(f"this loses what `mq9 verify {directory}` lists; if you have no better backup, add --lose-data")
+        raise click.UsageError(
+            f"this loses what `mq9 verify {directory}` lists; if you have no better backup, add --lose-data"
+        )
     report, folder = accept_loss(directory.absolute(), _id_owners)
     findings = [str(finding) for finding in report.findings]
-    summary = f"the server can start again; the damaged files are in {folder}" if folder else f"no damage: {report.summary()}"
+    summary = (
+        f"the server can start again; the damaged files are in {folder}"
+        if folder
+        else f"no damage: {report.summary()}"
+    )
     if any(finding.is_in_tree for finding in report.findings):
         summary += ". The data file stays damaged: export the mailboxes, and import them into a new directory"
-    values = {"repaired": folder is not None, "findings": findings, "damaged_files": str(folder or "")}
+    values = {
+        "repaired": folder is not None,
+        "findings": findings,
+        "damaged_files": str(folder or ""),
+    }
     output.result(values, "\n".join([*findings, summary]), as_json=json)
 
 

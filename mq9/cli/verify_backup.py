@@ -59,7 +59,10 @@ def _add_records(path: Path, report: Report) -> None:
         part = verify_directory(path.parent)
     else:
         tables, _ = read_tables(path)
-        part = Report(path.parent, rows={name.decode(): len(rows) for name, rows in zip(TABLE_NAMES, tables, strict=True)})
+        part = Report(
+            path.parent,
+            rows={name.decode(): len(rows) for name, rows in zip(TABLE_NAMES, tables, strict=True)},
+        )
     rows = Counter(report.rows)
     rows.update(part.rows)
     report.rows = dict(rows)

@@ -17,4 +17,8 @@ app = click.Group()
 def version(json: Json = False) -> None:
     """Print the versions of mq9 and Python."""
     python = platform.python_version()
-    output.result({"version": __version__, "python": python}, f"mq9 {__version__} (Python {python})", as_json=json)
+    output.result(
+        {"version": __version__, "python": python},
+        f"mq9 {__version__} (Python {python})",
+        as_json=json,
+    )

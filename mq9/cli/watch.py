@@ -34,7 +34,12 @@ async def watch(
     session: MailboxSession,
     address: Annotated[str, argument("Mailbox address, or a pattern in quotes, such as 'jobs.>'.")],
     group: Group = None,
-    count: Annotated[int, option("--count", "-n", type=click.IntRange(0), help="Exit after this many messages; 0: never.")] = 0,
+    count: Annotated[
+        int,
+        option(
+            "--count", "-n", type=click.IntRange(0), help="Exit after this many messages; 0: never."
+        ),
+    ] = 0,
     deliver: Deliver = "earliest",
     from_id: FromId = None,
     from_time: FromTime = None,
@@ -49,7 +54,11 @@ async def watch(
     options = fetch_options(deliver, from_id, from_time, tag)
     has_several = is_pattern(address)
     is_push = not (group or has_several) and save is None and options == ALL_MESSAGES
-    messages = _pushed_messages(session, address) if is_push else _consumed_messages(session, address, group, options)
+    messages = (
+        _pushed_messages(session, address)
+        if is_push
+        else _consumed_messages(session, address, group, options)
+    )
     if sys.stdout.isatty():
         output.note(f"watching {address}; press Ctrl-C to end")
     printed = 0
@@ -64,18 +73,24 @@ async def watch(
                     and group
                     and message.is_reference
                 ):
-                    raise click.ClickException(f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR")
+                    raise click.ClickException(
+                        f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR"
+                    )
                 printed += 1
                 # the loop has acknowledged the others
                 if printed == count and group and not await message.ack():
-                    raise click.ClickException(f"the lease of message {message.msg_id} has ended, so it goes to another member")
+                    raise click.ClickException(
+                        f"the lease of message {message.msg_id} has ended, so it goes to another member"
+                    )
                 if printed == count:
                     return
     except asyncio.CancelledError:
         return  # Ctrl-C
 
 
-async def _consumed_messages(session: MailboxSession, address: str, group: str | None, options: dict[str, Any]) -> Messages:
+async def _consumed_messages(
+    session: MailboxSession, address: str, group: str | None, options: dict[str, Any]
+) -> Messages:
     from mq9.cli.patterns import matching_messages  # noqa: PLC0415  # --help does not need the client
 
     async def read(address: str) -> Messages:
@@ -88,7 +103,9 @@ async def _consumed_messages(session: MailboxSession, address: str, group: str |
                 yield address, message
 
     async with session.open(address) as client:
-        messages = matching_messages(client, address, read) if is_pattern(address) else read(address)
+        messages = (
+            matching_messages(client, address, read) if is_pattern(address) else read(address)
+        )
         async with aclosing(messages):
             async for each in messages:
                 yield each
@@ -113,7 +130,9 @@ async def _pushed_messages(session: MailboxSession, address: str) -> Messages:
         await connection.subscribe(subject("MAILBOX.MSG", address) + ".*", cb=queue.put)
         while True:
             pushed = await queue.get()
-            message = client.channel.opened(address, streamed_message(pushed.headers or {}, pushed.data))
+            message = client.channel.opened(
+                address, streamed_message(pushed.headers or {}, pushed.data)
+            )
             last_id, last_time_ms = last.get(message.priority, (0, 0))
             # Ids ascend within a priority.
             # In a mailbox that was removed and created again, they restart with a later time.

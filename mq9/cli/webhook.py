@@ -24,11 +24,16 @@ async def set_(
     url: Annotated[str, argument("URL that gets a POST request.")],
     secret_file: Annotated[
         str | None,
-        option(metavar="FILE", help="File with the secret (whsec_...); -: standard input. Default: keep or generate it."),
+        option(
+            metavar="FILE",
+            help="File with the secret (whsec_...); -: standard input. Default: keep or generate it.",
+        ),
     ] = None,
 ) -> None:
     """Set a mailbox's webhook, and print its signing secret."""
-    fields = {"url": url} if secret_file is None else {"url": url, "secret": _read_secret(secret_file)}
+    fields = (
+        {"url": url} if secret_file is None else {"url": url, "secret": _read_secret(secret_file)}
+    )
     async with session.open(address) as client:
         webhook = (await client.command("WEBHOOK.SET", address, fields=fields))["webhook"]
     output.result(webhook, webhook["secret"], as_json=session.json)
@@ -39,8 +44,12 @@ def _read_secret(path: str) -> str:
     from mq9.text_files import read_text, utf8  # noqa: PLC0415  # --help does not need it
 
     if path.startswith("whsec_"):
-        raise click.UsageError("--secret-file needs the name of a file, or - for standard input, and not the secret")
-    secret = (utf8(sys.stdin.buffer.read()).decode(errors="replace") if path == "-" else read_text(path)).strip()
+        raise click.UsageError(
+            "--secret-file needs the name of a file, or - for standard input, and not the secret"
+        )
+    secret = (
+        utf8(sys.stdin.buffer.read()).decode(errors="replace") if path == "-" else read_text(path)
+    ).strip()
     if not secret:
         raise click.UsageError("--secret-file is empty")
     return secret
@@ -52,7 +61,9 @@ async def ls(session: Session) -> None:
     async with session.client() as client:
         webhooks = await mailboxes_having(client, "webhook")
     if session.json:
-        output.json_line({"webhooks": [{"mail_address": address, **each} for address, each in webhooks.items()]})
+        output.json_line(
+            {"webhooks": [{"mail_address": address, **each} for address, each in webhooks.items()]}
+        )
         return
     rows = [
         (address, each["url"], each["calls"], each["failures"], output.Problem(each["problem"]))
@@ -69,17 +80,24 @@ async def show(
 ) -> None:
     """Print a mailbox's webhook and the outcome of its last call."""
     async with session.open(address) as client:
-        webhook: dict[str, Any] = (await client.command("WEBHOOK.GET", address, fields={}))["webhook"]
+        webhook: dict[str, Any] = (await client.command("WEBHOOK.GET", address, fields={}))[
+            "webhook"
+        ]
     if not show_secret:
         del webhook["secret"]
     if session.json:
         output.json_line(webhook)
         return
-    output.fields({
-        "url": webhook["url"], "secret": webhook.get("secret", "(--show-secret prints it)"), "calls": webhook["calls"],
-        "failures": webhook["failures"], "last call": output.time_text(webhook["last_ms"] / 1000),
-        "problem": webhook["problem"] or "-",
-    })
+    output.fields(
+        {
+            "url": webhook["url"],
+            "secret": webhook.get("secret", "(--show-secret prints it)"),
+            "calls": webhook["calls"],
+            "failures": webhook["failures"],
+            "last call": output.time_text(webhook["last_ms"] / 1000),
+            "problem": webhook["problem"] or "-",
+        }
+    )
 
 
 @command(app, "rm")

@@ -17,7 +17,15 @@ from click.core import ParameterSource
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.mailbox import AttemptTimeout, HoldKey, KeyLimit, RateLimit, Retention, RetryDelay, TaskKeep
+from mq9.cli.mailbox import (
+    AttemptTimeout,
+    HoldKey,
+    KeyLimit,
+    RateLimit,
+    Retention,
+    RetryDelay,
+    TaskKeep,
+)
 from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
@@ -31,11 +39,18 @@ app = click.Group()
 def work(
     session: Session,
     function: Annotated[
-        str, argument("MODULE:FUNCTION or FILE.py:FUNCTION. It gets the input of a task, and returns the result.")
+        str,
+        argument(
+            "MODULE:FUNCTION or FILE.py:FUNCTION. It gets the input of a task, and returns the result."
+        ),
     ],
     name: Annotated[str | None, option(help="Agent name; default: the function's name.")] = None,
-    description: Annotated[str | None, option("--description", "-d", help="For discovery; default: the docstring.")] = None,
-    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: derived from its name.")] = None,
+    description: Annotated[
+        str | None, option("--description", "-d", help="For discovery; default: the docstring.")
+    ] = None,
+    mailbox: Annotated[
+        str | None, option(metavar="ADDRESS", help="Default: derived from its name.")
+    ] = None,
     concurrency: Annotated[
         int,
         option(
@@ -45,9 +60,13 @@ def work(
             help="Number of concurrent tasks.",
         ),
     ] = 1,
-    reload: Annotated[bool, option(help="When its files change, finish the running tasks and reload the code.")] = False,
+    reload: Annotated[
+        bool, option(help="When its files change, finish the running tasks and reload the code.")
+    ] = False,
     until_empty: Annotated[bool, option(help="Exit when the mailbox is empty.")] = False,
-    max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum attempts per task.")] = None,
+    max_deliver: Annotated[
+        int | None, option(type=click.IntRange(1), help="Maximum attempts per task.")
+    ] = None,
     retry_delay: RetryDelay = (),
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
@@ -55,8 +74,12 @@ def work(
     rate_limit: RateLimit = None,
     retention: Retention = None,
     task_keep: TaskKeep = None,
-    worker_version: Annotated[str | None, option(help="The version of this code; default: $MQ9_WORKER_VERSION.")] = None,
-    strict: Annotated[bool, option(help="Pause a task at any difference between its replay and its journal.")] = False,
+    worker_version: Annotated[
+        str | None, option(help="The version of this code; default: $MQ9_WORKER_VERSION.")
+    ] = None,
+    strict: Annotated[
+        bool, option(help="Pause a task at any difference between its replay and its journal.")
+    ] = False,
 ) -> None:
     """Run a Python function as an agent. After Ctrl-C or SIGTERM, running tasks have 20 seconds to finish."""
     import asyncio  # noqa: PLC0415  # --help needs neither
@@ -69,14 +92,33 @@ def work(
 
     async def run(loaded: Callable[..., Any]) -> bool:
         text = (inspect.getdoc(loaded) or "") if description is None else description
-        async with session.client() as client, client.agent(
-            name or source.short_name, text, mailbox=mailbox, max_deliver=max_deliver, retry_delay_s=list(retry_delay) or None,
-            attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
-            retention=retention, task_keep_s=task_keep, hold_key=hold_key,
-        ) as me:
-            worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty, version=worker_version, strict=strict)
+        async with (
+            session.client() as client,
+            client.agent(
+                name or source.short_name,
+                text,
+                mailbox=mailbox,
+                max_deliver=max_deliver,
+                retry_delay_s=list(retry_delay) or None,
+                attempt_timeout_s=attempt_timeout,
+                key_limit=key_limit,
+                rate_limit=rate_limit,
+                retention=retention,
+                task_keep_s=task_keep,
+                hold_key=hold_key,
+            ) as me,
+        ):
+            worker = me.work(
+                loaded,
+                concurrency=concurrency,
+                until_empty=until_empty,
+                version=worker_version,
+                strict=strict,
+            )
             ready = f"agent {me.name} ready at {me.address}"
-            output.result({"agent": me.name, "mail_address": me.address}, ready, as_json=session.json)
+            output.result(
+                {"agent": me.name, "mail_address": me.address}, ready, as_json=session.json
+            )
             sys.stdout.flush()
             return await _work_until_change(worker, source if reload else None)
 
@@ -103,7 +145,9 @@ async def _work_until_change(worker: Consumer, source: FunctionSource | None) ->
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     async def watch(source: FunctionSource) -> None:
-        output.note(f"{await source.wait_for_change()} has changed; it is loaded when the running tasks have finished")
+        output.note(
+            f"{await source.wait_for_change()} has changed; it is loaded when the running tasks have finished"
+        )
         worker.stop_fetching()
 
     # `asyncio.run` cancels it at the end

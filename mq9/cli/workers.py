@@ -108,7 +108,8 @@ def _convert(root: Path, port: int) -> None:
     folder = root / cluster_files.FIRST_BROKER
     if (folder / DATA_FILE).exists():
         raise error(
-            "INVALID_REQUEST", reason=f"{root} has the data of a single broker ({DATA_FILE}) and that of workers: move one away"
+            "INVALID_REQUEST",
+            reason=f"{root} has the data of a single broker ({DATA_FILE}) and that of workers: move one away",
         )
     store = LmdbStore(root)
     try:
@@ -130,7 +131,9 @@ class _Workers:
         self._root = root
         self._document = document
         is_new = not (root / cluster_files.FILE).exists()
-        self._files = self._prepare(settings.workers if is_new else len(cluster_files.load(root).brokers), settings.port)
+        self._files = self._prepare(
+            settings.workers if is_new else len(cluster_files.load(root).brokers), settings.port
+        )
         cluster_files.replace_ports_in_use(self._files, with_clients=False)
         first = self._files.brokers[cluster_files.FIRST_BROKER]
         first.update(monitor=settings.monitor_port, metrics=settings.metrics_port)
@@ -138,7 +141,9 @@ class _Workers:
         self._client = local_cluster.meta_client(self._files)
 
     def _prepare(self, workers: int, port: int) -> cluster_files.ClusterFiles:
-        return cluster_files.prepare(self._root, brokers=workers, metas=1, port=port, is_shared=True)
+        return cluster_files.prepare(
+            self._root, brokers=workers, metas=1, port=port, is_shared=True
+        )
 
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT."""
@@ -146,7 +151,11 @@ class _Workers:
         flags[cluster_files.FIRST_BROKER] += ["--monitor-host", self._settings.monitor_host]
         async with self._client:
             await local_cluster.run(
-                self._files, _META_FLAGS, on_meta_ready=self._load_access, on_ready=self._on_ready, restart=True,
+                self._files,
+                _META_FLAGS,
+                on_meta_ready=self._load_access,
+                on_ready=self._on_ready,
+                restart=True,
                 broker_flags=flags,
             )
 
@@ -177,14 +186,26 @@ class _Workers:
             if broker.drain and broker.id in wanted:
                 await change_cluster(self._client, drain={"node": broker.id, "cancel": True})
         if not brokers.keys() >= set(wanted):
-            plans = local_cluster.broker_plans(self._prepare(len(wanted), self._port), self._settings.host)
-            new = [local_cluster.SupervisedProcess(plan, restart=True) for plan in plans if plan.name not in brokers]
+            plans = local_cluster.broker_plans(
+                self._prepare(len(wanted), self._port), self._settings.host
+            )
+            new = [
+                local_cluster.SupervisedProcess(plan, restart=True)
+                for plan in plans
+                if plan.name not in brokers
+            ]
             brokers.update({process.name: process for process in new})
             await local_cluster.start(new)
         url = f"nats://{host_port(self._settings.host, self._port)}"
-        ports = {name: port for name, port in asdict(self._settings).items() if name.endswith("_port") and port > 0}
+        ports = {
+            name: port
+            for name, port in asdict(self._settings).items()
+            if name.endswith("_port") and port > 0
+        }
         others = other_addresses(self._settings, ports)
-        output.line(f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}{others}")
+        output.line(
+            f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}{others}"
+        )
         sys.stdout.flush()
         await self._remove([name for name in reversed(brokers) if name not in wanted], brokers)
 

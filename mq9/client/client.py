@@ -64,9 +64,15 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
     """
 
     def __init__(
-        self, servers: str | Iterable[str] | None = None, *, timeout_s: float = TIMEOUT_S, **options: Unpack[ConnectOptions]
+        self,
+        servers: str | Iterable[str] | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        **options: Unpack[ConnectOptions],
     ) -> None:
-        urls = server_list((os.environ.get("MQ9_URL") or DEFAULT_URL) if servers is None else servers)
+        urls = server_list(
+            (os.environ.get("MQ9_URL") or DEFAULT_URL) if servers is None else servers
+        )
         super().__init__(urls, timeout_s, with_environment(urls, options, os.environ))
         self._reading: Reading | None = None  # from the first mailbox that the program reads
         self._closing = Closing(self._finish_work, self._close_now)
@@ -84,7 +90,9 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         await (self.drain() if kind is None else self.close())
 
     def __enter__(self) -> NoReturn:
-        raise TypeError("use `async with mq9.connect()`, or `with mq9.connect_sync()` in a program without `async`")
+        raise TypeError(
+            "use `async with mq9.connect()`, or `with mq9.connect_sync()` in a program without `async`"
+        )
 
     def __exit__(self, *_: object) -> None:
         """Python looks for this method before it calls `__enter__`."""
@@ -110,7 +118,12 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
     # --- Reading mailboxes ------------------------------------------------------------------------------------
 
     async def receive(
-        self, mail_address: str, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False
+        self,
+        mail_address: str,
+        *,
+        group_name: str = GROUP_DEFAULT,
+        timeout_s: float | None = None,
+        sealed_only: bool = False,
     ) -> Message:
         """The next message of a mailbox. Waits until one arrives; after `timeout_s`, raises RequestTimeout.
 
@@ -122,7 +135,9 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
             self.sealer.require_keys()
         reading, key = self.reading(), (mail_address, group_name)
         receive_loops.install()
-        receiving = reading.inboxes.receive(key, timeout_s, Receiver.current(), sealed_only=sealed_only)
+        receiving = reading.inboxes.receive(
+            key, timeout_s, Receiver.current(), sealed_only=sealed_only
+        )
         return await run_on(reading.loop, receiving, partial(reading.inboxes.release, key))
 
     def reading(self) -> Reading:
@@ -134,7 +149,12 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         return self._reading
 
     async def submit(
-        self, mail_address: str, payload: Payload, *, timeout_s: float | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
     ) -> Task:
         """Send a message that opens a task: `task = await client.submit("translator", "bonjour"); await task.result()`
 
@@ -167,32 +187,61 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         fields = signal_fields(self, seal, signal, value) | {"id": signal_id or self.next_id()}
         # ASCII, as headers need it
         text = json.dumps(json.loads(msgspec.json.encode(fields)), separators=(",", ":"))
-        return await self._submit(mail_address, payload, options, {"mq9-task": "new", "mq9-signal": text}, timeout_s)
+        return await self._submit(
+            mail_address, payload, options, {"mq9-task": "new", "mq9-signal": text}, timeout_s
+        )
 
     async def _submit(
-        self, mail_address: str, payload: Payload, options: SendOptions, headers: dict[str, str], timeout_s: float | None
+        self,
+        mail_address: str,
+        payload: Payload,
+        options: SendOptions,
+        headers: dict[str, str],
+        timeout_s: float | None,
     ) -> Task:
         if is_file(payload):
-            payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
+            payload, options = await self.objects.task_message(
+                mail_address, payload, options, timeout_s
+            )
         try:
             fields = await self.post(mail_address, payload, options, headers, timeout_s)
         except FileInValue:  # nothing is sent; so usual values need no search for files
             fields = None
         if fields is None:
-            payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
+            payload, options = await self.objects.task_message(
+                mail_address, payload, options, timeout_s
+            )
             return await self._submit(mail_address, payload, options, headers, timeout_s)
         if "mq9-signal" in headers and "signal" not in fields:
-            raise error("UNKNOWN_COMMAND", subject="a SEND with mq9-signal; the task exists without it. Upgrade the broker")
+            raise error(
+                "UNKNOWN_COMMAND",
+                subject="a SEND with mq9-signal; the task exists without it. Upgrade the broker",
+            )
         if (name := options.get("seal_for")) is not None:
-            return submitted_task(self, self.channel.destination(mail_address), fields["task"], name, fields["sealed_id"])
-        return submitted_task(self, fields.get("mail_address") or self.channel.destination(mail_address), fields["task"])
+            return submitted_task(
+                self,
+                self.channel.destination(mail_address),
+                fields["task"],
+                name,
+                fields["sealed_id"],
+            )
+        return submitted_task(
+            self,
+            fields.get("mail_address") or self.channel.destination(mail_address),
+            fields["task"],
+        )
 
     def task(self, id: str) -> Task:  # noqa: A002  # the name of the attribute
         """The task with this `id`, for example one that another process has submitted."""
         return Task(self, id)
 
     async def submit_many(
-        self, mail_address: str, payloads: Iterable[Payload], *, timeout_s: float | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payloads: Iterable[Payload],
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
     ) -> TaskGroup:
         """Open one task for each payload: `group = await client.submit_many("translator", texts); await group.results()`
 
@@ -216,7 +265,9 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         """
         return self._consumer(mail_address, options, lambda: None)
 
-    def _consumer(self, address: str, options: ConsumeOptions, new_function: Callable[[], WorkerPlan | None]) -> Consumer:
+    def _consumer(
+        self, address: str, options: ConsumeOptions, new_function: Callable[[], WorkerPlan | None]
+    ) -> Consumer:
         if is_pattern(str(address)):
             return PatternConsumer(self, self.reading, address, options, new_function)
         return Consumer(self, self.reading, address, options, new_function())
@@ -239,13 +290,19 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         A function without `async` runs in a thread. `await` returns only when the work ends, for example with an error
         of the mailbox. To work in the background, use `async with client.work(address, function): ...`
         """
-        return self._consumer(mail_address, options, lambda: WorkerPlan(Function(function, concurrency)))
+        return self._consumer(
+            mail_address, options, lambda: WorkerPlan(Function(function, concurrency))
+        )
 
-    async def check_replay(self, mail_address: str, function: Callable[..., Any], *, strict: bool = False) -> list[ReplayReport]:
+    async def check_replay(
+        self, mail_address: str, function: Callable[..., Any], *, strict: bool = False
+    ) -> list[ReplayReport]:
         """Replay each open task with steps against `function`, before its release. This runs no step, and stores nothing."""
         return await check_replay(self, mail_address, function, strict=strict)
 
-    def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> AsyncIterator[Message]:
+    def watch(
+        self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]
+    ) -> AsyncIterator[Message]:
         """All messages of a mailbox in the order of their ids, and then new ones as they arrive.
 
         This belongs to no group: it acknowledges nothing, and each reader gets all messages. With `urgent_first`, the
@@ -255,8 +312,14 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         return watch(self, mail_address, start, urgent_first=urgent_first)
 
     def agent(
-        self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None, **limits: Unpack[MailboxSettings],
+        self,
+        name: str,
+        description: str = "",
+        *,
+        mailbox: str | None = None,
+        card: Mapping[str, Any] | None = None,
+        key: str | None = None,
+        **limits: Unpack[MailboxSettings],
     ) -> Agent:
         """Run an agent: `async with client.agent("Payment Agent", "Pays invoices") as me: ...`
 

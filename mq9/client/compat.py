@@ -63,12 +63,16 @@ class HandlerOptions(PublishedConsumeOptions, total=False):
 class Reader:
     """A consumer without a group: every reader gets all messages, and nothing is acknowledged."""
 
-    def __init__(self, client: Client, mail_address: str, handler: Handler, start: dict[str, Any]) -> None:
+    def __init__(
+        self, client: Client, mail_address: str, handler: Handler, start: dict[str, Any]
+    ) -> None:
         self.processed_count = 0
         self.is_running = True
         self._task = asyncio.create_task(self._run(client, mail_address, handler, start))
 
-    async def _run(self, client: Client, mail_address: str, handler: Handler, start: dict[str, Any]) -> None:
+    async def _run(
+        self, client: Client, mail_address: str, handler: Handler, start: dict[str, Any]
+    ) -> None:
         async for message in client.watch(mail_address, urgent_first=True, **start):
             try:
                 await handler(message)
@@ -86,7 +90,9 @@ class Reader:
 class HandlerConsumer:
     """A consumer that starts with `await` or `async with`, and calls a handler for each message in the background."""
 
-    def __init__(self, client: Client, mail_address: str, handler: Handler, options: HandlerOptions) -> None:
+    def __init__(
+        self, client: Client, mail_address: str, handler: Handler, options: HandlerOptions
+    ) -> None:
         check_options(options, HandlerOptions)
         self._client = client
         self._mail_address = mail_address
@@ -100,7 +106,9 @@ class HandlerConsumer:
     async def __aenter__(self) -> Consumer | Reader:
         # the consumer chooses better values for all others
         names = {"deliver", "from_time", "from_id", "force_deliver", "tags"}
-        start: Any = {"deliver": "latest"} | {name: value for name, value in self._options.items() if name in names}
+        start: Any = {"deliver": "latest"} | {
+            name: value for name, value in self._options.items() if name in names
+        }
         group_name, ack_wait_ms = self._options.get("group_name"), self._options.get("ack_wait_ms")
         if not group_name:
             self._running = Reader(self._client, self._mail_address, self._handle, start)
@@ -108,8 +116,12 @@ class HandlerConsumer:
         if ack_wait_ms is not None:
             start["ack_wait_s"] = ack_wait_ms / 1000
         consumer = self._client.work(
-            self._mail_address, self._handle, concurrency=self._options.get("concurrency", 1), group_name=group_name,
-            auto_ack=self._options.get("auto_ack", True), **start,
+            self._mail_address,
+            self._handle,
+            concurrency=self._options.get("concurrency", 1),
+            group_name=group_name,
+            auto_ack=self._options.get("auto_ack", True),
+            **start,
         )
         consumer.start()
         self._running = consumer
@@ -135,7 +147,12 @@ class Mq9Client:
     __class__ = property(lambda _: Client)  # for `isinstance`, because it inherited from `Client`
 
     def __init__(
-        self, server: str, *, request_timeout: float = 5.0, reconnect_attempts: int = 5, reconnect_delay: float = 2.0
+        self,
+        server: str,
+        *,
+        request_timeout: float = 5.0,
+        reconnect_attempts: int = 5,
+        reconnect_delay: float = 2.0,
     ) -> None:
         self._client = Client(
             server,
@@ -160,17 +177,28 @@ class Mq9Client:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self._client.__aexit__(kind)
 
-    async def mailbox_create(self, name: str | None = None, *, ttl: int = 0, **options: Unpack[MailboxOptions]) -> Mailbox:
+    async def mailbox_create(
+        self, name: str | None = None, *, ttl: int = 0, **options: Unpack[MailboxOptions]
+    ) -> Mailbox:
         options.setdefault("ttl_s", ttl)
         return await self._client.mailbox_create(name, **options)
 
-    async def send(self, mail_address: str, payload: Payload, **options: Unpack[PublishedSendOptions]) -> Receipt:
+    async def send(
+        self, mail_address: str, payload: Payload, **options: Unpack[PublishedSendOptions]
+    ) -> Receipt:
         check_options(options, PublishedSendOptions)
         delay_s, ttl_s = options.pop("delay", None), options.pop("ttl", None)
-        return await self._client.send(mail_address, payload, delay_s=delay_s, ttl_s=ttl_s, **options)  # type: ignore[misc]
+        return await self._client.send(
+            mail_address, payload, delay_s=delay_s, ttl_s=ttl_s, **options
+        )  # type: ignore[misc]
 
     async def fetch(
-        self, mail_address: str, *, group_name: str | None = None, num_msgs: int = 100, max_wait_ms: int = 500,
+        self,
+        mail_address: str,
+        *,
+        group_name: str | None = None,
+        num_msgs: int = 100,
+        max_wait_ms: int = 500,
         **start: Unpack[PublishedStart],
     ) -> list[Message]:
         check_options(start, PublishedStart)
@@ -184,16 +212,34 @@ class Mq9Client:
         )
 
     async def consume(
-        self, mail_address: str, handler: Handler, *, group_name: str | None = None, auto_ack: bool = True,
-        error_handler: ErrorHandler | None = None, **start: Unpack[PublishedConsumeOptions],
+        self,
+        mail_address: str,
+        handler: Handler,
+        *,
+        group_name: str | None = None,
+        auto_ack: bool = True,
+        error_handler: ErrorHandler | None = None,
+        **start: Unpack[PublishedConsumeOptions],
     ) -> Consumer | Reader:
         """Call `handler` for each message in the background, until `stop` of the result."""
         check_options(start, PublishedConsumeOptions)
-        options: Any = {"group_name": group_name, "auto_ack": auto_ack, "error_handler": error_handler, **start}
+        options: Any = {
+            "group_name": group_name,
+            "auto_ack": auto_ack,
+            "error_handler": error_handler,
+            **start,
+        }
         return await HandlerConsumer(self._client, mail_address, handler, options)
 
     async def agent_discover(
-        self, *, text: str | None = None, semantic: str | None = None, limit: int = 20, page: int = 1,
+        self,
+        *,
+        text: str | None = None,
+        semantic: str | None = None,
+        limit: int = 20,
+        page: int = 1,
         **filters: Unpack[DiscoverFilters],
     ) -> Agents:
-        return await self._client.agent_discover(semantic or text, keywords=not semantic, limit=limit, page=page, **filters)
+        return await self._client.agent_discover(
+            semantic or text, keywords=not semantic, limit=limit, page=page, **filters
+        )

@@ -81,7 +81,11 @@ class SyncClient:
     Use it in a `with` block or close it, because it owns a thread."""
 
     def __init__(
-        self, servers: str | Iterable[str] | None = None, *, timeout_s: float = TIMEOUT_S, **options: Unpack[ConnectOptions]
+        self,
+        servers: str | Iterable[str] | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        **options: Unpack[ConnectOptions],
     ) -> None:
         self._client = Client(servers, timeout_s=timeout_s, **options)
         self._client.objects.is_sync = True
@@ -138,7 +142,9 @@ class SyncClient:
         """Finish the running work, then close; see `Client.drain`."""
         # A function, the body of a loop, and a signal handler that interrupts them must not wait for themselves.
         if runs_caller(self._client) or self._consumers_of_caller():
-            threading.Thread(target=Context().run, args=(self.drain, timeout_s), name="mq9-drain").start()
+            threading.Thread(
+                target=Context().run, args=(self.drain, timeout_s), name="mq9-drain"
+            ).start()
         else:
             self._close(self._client.drain(timeout_s))
 
@@ -176,7 +182,11 @@ class SyncClient:
 
     def _consumers_of_caller(self) -> list[Consumer]:
         readers = self._readers.copy()
-        return [consumer for consumer, reader in readers.items() if consumer.is_running and reader is green.current()]
+        return [
+            consumer
+            for consumer, reader in readers.items()
+            if consumer.is_running and reader is green.current()
+        ]
 
     mailbox_create: Final = _sync(Client.mailbox_create)
     mailbox_list: Final = _sync(Client.mailbox_list)
@@ -212,11 +222,18 @@ class SyncClient:
     webhook_remove: Final = _sync(Client.webhook_remove)
 
     def receive(
-        self, mail_address: str, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False
+        self,
+        mail_address: str,
+        *,
+        group_name: str = GROUP_DEFAULT,
+        timeout_s: float | None = None,
+        sealed_only: bool = False,
     ) -> Message:
         """The next message of a mailbox; see `Client.receive`."""
         receive_loops.install()
-        receiving = self._client.receive(mail_address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only)
+        receiving = self._client.receive(
+            mail_address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only
+        )
         return _sync_message(self._run(receiving))
 
     def consume(self, mail_address: str, **options: Unpack[ConsumeOptions]) -> SyncConsumer:
@@ -246,7 +263,10 @@ class SyncClient:
                 await consumer
 
         if green.library():
-            with green.private_loop(), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            with (
+                green.private_loop(),
+                asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner,
+            ):
                 runner.run(work())
         elif running_loop() is None:
             asyncio.run(work())
@@ -254,13 +274,19 @@ class SyncClient:
             with ThreadPoolExecutor(1) as threads:
                 threads.submit(asyncio.run, work()).result()
 
-    def check_replay(self, mail_address: str, function: Callable[..., Any], *, strict: bool = False) -> list[ReplayReport]:
+    def check_replay(
+        self, mail_address: str, function: Callable[..., Any], *, strict: bool = False
+    ) -> list[ReplayReport]:
         """Replay the open tasks against `function`; see `Client.check_replay`."""
         return self.run(lambda client: client.check_replay(mail_address, function, strict=strict))
 
-    def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> Iterator[Message]:
+    def watch(
+        self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]
+    ) -> Iterator[Message]:
         """All messages of a mailbox in order, and then new ones as they arrive; see `Client.watch`."""
-        messages = self.iterate(self._client.watch(mail_address, urgent_first=urgent_first, **start))
+        messages = self.iterate(
+            self._client.watch(mail_address, urgent_first=urgent_first, **start)
+        )
         return (_sync_message(message) for message in messages)
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
@@ -268,10 +294,20 @@ class SyncClient:
         return iterate(self._run, items)
 
     def submit(
-        self, mail_address: str, payload: Payload, *, timeout_s: float | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
     ) -> SyncTask:
         """Send a message that opens a task; see `Client.submit`."""
-        return SyncTask(self, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
+        return SyncTask(
+            self,
+            self.run(
+                lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)
+            ),
+        )
 
     def signal_or_submit(
         self,
@@ -287,17 +323,33 @@ class SyncClient:
         """Signal the task with this `msg_id`, or submit it with the signal; see `Client.signal_or_submit`."""
         task = self.run(
             lambda client: client.signal_or_submit(
-                mail_address, payload, signal=signal, value=value, signal_id=signal_id, timeout_s=timeout_s, **options
+                mail_address,
+                payload,
+                signal=signal,
+                value=value,
+                signal_id=signal_id,
+                timeout_s=timeout_s,
+                **options,
             )
         )
         return SyncTask(self, task)
 
     def find_task(
-        self, mail_address: str, msg_id: str, *, seal_for: str | None = None, timeout_s: float | None = None
+        self,
+        mail_address: str,
+        msg_id: str,
+        *,
+        seal_for: str | None = None,
+        timeout_s: float | None = None,
     ) -> SyncTask:
         """The latest task with this `msg_id`; see `Client.find_task`."""
         return SyncTask(
-            self, self.run(lambda client: client.find_task(mail_address, msg_id, seal_for=seal_for, timeout_s=timeout_s))
+            self,
+            self.run(
+                lambda client: client.find_task(
+                    mail_address, msg_id, seal_for=seal_for, timeout_s=timeout_s
+                )
+            ),
         )
 
     def task(self, id: str) -> SyncTask:  # noqa: A002  # the name of the attribute
@@ -305,12 +357,19 @@ class SyncClient:
         return SyncTask(self, self._client.task(id))
 
     def submit_many(
-        self, mail_address: str, payloads: Iterable[Payload], *, timeout_s: float | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payloads: Iterable[Payload],
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
     ) -> SyncTaskGroup:
         """Open one task for each payload; see `Client.submit_many`."""
         # in this thread, because a generator may block, or call the client
         items = payload_list(payloads)
-        group = self.run(lambda client: client.submit_many(mail_address, items, timeout_s=timeout_s, **options))
+        group = self.run(
+            lambda client: client.submit_many(mail_address, items, timeout_s=timeout_s, **options)
+        )
         return SyncTaskGroup(self, group)
 
     def task_group(self, id: str) -> SyncTaskGroup:  # noqa: A002  # the name of the attribute
@@ -319,8 +378,14 @@ class SyncClient:
 
     @contextmanager
     def agent(
-        self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None, **limits: Unpack[MailboxSettings],
+        self,
+        name: str,
+        description: str = "",
+        *,
+        mailbox: str | None = None,
+        card: Mapping[str, Any] | None = None,
+        key: str | None = None,
+        **limits: Unpack[MailboxSettings],
     ) -> Iterator[SyncAgent]:
         """Run an agent: `with client.agent("translator", "Translates French") as me: ...`; see `Client.agent`."""
         agent = self._client.agent(name, description, mailbox=mailbox, card=card, key=key, **limits)
@@ -349,15 +414,29 @@ class SyncAgent:
         """Tell the registry the state of the agent; see `Agent.report`."""
         self._client.run(lambda _: self._agent.report(**fields))
 
-    def receive(self, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False) -> Message:
+    def receive(
+        self,
+        *,
+        group_name: str = GROUP_DEFAULT,
+        timeout_s: float | None = None,
+        sealed_only: bool = False,
+    ) -> Message:
         """The next message of the agent; see `Client.receive`."""
-        return self._client.receive(self.address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only)
+        return self._client.receive(
+            self.address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only
+        )
 
     def consume(self, **options: Unpack[ConsumeOptions]) -> SyncConsumer:
         """The messages of the agent; see `Client.consume`."""
         return self._client.consume(self.address, **options)
 
-    def work(self, function: Callable[..., Any], *, concurrency: int = ONE_AT_A_TIME, **options: Unpack[ConsumeOptions]) -> None:
+    def work(
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int = ONE_AT_A_TIME,
+        **options: Unpack[ConsumeOptions],
+    ) -> None:
         """Run `function` for each message of the agent; see `Client.work`."""
         self._client.work(self.address, function, concurrency=concurrency, **options)
 

@@ -15,7 +15,14 @@ import msgspec
 
 from mq9 import Mq9Error, RunningTask, Task
 from mq9.adapters import Hold, encode_json
-from mq9.protocol.labels import LABEL_CHARS_MAX, PART_CHARS_MAX, REASONING, TEXT, pieces, source_path
+from mq9.protocol.labels import (
+    LABEL_CHARS_MAX,
+    PART_CHARS_MAX,
+    REASONING,
+    TEXT,
+    pieces,
+    source_path,
+)
 
 __all__ = ["AgentOutput", "Hold"]
 
@@ -70,7 +77,9 @@ class AgentOutput:
 
     async def relay(self, child: Task, name: str) -> Any:
         """The result of a subtask, whose output appears as that of the agent `name` inside this one. Raises TaskFailed."""
-        return await self.task.relay(child, source=source_path(self.source, name), idle_s=RELAY_IDLE_S)
+        return await self.task.relay(
+            child, source=source_path(self.source, name), idle_s=RELAY_IDLE_S
+        )
 
     def _tool(self, part_type: str, call_id: str, name: str, **fields: Any) -> None:
         self._emit(part_type, call_id[:LABEL_CHARS_MAX], {"name": name[:LABEL_CHARS_MAX], **fields})

@@ -13,9 +13,15 @@ from mq9.protocol.consent import consent_in
 
 def answer_in(text: str, question: Question | None) -> Any:
     """The value that the text means for this question. If it does not fit, the broker says what it expects."""
-    if question is None or text in question.choices or not (question.choices or question.type not in ("", "string")):
+    if (
+        question is None
+        or text in question.choices
+        or not (question.choices or question.type not in ("", "string"))
+    ):
         return text
-    takes_boolean = question.type == "boolean" or any(isinstance(each, bool) for each in question.choices)
+    takes_boolean = question.type == "boolean" or any(
+        isinstance(each, bool) for each in question.choices
+    )
     if takes_boolean and (consent := consent_in(text)) is not None:
         return consent
     with suppress(ValueError, RecursionError):

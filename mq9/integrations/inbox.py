@@ -48,7 +48,12 @@ class Inbox:
     async def _fetch(self, wait_s: float) -> list[Message]:
         request = asyncio.ensure_future(
             self._client.fetch(
-                self.address, group_name=GROUP_DEFAULT, num_msgs=MESSAGES_MAX, max_wait_s=wait_s, hold=True, fence=True
+                self.address,
+                group_name=GROUP_DEFAULT,
+                num_msgs=MESSAGES_MAX,
+                max_wait_s=wait_s,
+                hold=True,
+                fence=True,
             )
         )
         try:
@@ -72,9 +77,13 @@ class Inbox:
         """The messages that the model must not get become dead letters."""
         for reason in (NO_SEALED, NO_CLEANUP):
             if msg_ids := [message.msg_id for message in messages if _refusal(message) == reason]:
-                log.error("the messages %s of %s become dead letters: %s", msg_ids, self.address, reason)
+                log.error(
+                    "the messages %s of %s become dead letters: %s", msg_ids, self.address, reason
+                )
                 fence = messages[0].fence
-                await self._client.ack(self.address, GROUP_DEFAULT, msg_ids, outcome="dead", reason=reason, fence=fence)
+                await self._client.ack(
+                    self.address, GROUP_DEFAULT, msg_ids, outcome="dead", reason=reason, fence=fence
+                )
         return [message for message in messages if not _refusal(message)]
 
     async def _return_unread(self, request: asyncio.Future[list[Message]]) -> None:
@@ -89,7 +98,9 @@ class Inbox:
         for message in messages:
             by_fence.setdefault(message.fence, []).append(message.msg_id)
         for fence, msg_ids in by_fence.items():
-            await self._client.ack(self.address, GROUP_DEFAULT, msg_ids, outcome="release", fence=fence)
+            await self._client.ack(
+                self.address, GROUP_DEFAULT, msg_ids, outcome="release", fence=fence
+            )
 
     def _on_lost(self, msg_id: int, reason: Mq9Error) -> None:
         log.info("message %d of %s needs no more work: %s", msg_id, self.address, reason)
@@ -125,7 +136,10 @@ def unread_messages(info: MailboxInfo | None) -> int:
     acknowledged."""
     if info is None:
         return 0
-    return next((group.lag - group.unacked for group in info.groups if group.name == GROUP_DEFAULT), info.messages)
+    return next(
+        (group.lag - group.unacked for group in info.groups if group.name == GROUP_DEFAULT),
+        info.messages,
+    )
 
 
 class UnreadCount:

@@ -20,7 +20,9 @@ from mq9.integrations.tools import AgentTools, Tool, ToolFailed
 
 
 @contextmanager
-def agent_tools(client: SyncClient, name: str, description: str = "", *, mailbox: str | None = None) -> Iterator[list[BaseTool]]:
+def agent_tools(
+    client: SyncClient, name: str, description: str = "", *, mailbox: str | None = None
+) -> Iterator[list[BaseTool]]:
     """Register an agent, and return its tools. It gets messages at `mailbox`, or at an address made from its name."""
 
     async def start(client: Client) -> AgentTools:
@@ -41,5 +43,9 @@ def _langchain_tool(client: SyncClient, tools: AgentTools, tool: Tool) -> BaseTo
             raise ToolException(str(failure)) from failure  # the model gets the text
 
     return StructuredTool(
-        name=tool.name, description=tool.description, args_schema=tool.parameters, func=call, handle_tool_error=True
+        name=tool.name,
+        description=tool.description,
+        args_schema=tool.parameters,
+        func=call,
+        handle_tool_error=True,
     )

@@ -34,7 +34,9 @@ INSTRUCTIONS: Final = (
 PROGRESS_S: Final = 10  # many hosts give up after 60 seconds without progress
 
 
-def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: float = PROGRESS_S) -> Server[Any]:
+def mcp_server(
+    tools: AgentTools, *, has_channel: bool = False, progress_s: float = PROGRESS_S
+) -> Server[Any]:
     """A server with these tools. The agent is registered while the server runs.
 
     `has_channel`: the host is a Claude Code that accepts this server as a channel. `progress_s`: the time between two reports of
@@ -42,7 +44,10 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
     """
     channels: list[asyncio.Task[None]] = []
     tasks = McpTasks(tools)
-    listed = [types.Tool(name=tool.name, description=tool.description, input_schema=tool.parameters) for tool in tools.tools]
+    listed = [
+        types.Tool(name=tool.name, description=tool.description, input_schema=tool.parameters)
+        for tool in tools.tools
+    ]
 
     @asynccontextmanager
     async def lifespan(_: Server[Any]) -> AsyncIterator[None]:
@@ -70,10 +75,16 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
             text, is_error = str(failure), True
         return types.CallToolResult(content=[types.TextContent(text=text)], is_error=is_error)
 
-    instructions = INSTRUCTIONS.format(address=tools.address) + (f" {EVENTS}" if has_channel else "")
+    instructions = INSTRUCTIONS.format(address=tools.address) + (
+        f" {EVENTS}" if has_channel else ""
+    )
     server = Server(
-        "mq9", version=__version__, instructions=instructions, lifespan=lifespan,
-        on_list_tools=list_tools, on_call_tool=call_tool,
+        "mq9",
+        version=__version__,
+        instructions=instructions,
+        lifespan=lifespan,
+        on_list_tools=list_tools,
+        on_call_tool=call_tool,
     )
     tasks.attach(server)
     return server
@@ -86,7 +97,9 @@ async def _progress(session: ServerSession, pause_s: float) -> AsyncIterator[Non
     async def report() -> None:
         for number in count(1):
             await asyncio.sleep(pause_s)
-            await session.report_progress(number * pause_s, message=f"waiting for {number * pause_s:.0f} s")
+            await session.report_progress(
+                number * pause_s, message=f"waiting for {number * pause_s:.0f} s"
+            )
 
     reporting = asyncio.create_task(report())
     try:
@@ -98,14 +111,18 @@ async def _progress(session: ServerSession, pause_s: float) -> AsyncIterator[Non
 async def serve_stdio(tools: AgentTools, *, has_channel: bool = False) -> None:
     """Serve the host that has started this process, until it closes standard input."""
     server = mcp_server(tools, has_channel=has_channel)
-    options = server.create_initialization_options(experimental_capabilities=CAPABILITY if has_channel else None)
+    options = server.create_initialization_options(
+        experimental_capabilities=CAPABILITY if has_channel else None
+    )
     async with stdio_server() as (read_stream, write_stream):
         if not has_channel:
             await server.run(read_stream, write_stream, options)
             return
         # Claude Code accepts no channel with the specification 2026-07-28. This loop offers only the older ones.
         async with write_stream, server.lifespan(server) as state:
-            await serve_loop(server, read_stream, write_stream, lifespan_state=state, init_options=options)
+            await serve_loop(
+                server, read_stream, write_stream, lifespan_state=state, init_options=options
+            )
 
 
 def listen(port: int) -> tuple[socket, str]:
@@ -113,7 +130,9 @@ def listen(port: int) -> tuple[socket, str]:
     try:
         listener = create_server((HOST, port))
     except OSError as failure:
-        raise error("UNAVAILABLE", reason=f"cannot use port {port}: {failure.strerror}") from failure
+        raise error(
+            "UNAVAILABLE", reason=f"cannot use port {port}: {failure.strerror}"
+        ) from failure
     return listener, f"http://{HOST}:{listener.getsockname()[1]}/mcp"
 
 

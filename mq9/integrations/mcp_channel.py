@@ -39,9 +39,12 @@ async def announce_messages(tools: AgentTools, session: ServerSession) -> None:
         try:
             async with aclosing(tools.arrivals()) as arrivals:
                 async for unread in arrivals:
-                    text = f"{unread} new message{'s' if unread != 1 else ''} on mq9: call read_inbox"
+                    text = (
+                        f"{unread} new message{'s' if unread != 1 else ''} on mq9: call read_inbox"
+                    )
                     event = _Event(
-                        method="notifications/claude/channel", params={"content": text, "meta": {"unread": str(unread)}}
+                        method="notifications/claude/channel",
+                        params={"content": text, "meta": {"unread": str(unread)}},
                     )
                     await session.send_notification(event)  # type: ignore[arg-type]  # no part of the specification
         except Mq9Error as failure:

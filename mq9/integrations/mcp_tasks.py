@@ -29,7 +29,13 @@ from mq9.client.tasks.task import Task, TaskStatus
 from mq9.client.tasks.task_records import Question
 from mq9.errors import NotFound, RequestError, TaskEnded
 from mq9.integrations.answers import answer_in
-from mq9.integrations.tools import QUESTION_CHARS_MAX, SUMMARY_CHARS_MAX, AgentTools, ToolFailed, shown
+from mq9.integrations.tools import (
+    QUESTION_CHARS_MAX,
+    SUMMARY_CHARS_MAX,
+    AgentTools,
+    ToolFailed,
+    shown,
+)
 from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.protocol.task_states import ASKING, ENDED
 
@@ -63,7 +69,9 @@ class McpTasks:
         server.add_request_handler("tasks/update", _UpdateParams, self._update)
         server.add_request_handler("tasks/cancel", _TaskParams, self._cancel)
 
-    async def create(self, context: Any, call: types.CallToolRequestParams) -> dict[str, Any] | None:
+    async def create(
+        self, context: Any, call: types.CallToolRequestParams
+    ) -> dict[str, Any] | None:
         """The result of a call that opens a task; None for each other call. Raises ToolFailed."""
         capabilities = context.session.client_capabilities
         is_declared = capabilities is not None and EXTENSION in (capabilities.extensions or ())
@@ -87,15 +95,22 @@ class McpTasks:
     async def _state(self, task: Task, status: TaskStatus, *, has_forms: bool) -> dict[str, Any]:
         questions = [] if status.has_ended else await _questions_of(task)
         if event := await _first_event(task, {*ENDED} if has_forms else {*ENDED, *ASKING}):
-            return await self._end(task, status, event) | _update_of(event["time_ms"], event.get("reason", ""))
+            return await self._end(task, status, event) | _update_of(
+                event["time_ms"], event.get("reason", "")
+            )
         update = _update_of(status.updated_ms, status.waiting or status.reason)
         if not questions:
             return update | {"status": "working"}
         if has_forms:
-            return update | {"status": "input_required", "inputRequests": {each.id: _elicitation(each) for each in questions}}
+            return update | {
+                "status": "input_required",
+                "inputRequests": {each.id: _elicitation(each) for each in questions},
+            }
         if len(self._ends) >= _REMEMBERED_MAX:
             del self._ends[next(iter(self._ends))]
-        return self._ends.setdefault(task.id, update | _completed(self._tools.asked(task, questions[0], status.state)))
+        return self._ends.setdefault(
+            task.id, update | _completed(self._tools.asked(task, questions[0], status.state))
+        )
 
     async def _end(self, task: Task, status: TaskStatus, event: dict[str, Any]) -> dict[str, Any]:
         state = event["state"]
@@ -104,7 +119,11 @@ class McpTasks:
         if state == "completed":
             return _completed(await self._tools.check_task(task.id))
         if state in ASKING:  # the model of the host answers with `ask_agent`
-            fields = {**(event.get("ask") or {}), "id": f".{event['generation']}", "value": event.get("event")}
+            fields = {
+                **(event.get("ask") or {}),
+                "id": f".{event['generation']}",
+                "value": event.get("event"),
+            }
             return _completed(self._tools.asked(task, msgspec.convert(fields, Question), state))
         details = {"routing": status.routing, "reason": event.get("reason")}
         texts = {name: shown(str(each)) for name, each in details.items() if each}
@@ -128,14 +147,19 @@ class McpTasks:
         """The task of a request. Errors in the block become errors of the protocol."""
         require_client_extension(context, EXTENSION)
         is_http = context.request is not None
-        if is_http and decode_header_value(context.request.headers.get(MCP_NAME_HEADER)) != params.task_id:
+        if (
+            is_http
+            and decode_header_value(context.request.headers.get(MCP_NAME_HEADER)) != params.task_id
+        ):
             raise MCPError(types.HEADER_MISMATCH, "the header Mcp-Name must be the id of the task")
         try:
             async with self._tools.connected() as client:
                 yield client.task(params.task_id)
         except ToolFailed as failure:
             is_wrong_request = isinstance(failure.__cause__, NotFound | RequestError)
-            raise MCPError(types.INVALID_PARAMS if is_wrong_request else types.INTERNAL_ERROR, str(failure)) from None
+            raise MCPError(
+                types.INVALID_PARAMS if is_wrong_request else types.INTERNAL_ERROR, str(failure)
+            ) from None
 
 
 async def _read(task: Task) -> tuple[TaskStatus, dict[str, Any]]:
@@ -144,8 +168,16 @@ async def _read(task: Task) -> tuple[TaskStatus, dict[str, Any]]:
     status = task.reader.status(reply)
     # an older broker does not say it
     expires_ms = reply.get("expires_ms") or status.updated_ms + TASK_KEEP_S_DEFAULT * 1000
-    times = {"createdAt": _iso_time(status.created_ms), "lastUpdatedAt": _iso_time(status.updated_ms)}
-    return status, {"taskId": status.id, **times, "ttlMs": expires_ms - status.created_ms, "pollIntervalMs": POLL_MS}
+    times = {
+        "createdAt": _iso_time(status.created_ms),
+        "lastUpdatedAt": _iso_time(status.updated_ms),
+    }
+    return status, {
+        "taskId": status.id,
+        **times,
+        "ttlMs": expires_ms - status.created_ms,
+        "pollIntervalMs": POLL_MS,
+    }
 
 
 async def _first_event(task: Task, states: set[str]) -> dict[str, Any] | None:
@@ -160,16 +192,25 @@ async def _first_event(task: Task, states: set[str]) -> dict[str, Any] | None:
 
 
 def _update_of(time_ms: int, text: str) -> dict[str, Any]:
-    return {"lastUpdatedAt": _iso_time(time_ms)} | ({"statusMessage": shown(text, SUMMARY_CHARS_MAX)} if text else {})
+    return {"lastUpdatedAt": _iso_time(time_ms)} | (
+        {"statusMessage": shown(text, SUMMARY_CHARS_MAX)} if text else {}
+    )
 
 
 def _completed(result: dict[str, Any], *, is_error: bool = False) -> dict[str, Any]:
     content = [{"type": "text", "text": json.dumps(result, ensure_ascii=False)}]
-    return {"status": "completed", "result": {"resultType": "complete", "content": content, "isError": is_error}}
+    return {
+        "status": "completed",
+        "result": {"resultType": "complete", "content": content, "isError": is_error},
+    }
 
 
 def _iso_time(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return (
+        datetime.fromtimestamp(time_ms / 1000, UTC)
+        .isoformat(timespec="milliseconds")
+        .replace("+00:00", "Z")
+    )
 
 
 async def _questions_of(task: Task) -> list[Question]:
@@ -184,7 +225,10 @@ def _elicitation(question: Question) -> dict[str, Any]:
         field = {"type": "string", "description": f"JSON of the type {question.type}"}
     message = f"{question.agent or 'The agent'} asks: {shown(question.value, QUESTION_CHARS_MAX)}"
     schema = {"type": "object", "properties": {_FIELD: field}, "required": [_FIELD]}
-    return {"method": "elicitation/create", "params": {"mode": "form", "message": message, "requestedSchema": schema}}
+    return {
+        "method": "elicitation/create",
+        "params": {"mode": "form", "message": message, "requestedSchema": schema},
+    }
 
 
 async def _answer(task: Task, question: Question, response: Any) -> None:
@@ -192,10 +236,15 @@ async def _answer(task: Task, question: Question, response: Any) -> None:
     try:
         form = types.ElicitResult.model_validate(response)
     except ValueError:
-        raise MCPError(types.INVALID_PARAMS, f"the response for {question.id} is not the result of an elicitation") from None
+        raise MCPError(
+            types.INVALID_PARAMS,
+            f"the response for {question.id} is not the result of an elicitation",
+        ) from None
     if form.action == "accept":
         if _FIELD not in (form.content or {}):
-            raise MCPError(types.INVALID_PARAMS, f"the response for {question.id} needs the field `{_FIELD}`")
+            raise MCPError(
+                types.INVALID_PARAMS, f"the response for {question.id} needs the field `{_FIELD}`"
+            )
         await task.answer(_value_of((form.content or {})[_FIELD], question), question=question)
     elif question.type == "boolean":
         await task.answer(False, question=question)

@@ -107,7 +107,9 @@ def _tool(function: Callable[..., Coroutine[Any, Any, dict[str, Any]]]) -> Tool:
     """The tool that calls `function`: its signature and its docstring are for the model."""
     parameters = inspect.signature(function, eval_str=True).parameters.values()
     fields = [
-        (each.name, each.annotation) if each.default is each.empty else (each.name, each.annotation, each.default)
+        (each.name, each.annotation)
+        if each.default is each.empty
+        else (each.name, each.annotation, each.default)
         for each in parameters
     ]
     name = function.__name__
@@ -115,14 +117,19 @@ def _tool(function: Callable[..., Coroutine[Any, Any, dict[str, Any]]]) -> Tool:
     _, schemas = msgspec.json.schema_components([arguments])
     schema = {key: value for key, value in schemas[name].items() if key != "title"}
     if "route" in schema["properties"]:  # several hosts do not follow references
-        schema["properties"]["route"] = {"type": "object", "properties": schemas[Route.__name__]["properties"]}
+        schema["properties"]["route"] = {
+            "type": "object",
+            "properties": schemas[Route.__name__]["properties"],
+        }
     return Tool(name, inspect.getdoc(function) or "", schema, arguments, function)
 
 
 class AgentTools:
     """The tools of one agent. The agent is registered during the `async with` block, and has a mailbox."""
 
-    def __init__(self, client: Client, name: str, description: str = "", *, mailbox: str | None = None) -> None:
+    def __init__(
+        self, client: Client, name: str, description: str = "", *, mailbox: str | None = None
+    ) -> None:
         self._client = client
         self._agent = client.agent(name, description, mailbox=mailbox)
         self._inbox = Inbox(client, self._agent.address)
@@ -131,7 +138,13 @@ class AgentTools:
         # by the id of a task: the question that the model has got last
         self._shown: dict[str, Question] = {}
         functions = (
-            self.find_agents, self.send_message, self.read_inbox, self.ask_agent, self.check_task, self.finish, self.cancel_task
+            self.find_agents,
+            self.send_message,
+            self.read_inbox,
+            self.ask_agent,
+            self.check_task,
+            self.finish,
+            self.cancel_task,
         )
         self.tools: Final = tuple(_tool(function) for function in functions)
 
@@ -191,9 +204,13 @@ class AgentTools:
         if tool is None:
             raise ToolFailed(self.unknown_tool(name))
         try:
-            return tool, msgspec.structs.asdict(msgspec.convert(dict(arguments), tool.arguments, strict=False))
+            return tool, msgspec.structs.asdict(
+                msgspec.convert(dict(arguments), tool.arguments, strict=False)
+            )
         except msgspec.ValidationError as failure:
-            raise ToolFailed(f"{failure}; the parameters of {name} are {', '.join(tool.parameters['properties'])}") from None
+            raise ToolFailed(
+                f"{failure}; the parameters of {name} are {', '.join(tool.parameters['properties'])}"
+            ) from None
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[Client]:
@@ -203,7 +220,9 @@ class AgentTools:
             yield self._client
         except Mq9Error as failure:
             hint = HINTS.get(failure.code)
-            raise ToolFailed(shown(f"{failure.text}; {hint}" if hint else failure.text)) from failure
+            raise ToolFailed(
+                shown(f"{failure.text}; {hint}" if hint else failure.text)
+            ) from failure
 
     async def arrivals(self, remind_s: Sequence[float] = REMIND_S) -> AsyncGenerator[int, None]:
         """How many messages the model has not read: now, and each time when more have arrived.
@@ -250,7 +269,9 @@ class AgentTools:
             {
                 "address": shown(agent["mailbox"], SUMMARY_CHARS_MAX),
                 "name": shown(agent.get("name", ""), SUMMARY_CHARS_MAX),
-                "description": shown(agent.get("description") or agent.get("payload") or "", SUMMARY_CHARS_MAX),
+                "description": shown(
+                    agent.get("description") or agent.get("payload") or "", SUMMARY_CHARS_MAX
+                ),
                 "status": shown(agent.get("status", ""), SUMMARY_CHARS_MAX),
             }
             for agent in agents
@@ -264,9 +285,13 @@ class AgentTools:
         Example: {"to": "reviewer", "text": "The tests pass again."}
         """
         priority = Priority.URGENT if urgent else Priority.NORMAL
-        receipt = await self._client.send(await self._target(to), text, priority=priority, headers={SENDER: self.address})
+        receipt = await self._client.send(
+            await self._target(to), text, priority=priority, headers={SENDER: self.address}
+        )
         return (
-            {"quarantined": "the agent gets the message only after a review"} if receipt.quarantined else {"sent": int(receipt)}
+            {"quarantined": "the agent gets the message only after a review"}
+            if receipt.quarantined
+            else {"sent": int(receipt)}
         )
 
     async def read_inbox(self, wait_s: Wait = 0, done: list[int] = []) -> dict[str, Any]:  # noqa: B006  # nobody changes it
@@ -279,7 +304,9 @@ class AgentTools:
             message = self._unfinished(msg_id)
             if message.task:
                 raise ToolFailed(f"the sender of message {msg_id} waits for a result: use finish")
-            await self._client.ack(self._agent.address, GROUP_DEFAULT, [msg_id], fence=message.fence, outcome="done")
+            await self._client.ack(
+                self._agent.address, GROUP_DEFAULT, [msg_id], fence=message.fence, outcome="done"
+            )
             self._inbox.forget(msg_id)
         unfinished = [
             {"id": message.msg_id, "text": shown(_text(message), EARLIER_CHARS_MAX)}
@@ -288,7 +315,9 @@ class AgentTools:
         messages = [await self._describe(message) for message in await self._inbox.read(wait_s)]
         return {"messages": messages, **({"unfinished": unfinished} if unfinished else {})}
 
-    async def ask_agent(self, to: str, text: str, wait_s: Wait = 30, route: Route | None = None) -> dict[str, Any]:
+    async def ask_agent(
+        self, to: str, text: str, wait_s: Wait = 30, route: Route | None = None
+    ) -> dict[str, Any]:
         """Give a task to an agent, and wait for the result. If it takes longer, use check_task later.
 
         `to` is the address of the agent, or describes in several words what it must be able to do. If the agent asks a question,
@@ -297,21 +326,32 @@ class AgentTools:
         """
         if route is not None and route.dry_run:
             routing = await self._client.agent_route(_capability(to, route))
-            return {"routing": shown(str(routing)), "candidates": [shown(str(each)) for each in routing.candidates]}
+            return {
+                "routing": shown(str(routing)),
+                "candidates": [shown(str(each)) for each in routing.candidates],
+            }
         if not _is_task(to):
             return await self._follow(await self._submit(to, text, route), wait_s)
         task = self._client.task(to)
         # other subtasks may have asked meanwhile
         question = self._shown.get(task.id) or await _open_question(task)
         if not await task.answer(answer_in(text, question), question=question):
-            raise ToolFailed("the task does not wait for an answer to this question; check_task returns its state")
+            raise ToolFailed(
+                "the task does not wait for an answer to this question; check_task returns its state"
+            )
         return await self._follow(task, wait_s, answered=question.id if question else "")
 
     async def check_task(self, task: str, wait_s: Wait = 0) -> dict[str, Any]:
         """The state of a task that ask_agent returned: its result, question or progress. `wait_s` waits for the result."""
         return await self._follow(self._client.task(task), wait_s)
 
-    async def finish(self, id: int, result: str = "", question: str = "", failure: str = "") -> dict[str, Any]:  # noqa: A002
+    async def finish(
+        self,
+        id: int,  # noqa: A002
+        result: str = "",
+        question: str = "",
+        failure: str = "",
+    ) -> dict[str, Any]:
         """Reply to a message of your inbox, with exactly one of: its result, a question, or why you failed.
 
         The answer to a question arrives in your inbox. Example: {"id": 7, "result": "Two bugs: ..."}
@@ -323,14 +363,30 @@ class AgentTools:
         if message.task:
             reason = short_reason(failure)
             state = "completed" if result else "input-required" if question else "failed"
-            fields = {"state": state, "result": result or None, "event": question or None, "reason": reason or None}
+            fields = {
+                "state": state,
+                "result": result or None,
+                "event": question or None,
+                "reason": reason or None,
+            }
             _, _, task = message.task.rpartition("/")
             await self._client.command(
-                "TASK.UPDATE", self._agent.address, task, fields={**fields, "fence": message.fence}, msg_id=self._client.next_id()
+                "TASK.UPDATE",
+                self._agent.address,
+                task,
+                fields={**fields, "fence": message.fence},
+                msg_id=self._client.next_id(),
             )
         elif sender := message.headers.get(SENDER):
             reply = send_item(sender, texts[0], {"headers": {SENDER: self.address}})
-            await self._client.ack(self._agent.address, GROUP_DEFAULT, id, fence=message.fence, outcome="done", sends=[reply])
+            await self._client.ack(
+                self._agent.address,
+                GROUP_DEFAULT,
+                id,
+                fence=message.fence,
+                outcome="done",
+                sends=[reply],
+            )
         else:
             raise ToolFailed(f"message {id} has no address for replies; use read_inbox with `done`")
         self._inbox.forget(id)
@@ -344,7 +400,9 @@ class AgentTools:
     # ----------------------------------------------------------------------------------------------------------
 
     async def _submit(self, to: str, text: str, route: Route | None) -> Task:
-        return await self._client.submit(await self._target(to, route), text, headers={SENDER: self.address})
+        return await self._client.submit(
+            await self._target(to, route), text, headers={SENDER: self.address}
+        )
 
     async def _target(self, to: str, route: Route | None = None) -> str:
         """An address or a name; or, if any other text has several words, what the agent must be able to do."""
@@ -361,7 +419,10 @@ class AgentTools:
         event = await _wait(task, wait_s, answered)
         state = {"task": task.id, "state": event.state}
         self._shown.pop(task.id, None)
-        if event.state not in ENDED and (question := await _open_question(task, answered)) is not None:
+        if (
+            event.state not in ENDED
+            and (question := await _open_question(task, answered)) is not None
+        ):
             self._shown[task.id] = question
             state |= _asked(question, event.state)
         else:
@@ -373,12 +434,17 @@ class AgentTools:
     def _unfinished(self, msg_id: int) -> Message:
         if msg_id not in self._inbox.unfinished:
             ids = ", ".join(map(str, self._inbox.unfinished)) or "none"
-            raise ToolFailed(f"you have no unfinished message {msg_id}, or its sender has canceled it; unfinished: {ids}")
+            raise ToolFailed(
+                f"you have no unfinished message {msg_id}, or its sender has canceled it; unfinished: {ids}"
+            )
         return self._inbox.unfinished[msg_id]
 
     async def _describe(self, message: Message) -> dict[str, Any]:
         """A message for the model. Another session may have worked on its task, so it contains what happened earlier."""
-        description: dict[str, Any] = {"id": message.msg_id, "from": shown(message.headers.get(SENDER, ""), SUMMARY_CHARS_MAX)}
+        description: dict[str, Any] = {
+            "id": message.msg_id,
+            "from": shown(message.headers.get(SENDER, ""), SUMMARY_CHARS_MAX),
+        }
         if message.task:
             description["waits_for"] = "result"
         if message.attempt > 1:
@@ -393,7 +459,9 @@ class AgentTools:
             last = (await task.status()).generation
             async for event in task.events():
                 if event.value is not None:
-                    history.append({"state": event.state, "text": shown(event.value, EARLIER_CHARS_MAX)})
+                    history.append(
+                        {"state": event.state, "text": shown(event.value, EARLIER_CHARS_MAX)}
+                    )
                 if event.generation >= last:
                     break
         return history[-EARLIER_MAX:]
@@ -406,7 +474,12 @@ def _is_task(to: str) -> bool:
 
 def _capability(text: str, route: Route) -> Capability:
     min_confidence = None if route.min_confidence is msgspec.UNSET else route.min_confidence
-    return Capability(text, tags=route.tags, min_confidence=min_confidence, wait_for_offline=route.wait_for_offline)
+    return Capability(
+        text,
+        tags=route.tags,
+        min_confidence=min_confidence,
+        wait_for_offline=route.wait_for_offline,
+    )
 
 
 async def _wait(task: Task, wait_s: float, answered: str) -> TaskEvent:
@@ -437,14 +510,28 @@ async def _end_at_question(task: Task, waiting: asyncio.Timeout, answered: str) 
 async def _open_question(task: Task, answered: str = "") -> Question | None:
     """The first one of the task and its subtasks."""
     with suppress(RequestError):  # an older broker, or another cluster
-        return next((node.question for node in await task.tree() if node.question and node.question.id != answered), None)
+        return next(
+            (
+                node.question
+                for node in await task.tree()
+                if node.question and node.question.id != answered
+            ),
+            None,
+        )
     return None
 
 
 def _asked(question: Question, state: str) -> dict[str, str]:
-    fields = {"state": state if state in ASKING else ASKING[0], "question": shown(question.value, QUESTION_CHARS_MAX)}
+    fields = {
+        "state": state if state in ASKING else ASKING[0],
+        "question": shown(question.value, QUESTION_CHARS_MAX),
+    }
     if question.choices or question.type not in ("", "string"):
-        fields["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
+        fields["answer"] = (
+            f"one of {shown(question.choices)}"
+            if question.choices
+            else f"JSON of the type {question.type}"
+        )
     return fields
 
 
@@ -453,13 +540,25 @@ async def _outcome(task: Task, event: TaskEvent) -> dict[str, str]:
     status = await task.status()
     fields = {"routing": shown(str(status.routing))} if status.routing else {}
     if event.state in ENDED:
-        result = "(a large result, which these tools cannot show)" if status.result_object else status.result
+        result = (
+            "(a large result, which these tools cannot show)"
+            if status.result_object
+            else status.result
+        )
         return fields if result is None else fields | {"result": shown(result)}
-    fields |= {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)} if status.waiting_code in _WAITS else {}
+    fields |= (
+        {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)}
+        if status.waiting_code in _WAITS
+        else {}
+    )
     if event.value is not None and event.state != "submitted":
         fields["question" if event.state in ASKING else "progress"] = shown(event.value)
     return fields
 
 
 def _text(message: Message) -> str:
-    return f"(a file of {message.size} bytes, which these tools cannot show)" if message.is_reference else message.text
+    return (
+        f"(a file of {message.size} bytes, which these tools cannot show)"
+        if message.is_reference
+        else message.text
+    )

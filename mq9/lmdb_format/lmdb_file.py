@@ -51,14 +51,19 @@ class Meta(NamedTuple):
 def _parse_meta(page: bytes, number: int) -> Meta:
     """Parse the meta page `number`. Raises DATA_DAMAGED."""
     if len(page) < _META_BYTES:
-        raise error("DATA_DAMAGED", reason=f"{DATA_FILE} is cut short: meta page {number} is missing")
+        raise error(
+            "DATA_DAMAGED", reason=f"{DATA_FILE} is cut short: meta page {number} is missing"
+        )
     flags = _PAGE_HEADER.unpack_from(page)[2]
     fields = _META.unpack_from(page, _PAGE_HEADER.size)
     magic, data_format = fields[0], fields[1]
     if magic != _MAGIC or not flags & _META_FLAG:
         raise error("DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} is not a meta page")
     if data_format != _DATA_FORMAT:
-        raise error("DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} has LMDB data format {data_format}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"meta page {number} of {DATA_FILE} has LMDB data format {data_format}",
+        )
     # Fields 4 to 11 are the tree of the free list, 12 to 19 the main tree. Each has: pad, flags, depth,
     # branch pages, leaf pages, overflow pages, entries, root.
     return Meta(fields[4], fields[11], fields[18], fields[19], fields[20], fields[21])
@@ -68,12 +73,20 @@ def _check_meta(meta: Meta, number: int) -> None:
     """Raise DATA_DAMAGED when a meta page contradicts itself."""
     size = meta.page_bytes
     if size < 512 or size > _PAGE_BYTES_MAX or size & (size - 1):
-        raise error("DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} names a page size of {size}")
+        raise error(
+            "DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} names a page size of {size}"
+        )
     if meta.txnid and meta.txnid & 1 != number:
-        raise error("DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} names transaction {meta.txnid}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"meta page {number} of {DATA_FILE} names transaction {meta.txnid}",
+        )
     for root in (meta.free_root, meta.main_root):
         if root != NO_ROOT and not META_PAGES <= root <= meta.last_page:
-            raise error("DATA_DAMAGED", reason=f"meta page {number} of {DATA_FILE} points to page {root} of {meta.last_page}")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"meta page {number} of {DATA_FILE} points to page {root} of {meta.last_page}",
+            )
 
 
 def read_meta_pages(fd: int) -> MetaPages:
@@ -115,10 +128,15 @@ def newest_meta(pages: MetaPages) -> Meta:
     _check_meta(first, 0)
     _check_meta(second, 1)
     if first.page_bytes != second.page_bytes:
-        raise error("DATA_DAMAGED", reason=f"the meta pages of {DATA_FILE} disagree on the page size")
+        raise error(
+            "DATA_DAMAGED", reason=f"the meta pages of {DATA_FILE} disagree on the page size"
+        )
     if abs(first.txnid - second.txnid) > 1:
         # The transactions write the two pages alternately, so their numbers always differ by one.
-        raise error("DATA_DAMAGED", reason=f"the meta pages of {DATA_FILE} name transactions {first.txnid} and {second.txnid}")
+        raise error(
+            "DATA_DAMAGED",
+            reason=f"the meta pages of {DATA_FILE} name transactions {first.txnid} and {second.txnid}",
+        )
     return max(first, second, key=lambda meta: meta.txnid)
 
 

@@ -86,14 +86,20 @@ class PageReader:
         for number, page, low, high in self._leaves(tree.root, bad):
             try:
                 starts = self._starts(page)
-                if not starts or self._node(page, starts[0])[2] < low or (high and self._node(page, starts[-1])[2] >= high):
+                if (
+                    not starts
+                    or self._node(page, starts[0])[2] < low
+                    or (high and self._node(page, starts[-1])[2] >= high)
+                ):
                     raise _Damage(_OUTSIDE_RANGE)
             except _Damage as damage:
                 bad(BadPage(number, str(damage), low, high))
                 continue
             yield len(starts)
 
-    def _leaves(self, root: int, bad: Callable[[BadPage], None]) -> Iterator[tuple[int, bytes, bytes, bytes | None]]:
+    def _leaves(
+        self, root: int, bad: Callable[[BadPage], None]
+    ) -> Iterator[tuple[int, bytes, bytes, bytes | None]]:
         """(number, content, low, high) of each leaf page, in key order."""
         if root == NO_ROOT:
             return
@@ -106,7 +112,9 @@ class PageReader:
                 flags = _HEADER.unpack_from(page)[2]
                 if flags == _BRANCH and depth < _DEPTH_MAX:
                     children = self._branch(page, low, high)
-                    todo.extend((child, depth + 1, first, stop) for child, first, stop in reversed(children))
+                    todo.extend(
+                        (child, depth + 1, first, stop) for child, first, stop in reversed(children)
+                    )
                     continue
                 if flags != _LEAF:
                     raise _Damage(f"type {flags:#x}")
@@ -115,7 +123,9 @@ class PageReader:
                 continue
             yield number, page, low, high
 
-    def _walk(self, root: int, bad: Callable[[BadPage], None], kind: int) -> Iterator[tuple[bytes, bytes]]:
+    def _walk(
+        self, root: int, bad: Callable[[BadPage], None], kind: int
+    ) -> Iterator[tuple[bytes, bytes]]:
         for number, page, low, high in self._leaves(root, bad):
             try:
                 rows = self._leaf(page, kind, low, high)
@@ -169,7 +179,9 @@ class PageReader:
     def _nodes(self, page: bytes) -> list[tuple[int, int, bytes, int]]:
         return [self._node(page, start) for start in self._starts(page)]
 
-    def _branch(self, page: bytes, low: bytes, high: bytes | None) -> list[tuple[int, bytes, bytes | None]]:
+    def _branch(
+        self, page: bytes, low: bytes, high: bytes | None
+    ) -> list[tuple[int, bytes, bytes | None]]:
         """(page, low, high) of each child page."""
         nodes = self._nodes(page)
         if len(nodes) < 2:
@@ -180,10 +192,13 @@ class PageReader:
             raise _Damage(_OUTSIDE_RANGE)
         stops = [*firsts[1:], high]
         return [
-            (number | flags << 32, first, stop) for (number, flags, _, _), first, stop in zip(nodes, firsts, stops, strict=True)
+            (number | flags << 32, first, stop)
+            for (number, flags, _, _), first, stop in zip(nodes, firsts, stops, strict=True)
         ]
 
-    def _leaf(self, page: bytes, kind: int, low: bytes, high: bytes | None) -> list[tuple[bytes, bytes | tuple[int, int]]]:
+    def _leaf(
+        self, page: bytes, kind: int, low: bytes, high: bytes | None
+    ) -> list[tuple[bytes, bytes | tuple[int, int]]]:
         """(key, value) of each row. A large value has pages of its own; it is given as (first page, size)."""
         rows: list[tuple[bytes, bytes | tuple[int, int]]] = []
         previous = b""
@@ -204,6 +219,9 @@ class PageReader:
         count = (_HEADER_BYTES + size - 1) // self._page_bytes + 1
         pages = self._read(number, count)
         # It can have more pages than it needs: LMDB reuses those of a larger value of the same transaction.
-        if _HEADER.unpack_from(pages)[2] != _OVERFLOW or _OVERFLOW_PAGES.unpack_from(pages)[0] < count:
+        if (
+            _HEADER.unpack_from(pages)[2] != _OVERFLOW
+            or _OVERFLOW_PAGES.unpack_from(pages)[0] < count
+        ):
             raise _Damage("not the pages of a large value")
         return pages[_HEADER_BYTES : _HEADER_BYTES + size]

@@ -57,7 +57,9 @@ class Access:
 class MetaClient:
     """A client for one process. Many tasks of one event loop can use it at the same time."""
 
-    def __init__(self, addresses: Sequence[str], access: Access | None = None, *, deadline_s: float = 10.0) -> None:
+    def __init__(
+        self, addresses: Sequence[str], access: Access | None = None, *, deadline_s: float = 10.0
+    ) -> None:
         """`addresses`: host:port of the APIs of some or all nodes; `deadline_s`: for a call with all its
         attempts."""
         self._addresses = list(addresses)
@@ -122,13 +124,17 @@ class MetaClient:
 
     async def offsets(self, slot: int) -> list[meta.Floor]:
         """All floors of a slot. The read is linearizable."""
-        replies = await self._call("GetOffsets", meta.GetOffsetsRequest(slot=slot), list[meta.GetOffsetsReply])
+        replies = await self._call(
+            "GetOffsets", meta.GetOffsetsRequest(slot=slot), list[meta.GetOffsetsReply]
+        )
         return [floor for reply in replies for floor in reply.floors]
 
     async def status(self, address: str, timeout_s: float = ATTEMPT_S) -> meta.StatusReply:
         """The status of one node. Raises UNAVAILABLE if it does not reply."""
         try:
-            return await self._attempt("Status", address, meta.StatusRequest(), meta.StatusReply, timeout_s)
+            return await self._attempt(
+                "Status", address, meta.StatusRequest(), meta.StatusReply, timeout_s
+            )
         except grpc.aio.AioRpcError as failure:
             raise _error(failure) from failure
 
@@ -141,12 +147,19 @@ class MetaClient:
         return self._leader
 
     async def watch(
-        self, from_rev: int = 0, cluster_id: bytes = b"", *, silence_s: float = 3.0, begins_full: bool = False
+        self,
+        from_rev: int = 0,
+        cluster_id: bytes = b"",
+        *,
+        silence_s: float = 3.0,
+        begins_full: bool = False,
     ) -> AsyncGenerator[meta.Delta, None]:
         """Yield changes without end. Continue with another node if one ends the stream or is silent for
         `silence_s`. With `begins_full`, each stream begins with the whole view, so that the caller can notice a restore."""
         while True:
-            request = meta.WatchRequest(from_rev=0 if begins_full else from_rev, cluster_id=cluster_id)
+            request = meta.WatchRequest(
+                from_rev=0 if begins_full else from_rev, cluster_id=cluster_id
+            )
             address = self._leader
             await self._close_if_failed(address)
             call = self._stub("Watch", address)(request, metadata=self._metadata())
@@ -193,14 +206,18 @@ class MetaClient:
             request.request.client, request.request.seq = f"{self._id}.{self._seq}", 1
         return await self._call(name, request, kind)
 
-    async def _call(self, name: str, request: Any, kind: type[T], deadline_s: float | None = None) -> T:
+    async def _call(
+        self, name: str, request: Any, kind: type[T], deadline_s: float | None = None
+    ) -> T:
         until_s = time.monotonic() + (deadline_s or self._deadline_s)
         # the last of the replies that say best why the request has to be repeated
         reason: grpc.aio.AioRpcError | None = None
         while True:
             left_s = until_s - time.monotonic()
             try:
-                return await self._attempt(name, self._leader, request, kind, min(ATTEMPT_S, max(left_s, 0.01)))
+                return await self._attempt(
+                    name, self._leader, request, kind, min(ATTEMPT_S, max(left_s, 0.01))
+                )
             except grpc.aio.AioRpcError as failure:
                 if reason is None or _telling(failure) >= _telling(reason):
                     reason = failure
@@ -209,7 +226,9 @@ class MetaClient:
                 self.learn(failure)
             await asyncio.sleep(PAUSE_S)
 
-    async def _attempt(self, name: str, address: str, request: Any, kind: type[T], timeout_s: float) -> T:
+    async def _attempt(
+        self, name: str, address: str, request: Any, kind: type[T], timeout_s: float
+    ) -> T:
         """`kind` is the type of the result, for type checkers. A stream of replies becomes a list."""
         await self._close_if_failed(address)
         call = self._stub(name, address)(request, timeout=timeout_s, metadata=self._metadata())
@@ -224,13 +243,21 @@ class MetaClient:
     async def _close_if_failed(self, address: str) -> None:
         """A new channel looks its name up at once. An old one waits longer after each failed lookup, up to two minutes."""
         channel = self._channels.get(address)
-        if channel is None or self._calls[address] or time.monotonic() - self._opened_s[address] < LOOKUP_S:
+        if (
+            channel is None
+            or self._calls[address]
+            or time.monotonic() - self._opened_s[address] < LOOKUP_S
+        ):
             return
         if channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             await self._channels.pop(address).close()
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", f"Bearer {without_line_break(self._access.token)}"),) if self._access.token else ()
+        return (
+            (("authorization", f"Bearer {without_line_break(self._access.token)}"),)
+            if self._access.token
+            else ()
+        )
 
     def _stub(self, name: str, address: str) -> Any:
         certificates = self._access.certificates
@@ -240,7 +267,9 @@ class MetaClient:
         if address not in self._channels:
             self._channels[address], self._opened_s[address] = self._open(address), time.monotonic()
         rpc = RPCS[name]
-        return getattr(self._channels[address], rpc.kind)(f"/{SERVICE}/{name}", serialize, rpc.reply.FromString)
+        return getattr(self._channels[address], rpc.kind)(
+            f"/{SERVICE}/{name}", serialize, rpc.reply.FromString
+        )
 
     def _open(self, address: str) -> grpc.aio.Channel:
         access = self._access
@@ -275,4 +304,7 @@ def _error(failure: grpc.aio.AioRpcError) -> Mq9Error:
         return from_reply(code, failure.details() or code)
     if failure.code() == grpc.StatusCode.UNAUTHENTICATED:
         return error("FORBIDDEN", reason=failure.details())
-    return error("UNAVAILABLE", reason=f"the meta service did not reply: {failure.code().name} {failure.details()}")
+    return error(
+        "UNAVAILABLE",
+        reason=f"the meta service did not reply: {failure.code().name} {failure.details()}",
+    )

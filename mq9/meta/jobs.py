@@ -17,9 +17,18 @@ HAND_OVER: Final = "hand-over"
 DELETION: Final = "deletion"
 
 
-def new_job(shard: range, kind: str, node: str = "", reason: str = "", *, is_expected: bool = False) -> meta.Job:
+def new_job(
+    shard: range, kind: str, node: str = "", reason: str = "", *, is_expected: bool = False
+) -> meta.Job:
     """`is_expected`: it waits by design."""
-    return meta.Job(slot=shard.start, last_slot=shard[-1], kind=kind, node=node, reason=reason, is_expected=is_expected)
+    return meta.Job(
+        slot=shard.start,
+        last_slot=shard[-1],
+        kind=kind,
+        node=node,
+        reason=reason,
+        is_expected=is_expected,
+    )
 
 
 def stalled(jobs: Iterable[meta.Job]) -> list[meta.Job]:
@@ -34,4 +43,6 @@ def stalled_text(jobs: Iterable[meta.Job]) -> str:
         return ""
     job, more = found[0], f" (and {len(found) - 1} more jobs)" if len(found) > 1 else ""
     what = f"the {job.kind} of {describe_shard(range(job.slot, job.last_slot + 1))}"
-    return f"{what} has waited for {job.idle_s} s{more}: {job.reason or 'see the log of its leader'}"
+    return (
+        f"{what} has waited for {job.idle_s} s{more}: {job.reason or 'see the log of its leader'}"
+    )

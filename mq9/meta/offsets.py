@@ -52,7 +52,9 @@ async def read_offsets(client: MetaClient, slots: Iterable[meta.Slot]) -> list[G
         for each in floors:
             key = each.mailbox, each.consumer
             if key not in groups:
-                groups[key] = GroupOffsets(slot=slot, leader=leaders[slot], id=str(each.mailbox), group_id=each.consumer)
+                groups[key] = GroupOffsets(
+                    slot=slot, leader=leaders[slot], id=str(each.mailbox), group_id=each.consumer
+                )
             groups[key].offsets[NAMES[each.tier]] = each.floor
     return list(groups.values())
 
@@ -60,10 +62,15 @@ async def read_offsets(client: MetaClient, slots: Iterable[meta.Slot]) -> list[G
 def lookups(groups: Iterable[GroupOffsets]) -> list[str]:
     """The ids of their mailboxes, in lists with commas that are short enough for one request."""
     ids = list(dict.fromkeys(each.id for each in groups))
-    return [",".join(ids[first : first + MAILBOXES_PER_LOOKUP]) for first in range(0, len(ids), MAILBOXES_PER_LOOKUP)]
+    return [
+        ",".join(ids[first : first + MAILBOXES_PER_LOOKUP])
+        for first in range(0, len(ids), MAILBOXES_PER_LOOKUP)
+    ]
 
 
-def with_names(groups: Iterable[GroupOffsets], names: Mapping[str, MailboxNames]) -> list[GroupOffsets]:
+def with_names(
+    groups: Iterable[GroupOffsets], names: Mapping[str, MailboxNames]
+) -> list[GroupOffsets]:
     """The groups with the names that are known, except those that do not exist any more. `names` is by mailbox id."""
     named = []
     for each in groups:
@@ -72,7 +79,9 @@ def with_names(groups: Iterable[GroupOffsets], names: Mapping[str, MailboxNames]
             named.append(each)
         elif not _is_replaced(each.group_id, mailbox):
             group = mailbox.groups.get(str(each.group_id), "")
-            named.append(msgspec.structs.replace(each, mail_address=mailbox.mail_address, group=group))
+            named.append(
+                msgspec.structs.replace(each, mail_address=mailbox.mail_address, group=group)
+            )
     return named
 
 

@@ -30,13 +30,19 @@ class Place(NamedTuple):
 @lru_cache(maxsize=META_BROKERS_MAX)
 def _draws(broker: str) -> array[float]:
     """-1 / ln(u) for every slot."""
-    words = struct.unpack(f">{META_SLOTS_MAX}Q", shake_256(broker.encode()).digest(8 * META_SLOTS_MAX))
+    words = struct.unpack(
+        f">{META_SLOTS_MAX}Q", shake_256(broker.encode()).digest(8 * META_SLOTS_MAX)
+    )
     return array("d", [-1 / math.log(((word >> 11) + 0.5) / 2**53) for word in words])
 
 
 def places_of(brokers: Iterable[meta.Broker]) -> dict[str, Place]:
     """The brokers that may get slots: all with storage but the drained ones."""
-    return {broker.id: Place(broker.weight, broker.zone) for broker in brokers if not (broker.drain or broker.without_storage)}
+    return {
+        broker.id: Place(broker.weight, broker.zone)
+        for broker in brokers
+        if not (broker.drain or broker.without_storage)
+    }
 
 
 def zone_of(name: str, place: Place) -> str:
@@ -57,7 +63,9 @@ def replica_shares(places: Mapping[str, Place], slots: int, replicas: int) -> di
     claims = {}
     for zone, names in zones.items():
         weight = sum(places[name].weight for name in names)
-        claims[zone] = (weight, 0, slots) if len(zones) >= replicas else (weight, slots, slots * len(names))
+        claims[zone] = (
+            (weight, 0, slots) if len(zones) >= replicas else (weight, slots, slots * len(names))
+        )
     shares: dict[str, float] = {}
     for zone, total in _divide(slots * replicas, claims).items():
         shares |= _divide(total, {name: (places[name].weight, 0, slots) for name in zones[zone]})
@@ -71,11 +79,18 @@ def _divide(total: float, claims: Mapping[str, tuple[int, int, int]]) -> dict[st
     limited = {name: min(max(plain[name], low), high) for name, (_, low, high) in claims.items()}
     # then the others get less, so those at their minimum stay there
     is_raised = math.fsum(limited.values()) > total
-    final = {name: share for name, share in limited.items() if share != plain[name] and (share > plain[name]) == is_raised}
+    final = {
+        name: share
+        for name, share in limited.items()
+        if share != plain[name] and (share > plain[name]) == is_raised
+    }
     if not final:
         # sums of such numbers are exact
         return {name: round(share * 2**20) / 2**20 for name, share in limited.items()}
-    return final | _divide(total - sum(final.values()), {name: claim for name, claim in claims.items() if name not in final})
+    return final | _divide(
+        total - sum(final.values()),
+        {name: claim for name, claim in claims.items() if name not in final},
+    )
 
 
 def target(slot: int, places: Mapping[str, Place], replicas: int) -> list[str]:

@@ -46,7 +46,14 @@ class ShardPlan(NamedTuple):
         """The planned leader of a slot, if another broker leads it, and could hand it over; otherwise empty."""
         if not slot.primary or slot.adding or slot.removing:
             return ""
-        return next((name for name in self.targets[slot.slot].replicas[:1] if name != slot.primary and name in slot.isr), "")
+        return next(
+            (
+                name
+                for name in self.targets[slot.slot].replicas[:1]
+                if name != slot.primary and name in slot.isr
+            ),
+            "",
+        )
 
 
 def follows_plan(config: meta.ClusterConfig) -> bool:
@@ -54,11 +61,17 @@ def follows_plan(config: meta.ClusterConfig) -> bool:
     return config.rebalance and config.feature_level >= SHARDS
 
 
-def plan_shards(config: meta.ClusterConfig, places: Mapping[str, Place], slots: Iterable[meta.Slot]) -> ShardPlan:
+def plan_shards(
+    config: meta.ClusterConfig, places: Mapping[str, Place], slots: Iterable[meta.Slot]
+) -> ShardPlan:
     """The plan for these brokers. With too few of them, its shards have fewer replicas than the configuration says."""
     if config.feature_level < SHARDS or not places:
-        chosen = (tuple(target(slot, places, config.replication_factor)) for slot in range(config.slots))
-        return ShardPlan([Target(range(slot, slot + 1), names) for slot, names in enumerate(chosen)])
+        chosen = (
+            tuple(target(slot, places, config.replication_factor)) for slot in range(config.slots)
+        )
+        return ShardPlan(
+            [Target(range(slot, slot + 1), names) for slot, names in enumerate(chosen)]
+        )
     return _Draft(config, places, sorted(slots, key=lambda slot: slot.slot)).plan()
 
 
@@ -97,12 +110,31 @@ class _Load:
 
     def gain(self, giver: str, taker: str, size: int) -> float:
         """How much a step lowers the sum of the squared excesses. Each step must lower it, so balancing ends."""
-        return round(size * (2 * self.relative(giver) - 2 * self.relative(taker) - size * self._slope(giver, taker)), 6)
+        return round(
+            size
+            * (
+                2 * self.relative(giver)
+                - 2 * self.relative(taker)
+                - size * self._slope(giver, taker)
+            ),
+            6,
+        )
 
     def best_size(self, giver: str, taker: str) -> int:
         """The slots that bring one of both to its share; more if that would be a very small shard."""
-        wanted = min(max(self.excess[giver], self.tolerance[giver]), max(-self.excess[taker], self.tolerance[taker]))
-        return max(1, round(min(wanted, (self.relative(giver) - self.relative(taker)) / self._slope(giver, taker))))
+        wanted = min(
+            max(self.excess[giver], self.tolerance[giver]),
+            max(-self.excess[taker], self.tolerance[taker]),
+        )
+        return max(
+            1,
+            round(
+                min(
+                    wanted,
+                    (self.relative(giver) - self.relative(taker)) / self._slope(giver, taker),
+                )
+            ),
+        )
 
     def _slope(self, giver: str, taker: str) -> float:
         return 1 / self.tolerance[giver] + 1 / self.tolerance[taker]
@@ -111,7 +143,9 @@ class _Load:
 class _Draft:
     """A plan while it is made. No order depends on a set, so that every process gets the same result."""
 
-    def __init__(self, config: meta.ClusterConfig, places: Mapping[str, Place], slots: list[meta.Slot]) -> None:
+    def __init__(
+        self, config: meta.ClusterConfig, places: Mapping[str, Place], slots: list[meta.Slot]
+    ) -> None:
         self._slots = slots
         self._zones = {name: zone_of(name, places[name]) for name in sorted(places)}
         self._copies = min(config.replication_factor, len(places))
@@ -123,13 +157,19 @@ class _Draft:
         # a bit for each slot that the broker has, or is getting
         self._stored = dict.fromkeys(self._zones, 0)
         for slot in (slot for slot in slots if not slot.slots_before):
-            names = [name for name in (*slot.replicas, *slot.adding) if name in places and name not in slot.removing]
+            names = [
+                name
+                for name in (*slot.replicas, *slot.adding)
+                if name in places and name not in slot.removing
+            ]
             self._add(shard_of(slot), names)
             for name in names:
                 self._stored[name] |= _bits(shard_of(slot))
 
     def plan(self) -> ShardPlan:
-        has_new_broker = any(self._held.excess[name] < -share / 2 for name, share in self._held.shares.items())
+        has_new_broker = any(
+            self._held.excess[name] < -share / 2 for name, share in self._held.shares.items()
+        )
         if self._copies == len(self._zones) or not all(slot.replicas for slot in self._slots):
             self._give_one_range_each()
         self._complete_and_balance()
@@ -137,7 +177,10 @@ class _Draft:
         if has_too_many:
             self._merge_with_copies()
             self._complete_and_balance()
-        return ShardPlan([each for each in self._targets() for _ in each.slots], has_too_many and not has_new_broker)
+        return ShardPlan(
+            [each for each in self._targets() for _ in each.slots],
+            has_too_many and not has_new_broker,
+        )
 
     def _complete_and_balance(self) -> None:
         self._complete_replicas()
@@ -151,7 +194,12 @@ class _Draft:
         taken: Counter[tuple[str, str]] = Counter()
         for piece in self._in_order():
             leader = piece.replicas[0]
-            followers = [name for *_, name in sorted((taken[leader, name], name < leader, name) for name in piece.replicas[1:])]
+            followers = [
+                name
+                for *_, name in sorted(
+                    (taken[leader, name], name < leader, name) for name in piece.replicas[1:]
+                )
+            ]
             taken.update({(leader, name): len(piece.slots) for name in followers[:1]})
             yield Target(piece.slots, (leader, *followers))
 
@@ -186,13 +234,20 @@ class _Draft:
 
     def _fits_zones(self, names: list[str]) -> bool:
         """Whether these replicas, with those that they still lack, can be in enough zones."""
-        return len({self._zones[name] for name in names}) + self._copies - len(names) >= self._zones_needed
+        return (
+            len({self._zones[name] for name in names}) + self._copies - len(names)
+            >= self._zones_needed
+        )
 
     def _choose(self, ranked: Iterable[str]) -> list[str]:
         """The first brokers that can be the replicas of one shard."""
         chosen: list[str] = []
         for name in ranked:
-            if len(chosen) < self._copies and name not in chosen and self._fits_zones([*chosen, name]):
+            if (
+                len(chosen) < self._copies
+                and name not in chosen
+                and self._fits_zones([*chosen, name])
+            ):
                 chosen.append(name)
         return chosen
 
@@ -208,7 +263,10 @@ class _Draft:
         shares, start = self._led.shares, 0
         spare = len(self._slots) - sum(map(int, shares.values()))
         rounded_up = sorted(led, key=lambda name: -(shares[name] % 1))[:spare]
-        for name in sorted(led, key=lambda name: led[name][len(led[name]) // 2] if led[name] else len(self._slots) // 2):
+        for name in sorted(
+            led,
+            key=lambda name: led[name][len(led[name]) // 2] if led[name] else len(self._slots) // 2,
+        ):
             if size := int(shares[name]) + (name in rounded_up):
                 start = self._add(range(start, start + size), [name]).slots.stop
         self._split_large()
@@ -221,10 +279,23 @@ class _Draft:
                 continue
             self._remove(piece)
             staying = [*piece.replicas[:1], *sorted(piece.replicas[1:], key=self._held.relative)]
-            similar = [each for each in pieces[max(0, place - 1) : place + 2] if {*staying} <= {*each.replicas}]
-            near = [name for each in similar for name in each.replicas if self._held.has_room(name, len(piece.slots))]
+            similar = [
+                each
+                for each in pieces[max(0, place - 1) : place + 2]
+                if {*staying} <= {*each.replicas}
+            ]
+            near = [
+                name
+                for each in similar
+                for name in each.replicas
+                if self._held.has_room(name, len(piece.slots))
+            ]
             is_new = not self._slots[piece.slots.start].replicas
-            ranked = [*staying, *(() if is_new else near), *sorted(self._zones, key=self._held.relative)]
+            ranked = [
+                *staying,
+                *(() if is_new else near),
+                *sorted(self._zones, key=self._held.relative),
+            ]
             pieces[place] = self._add(piece.slots, self._choose(ranked))
 
     # --- Balance --------------------------------------------------------------------------------------------------
@@ -242,18 +313,28 @@ class _Draft:
         for name in sorted(names, key=lambda name: -abs(load.relative(name))):
             if abs(load.relative(name)) <= 1:
                 break
-            pairs = [(name, other) for other in names] if load.excess[name] > 0 else [(other, name) for other in reversed(names)]
+            pairs = (
+                [(name, other) for other in names]
+                if load.excess[name] > 0
+                else [(other, name) for other in reversed(names)]
+            )
             offers = (list(self._steps(load, *pair)) for pair in pairs if load.gain(*pair, 1) > 0)
-            if steps := [step for offer in islice(filter(None, offers), PARTNERS) for step in offer]:
+            if steps := [
+                step for offer in islice(filter(None, offers), PARTNERS) for step in offer
+            ]:
                 return max(steps, key=lambda step: step.value)
         return None
 
     def _steps(self, load: _Load, giver: str, taker: str) -> Iterator[_Step]:
         """The ways to pass slots on. A cut, a copy, and the removal of the present leader each lower the value."""
         best = load.best_size(giver, taker)
-        whole_max = min(load.excess[giver] + load.tolerance[giver], load.tolerance[taker] - load.excess[taker])
+        whole_max = min(
+            load.excess[giver] + load.tolerance[giver], load.tolerance[taker] - load.excess[taker]
+        )
         for piece in self._pieces_of[giver]:
-            if (piece.replicas[0] == giver) != (load is self._led) or not (replicas := self._replaced(piece, giver, taker)):
+            if (piece.replicas[0] == giver) != (load is self._led) or not (
+                replicas := self._replaced(piece, giver, taker)
+            ):
                 continue
             size = len(piece.slots)
             if size > whole_max or load.gain(giver, taker, size) <= 0:
@@ -261,13 +342,19 @@ class _Draft:
             slots = piece.slots[-size:]
             copies = (self._missing(slots, replicas) - self._missing(slots, piece.replicas)) / size
             leader = self._slots[slots.start].primary
-            costs = (slots != piece.slots) + copies + (leader in piece.replicas and leader not in replicas)
+            costs = (
+                (slots != piece.slots)
+                + copies
+                + (leader in piece.replicas and leader not in replicas)
+            )
             yield _Step(load.gain(giver, taker, size) / 4**costs, piece, size, replicas)
 
     def _replaced(self, piece: _Piece, giver: str, taker: str) -> list[str]:
         """The replicas after the taker has got the role of the giver; empty if it cannot. A former leader stays if it can."""
         if giver == piece.replicas[0]:
-            return self._choose([taker, giver, *sorted(piece.replicas[1:], key=self._held.relative)])
+            return self._choose(
+                [taker, giver, *sorted(piece.replicas[1:], key=self._held.relative)]
+            )
         replicas = [taker if name == giver else name for name in piece.replicas]
         return replicas if taker not in piece.replicas and self._fits_zones(replicas) else []
 
@@ -275,7 +362,9 @@ class _Draft:
 
     def _size_max(self, leader: str) -> int:
         is_spread = len(self._zones) >= SPREAD_BROKERS and self._copies > 1
-        return max(1, int(SPREAD_SHARE * self._led.shares[leader])) if is_spread else len(self._slots)
+        return (
+            max(1, int(SPREAD_SHARE * self._led.shares[leader])) if is_spread else len(self._slots)
+        )
 
     def _split_large(self) -> None:
         for piece in self._in_order():
@@ -283,13 +372,17 @@ class _Draft:
             parts = math.ceil(size / self._size_max(piece.replicas[0]))
             self._remove(piece)
             for part in range(parts):
-                self._add(piece.slots[size * part // parts : size * (part + 1) // parts], piece.replicas)
+                self._add(
+                    piece.slots[size * part // parts : size * (part + 1) // parts], piece.replicas
+                )
 
     def _merge_equal(self) -> None:
         left, *others = self._in_order()
         for right in others:
             leader, both = left.replicas[0], range(left.slots.start, right.slots.stop)
-            if (leader, {*left.replicas}) == (right.replicas[0], {*right.replicas}) and len(both) <= self._size_max(leader):
+            if (leader, {*left.replicas}) == (right.replicas[0], {*right.replicas}) and len(
+                both
+            ) <= self._size_max(leader):
                 self._remove(left, right)
                 left = self._add(both, left.replicas)
             else:
@@ -307,7 +400,9 @@ class _Draft:
 
     def _merged(self, left: _Piece, right: _Piece) -> tuple[range, list[str]]:
         both, names = range(left.slots.start, right.slots.stop), (*left.replicas, *right.replicas)
-        return both, self._choose(sorted(names, key=lambda name: (self._missing(both, [name]), self._held.relative(name))))
+        return both, self._choose(
+            sorted(names, key=lambda name: (self._missing(both, [name]), self._held.relative(name)))
+        )
 
     def _merge_cost(self, left: _Piece, right: _Piece) -> float:
         """The further copies. The size counts a little, because balancing would cut a large shard again."""

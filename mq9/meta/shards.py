@@ -32,5 +32,7 @@ def describe_shard(shard: range) -> str:
 
 def origin_of(log_ends: Iterable[tuple[range, int, int]]) -> bytes:
     """A digest of shards, each with the epoch and the offset of its last entry. Equal digests mean equal rows."""
-    packed = b"".join(_LOG_END.pack(shard.start, shard.stop, epoch, offset) for shard, epoch, offset in log_ends)
+    packed = b"".join(
+        _LOG_END.pack(shard.start, shard.stop, epoch, offset) for shard, epoch, offset in log_ends
+    )
     return blake2b(packed, digest_size=16).digest()

@@ -37,9 +37,13 @@ class Summary:
     moving: list[int] = field(default_factory=list)
 
 
-def summary(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]) -> Summary:
+def summary(
+    config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]
+) -> Summary:
     """The condition of the cluster."""
-    result = Summary({broker.id: Share() for broker in sorted(brokers, key=lambda broker: broker.id)})
+    result = Summary(
+        {broker.id: Share() for broker in sorted(brokers, key=lambda broker: broker.id)}
+    )
     for slot in sorted(slots, key=lambda slot: slot.slot):
         conditions = {
             "without_primary": not slot.primary,
@@ -62,17 +66,35 @@ def summary(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: I
     return result
 
 
-def shortage(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]) -> str:
+def shortage(
+    config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]
+) -> str:
     """Cause and remedy if one of these slots accepts no messages because too few brokers run; otherwise empty."""
-    running = {broker.id: broker for broker in brokers if broker.state != meta.FENCED and not broker.without_storage}
+    running = {
+        broker.id: broker
+        for broker in brokers
+        if broker.state != meta.FENCED and not broker.without_storage
+    }
     for slot in slots:
         if not slot.replicas:
-            count, needed = sum(not broker.drain for broker in running.values()), config.replication_factor
-            rule, remedy = f"a new cluster needs {needed} (replication_factor)", "start more brokers with storage"
+            count, needed = (
+                sum(not broker.drain for broker in running.values()),
+                config.replication_factor,
+            )
+            rule, remedy = (
+                f"a new cluster needs {needed} (replication_factor)",
+                "start more brokers with storage",
+            )
         else:
-            count, needed = sum(name in running for name in (*slot.replicas, *slot.adding)), config.min_in_sync
+            count, needed = (
+                sum(name in running for name in (*slot.replicas, *slot.adding)),
+                config.min_in_sync,
+            )
             stopped = ", ".join(sorted(name for name in slot.replicas if name not in running))
-            rule, remedy = f"a write needs {needed} replicas (min_in_sync)", f"start {stopped or 'more brokers with storage'}"
+            rule, remedy = (
+                f"a write needs {needed} replicas (min_in_sync)",
+                f"start {stopped or 'more brokers with storage'}",
+            )
         if count < needed:
             return f"the cluster has too few brokers: {rule}, and {count} {'is' if count == 1 else 'are'} running; {remedy}"
     return ""

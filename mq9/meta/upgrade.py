@@ -15,7 +15,11 @@ def level_of(broker: meta.Broker, heartbeats: Mapping[str, meta.HeartbeatRequest
     return max(broker.feature_level, heartbeat.feature_level)
 
 
-def upgrade_text(view: meta.Delta, heartbeats: Mapping[str, meta.HeartbeatRequest], meta_levels: Mapping[str, int]) -> str:
+def upgrade_text(
+    view: meta.Delta,
+    heartbeats: Mapping[str, meta.HeartbeatRequest],
+    meta_levels: Mapping[str, int],
+) -> str:
     """What the feature level waits for; empty if no process has a higher one than the cluster."""
     levels = {each.id: level_of(each, heartbeats) for each in view.brokers}
     newest = max((*levels.values(), *meta_levels.values()), default=0)
@@ -25,5 +29,7 @@ def upgrade_text(view: meta.Delta, heartbeats: Mapping[str, meta.HeartbeatReques
         "meta nodes": {name for name, level in meta_levels.items() if level < newest},
         "brokers": {name for name, level in levels.items() if level < newest},
     }
-    awaited = " and ".join(f"{kind} {', '.join(sorted(names))}" for kind, names in older.items() if names)
+    awaited = " and ".join(
+        f"{kind} {', '.join(sorted(names))}" for kind, names in older.items() if names
+    )
     return f"feature level {newest} waits until {awaited or 'all meta nodes'} run the new release"

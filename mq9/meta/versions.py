@@ -17,12 +17,16 @@ from mq9.meta.shards import shards_in
 from mq9.v1 import meta_pb2 as meta
 
 
-def runs_of(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]) -> list[meta.ViewVersion]:
+def runs_of(
+    config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]
+) -> list[meta.ViewVersion]:
     """The last change of each run in this view, oldest first. Empty below the feature level STORED_VIEWS."""
     if not config.runs:
         return []
     *ended, last = config.runs
-    rev = max(config.mod_rev, *(each.mod_rev for each in brokers), *(each.mod_rev for each in slots), 0)
+    rev = max(
+        config.mod_rev, *(each.mod_rev for each in brokers), *(each.mod_rev for each in slots), 0
+    )
     return [*ended, meta.ViewVersion(number=last.number, run=last.run, rev=rev)]
 
 
@@ -30,10 +34,15 @@ def contains(runs: Sequence[meta.ViewVersion], change: meta.ViewVersion) -> bool
     """Whether a view with these runs contains a change. It does for an empty one, and for one from before the listed runs."""
     if not change.number or (runs and change.number < runs[0].number):
         return True
-    return any((each.number, each.run) == (change.number, change.run) and each.rev >= change.rev for each in runs)
+    return any(
+        (each.number, each.run) == (change.number, change.run) and each.rev >= change.rev
+        for each in runs
+    )
 
 
-def known_view(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]) -> meta.KnownView | None:
+def known_view(
+    config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot]
+) -> meta.KnownView | None:
     """What a broker must remember of a view. None below the feature level STORED_VIEWS."""
     brokers, slots = list(brokers), list(slots)
     if not (runs := runs_of(config, brokers, slots)):
@@ -45,4 +54,6 @@ def known_view(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots
 
 def is_behind(view: meta.Delta, known: meta.KnownView | None) -> bool:
     """Whether a full view lacks a change that a broker knows."""
-    return known is not None and not contains(runs_of(view.config, view.brokers, view.slots), known.version)
+    return known is not None and not contains(
+        runs_of(view.config, view.brokers, view.slots), known.version
+    )

@@ -81,7 +81,9 @@ class _Guard(asyncio.Protocol):
 class MonitorServer:
     """The server for a list of routes."""
 
-    def __init__(self, routes: Iterable[web.RouteDef], request_s: float = MONITOR_REQUEST_S) -> None:
+    def __init__(
+        self, routes: Iterable[web.RouteDef], request_s: float = MONITOR_REQUEST_S
+    ) -> None:
         """`request_s`: maximum time from the start of the connection, or from the last request, to the next
         request."""
         self._routes = list(routes)
@@ -94,7 +96,9 @@ class MonitorServer:
         self._setting = ""
         self._logged_hosts: set[str] = set()
 
-    async def start(self, host: str, port: int, allowed_hosts: str, env_prefix: str = ENV_PREFIX) -> int:
+    async def start(
+        self, host: str, port: int, allowed_hosts: str, env_prefix: str = ENV_PREFIX
+    ) -> int:
         """Listen, and return the port. Raises OSError.
 
         `allowed_hosts`: see the setting `monitor_allowed_hosts`. `env_prefix` begins the name of its variable.
@@ -103,13 +107,17 @@ class MonitorServer:
         self._hosts = split_list(f"{host},{allowed_hosts}".lower())
         app = web.Application(middlewares=[self._middleware])
         app.add_routes(self._routes)
-        runner = web.AppRunner(app, access_log=None, handle_signals=False, keepalive_timeout=self.request_s)
+        runner = web.AppRunner(
+            app, access_log=None, handle_signals=False, keepalive_timeout=self.request_s
+        )
         await runner.setup()
         self._runner = runner
         factory = runner.server
         assert factory is not None
         loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(lambda: _Guard(factory(), self), host or None, port, reuse_address=True)
+        self._listener = await loop.create_server(
+            lambda: _Guard(factory(), self), host or None, port, reuse_address=True
+        )
         bound: int = self._listener.sockets[0].getsockname()[1]
         return bound
 
@@ -143,7 +151,11 @@ class MonitorServer:
         """Prometheus shows only the status line, so this line names the setting too."""
         if name not in self._logged_hosts and len(self._logged_hosts) < _LOGGED_HOSTS_MAX:
             self._logged_hosts.add(name)
-            log.warning("refused a monitoring request for the host name %r. To permit it, add it to %s", name, self._setting)
+            log.warning(
+                "refused a monitoring request for the host name %r. To permit it, add it to %s",
+                name,
+                self._setting,
+            )
         response = json_page({"error": f"the host name of this URL is not in {self._setting}"})
         response.set_status(403, f"Forbidden: add the host name to {self._setting}")
         return response

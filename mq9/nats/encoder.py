@@ -40,5 +40,13 @@ def hmsg(subject: bytes, sid: bytes, reply: bytes, header: bytes, payload: bytes
     size = len(header)
     total = size + len(payload)
     if reply:
-        return b"HMSG %b %b %b %d %d\r\n%b%b\r\n" % (subject, sid, reply, size, total, header, payload)
+        return b"HMSG %b %b %b %d %d\r\n%b%b\r\n" % (
+            subject,
+            sid,
+            reply,
+            size,
+            total,
+            header,
+            payload,
+        )
     return b"HMSG %b %b %d %d\r\n%b%b\r\n" % (subject, sid, size, total, header, payload)

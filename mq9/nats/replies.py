@@ -14,7 +14,16 @@ LINE_BYTES_MAX: Final = 1024 * 1024  # an INFO contains the addresses of all ser
 # the name under which `read_headers` returns the number in the first line of a header block
 STATUS: Final = "Status"
 
-__all__ = ["PING", "PONG", "Delivery", "Info", "ReplyParser", "ServerError", "header_block", "read_headers"]
+__all__ = [
+    "PING",
+    "PONG",
+    "Delivery",
+    "Info",
+    "ReplyParser",
+    "ServerError",
+    "header_block",
+    "read_headers",
+]
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -51,7 +60,14 @@ def publish(subject: bytes, reply: bytes, header: bytes, payload: bytes) -> byte
     """PUB, or HPUB if there is a header block. `reply` may be empty."""
     reply = reply and reply + b" "
     if header:
-        return b"HPUB %b %b%d %d\r\n%b%b\r\n" % (subject, reply, len(header), len(header) + len(payload), header, payload)
+        return b"HPUB %b %b%d %d\r\n%b%b\r\n" % (
+            subject,
+            reply,
+            len(header),
+            len(header) + len(payload),
+            header,
+            payload,
+        )
     return b"PUB %b %b%d\r\n%b\r\n" % (subject, reply, len(payload), payload)
 
 
@@ -123,7 +139,9 @@ class ReplyParser:
                     return
                 reply = words[3] if len(words) > 3 else b""
                 middle = start + header_size
-                yield Delivery(words[1], words[2], reply, data[start:middle], data[middle : start + size])
+                yield Delivery(
+                    words[1], words[2], reply, data[start:middle], data[middle : start + size]
+                )
             else:
                 position = stop + 1
                 frame = _read_line(line.rstrip(b"\r"))

@@ -38,4 +38,8 @@ def private_key(seed: str) -> bytes | None:
 
 def encoded(data: bytes) -> str:
     """The text of a key: with a checksum, in base32."""
-    return base64.b32encode(data + binascii.crc_hqx(data, 0).to_bytes(2, "little")).decode().rstrip("=")
+    return (
+        base64.b32encode(data + binascii.crc_hqx(data, 0).to_bytes(2, "little"))
+        .decode()
+        .rstrip("=")
+    )

@@ -18,7 +18,13 @@ from typing import Final, NamedTuple
 from mq9.access.lines import lines_of_kind
 from mq9.access.principal import is_name
 from mq9.errors import Mq9Error, error
-from mq9.limits import CHECK_LINES_MAX, GRANT_CHARS_MAX, PATTERN_CHARS_MAX, PATTERNS_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.limits import (
+    CHECK_LINES_MAX,
+    GRANT_CHARS_MAX,
+    PATTERN_CHARS_MAX,
+    PATTERNS_MAX,
+    POLICY_SEARCH_BYTES_MAX,
+)
 from mq9.nats.subjects import is_valid_subscription, matches_tokens
 from mq9.peers import ClusterNames
 from mq9.policy.detectors import Detector, check_pattern
@@ -38,7 +44,14 @@ _SPACED_SIGN: Final = re.compile(r" ?([=,]) ?")
 _is_kind_name: Final = re.compile(r"[a-z][a-z0-9-]{0,39}").fullmatch
 # Ids, addresses with owner tokens and traces are not written by people. The first line of the block is no header.
 _TECHNICAL_LINES: Final = lines(
-    "mq9-msg-id", "mq9-task", "mq9-session", "mq9-alternatives", "mq9-sealed", "nats-msg-id", "traceparent", "tracestate"
+    "mq9-msg-id",
+    "mq9-task",
+    "mq9-session",
+    "mq9-alternatives",
+    "mq9-sealed",
+    "nats-msg-id",
+    "traceparent",
+    "tracestate",
 )
 _is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
 _SEALED_START: Final = b"\4"  # a point of the curve, see docs/design/encryption.md#envelope
@@ -98,20 +111,31 @@ class Check:
     def find_in_value(self, value: bytes, place: str) -> list[Finding]:
         """Everything in a result, an event or a snapshot of a task, which are JSON."""
         is_sealed = is_sealed_value(value)
-        return self.find_in_text(value, place, is_sealed=is_sealed) + self.found("sealed" if is_sealed else "unsealed", place)
+        return self.find_in_text(value, place, is_sealed=is_sealed) + self.found(
+            "sealed" if is_sealed else "unsealed", place
+        )
 
     def find_in_text(self, text: bytes, place: str, *, is_sealed: bool = False) -> list[Finding]:
         """Find the kinds that have an expression. The broker cannot search encrypted text, so it accepts any length."""
-        findings = [Finding(kind, number, self.actions[kind], self, place) for kind, number in self.detector.find(text).items()]
+        findings = [
+            Finding(kind, number, self.actions[kind], self, place)
+            for kind, number in self.detector.find(text).items()
+        ]
         if len(text) <= POLICY_SEARCH_BYTES_MAX:
             return findings
         if PARTIAL in self.actions or self.for_rest is None:
             return findings + self.found(PARTIAL, place)
-        return [*findings, Finding(PARTIAL, 1, Action.TAG if is_sealed else self.for_rest, self, place)]
+        return [
+            *findings,
+            Finding(PARTIAL, 1, Action.TAG if is_sealed else self.for_rest, self, place),
+        ]
 
     def permits(self, text: str) -> bool:
         """Whether a text from another message may enter the mailbox without a review."""
-        return all(each.action is Action.TAG for each in self.find_in_text(text.encode(errors="replace"), "the context"))
+        return all(
+            each.action is Action.TAG
+            for each in self.find_in_text(text.encode(errors="replace"), "the context")
+        )
 
     def found(self, kind: str, place: str = "the payload") -> list[Finding]:
         """The finding of this kind, if the line has an action for it."""
@@ -170,12 +194,17 @@ class Checks:
                 self._add_check(line.text) if line.kind == "check" else self._add_pattern(line.text)
             except ValueError as failure:
                 raise line.invalid(failure) from None
-        self._by_exactness = sorted(self._checks.values(), key=lambda check: [_EXACTNESS.get(each, 0) for each in check.where])
+        self._by_exactness = sorted(
+            self._checks.values(),
+            key=lambda check: [_EXACTNESS.get(each, 0) for each in check.where],
+        )
         # their addresses
         self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)
         self.names: ClusterNames | None = None  # the broker sets it before the first message
         # The line that decides for a mailbox, or None.
-        self.line_for: Callable[[bytes], Check | None] = lru_cache(_ADDRESSES_CACHED)(self._line_for)
+        self.line_for: Callable[[bytes], Check | None] = lru_cache(_ADDRESSES_CACHED)(
+            self._line_for
+        )
 
     def __bool__(self) -> bool:
         return bool(self._checks)
@@ -192,23 +221,33 @@ class Checks:
         tokens = [b"$agents", *name.split(b".")]
         check = next((each for each in own if matches_tokens(each.where, tokens)), None)
         check = check or self._checks.get((b"$agents",)) or self._most_exact(name)
-        return [each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None]
+        return [
+            each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None
+        ]
 
     def _line_for(self, address: bytes) -> Check | None:
         # a line for its cluster, else as if it were in this one
         if self.names is not None and self.names.peer_of(address):
             check = self._most_exact(self.names.in_grants(address))
-            return check if check is not None and check.where[0] == b"$peers" else self._most_exact(address.rpartition(b"@")[0])
+            return (
+                check
+                if check is not None and check.where[0] == b"$peers"
+                else self._most_exact(address.rpartition(b"@")[0])
+            )
         return self._most_exact(address)
 
     def _most_exact(self, address: bytes) -> Check | None:
         tokens = address.split(b".")
-        return next((check for check in self._by_exactness if matches_tokens(check.where, tokens)), None)
+        return next(
+            (check for check in self._by_exactness if matches_tokens(check.where, tokens)), None
+        )
 
     def _add_pattern(self, line: str) -> None:
         _, name, pattern = (*line.split(None, 2), "", "")[:3]
         if not (pattern and _is_kind_name(name)):
-            raise ValueError("write pattern NAME EXPRESSION, with a-z, 0-9 and - in the name: pattern staff-id EMP-[0-9]{6}")
+            raise ValueError(
+                "write pattern NAME EXPRESSION, with a-z, 0-9 and - in the name: pattern staff-id EMP-[0-9]{6}"
+            )
         if name in (*KINDS, "into", "unless", *self._patterns):
             raise ValueError(f"the name {name} is in use: choose another one for the pattern")
         if len(self._patterns) == PATTERNS_MAX or len(pattern) > PATTERN_CHARS_MAX:
@@ -222,18 +261,38 @@ class Checks:
     def _add_check(self, line: str) -> None:
         _, where, *words = (*_SPACED_SIGN.sub(r"\1", " ".join(line.split())).split(), "")
         text = " ".join(("check", where, *words)).rstrip()
-        if len(self._checks) == CHECK_LINES_MAX or len(text) > GRANT_CHARS_MAX or not text.isprintable():
-            raise ValueError(f"at most {CHECK_LINES_MAX} check lines of {GRANT_CHARS_MAX} characters, without control characters")
+        if (
+            len(self._checks) == CHECK_LINES_MAX
+            or len(text) > GRANT_CHARS_MAX
+            or not text.isprintable()
+        ):
+            raise ValueError(
+                f"at most {CHECK_LINES_MAX} check lines of {GRANT_CHARS_MAX} characters, without control characters"
+            )
         tokens = tokens_of(where)
         if not tokens:
-            raise ValueError("write check WHERE KIND=ACTION with one address or pattern, for example: check orders.> card=reject")
+            raise ValueError(
+                "write check WHERE KIND=ACTION with one address or pattern, for example: check orders.> card=reject"
+            )
         if tokens in self._checks:
-            raise ValueError(f"there is another check line for {where}: write all kinds in one line")
+            raise ValueError(
+                f"there is another check line for {where}: write all kinds in one line"
+            )
         values = _values(filter(None, words))
-        into, unless = values.pop("into", ""), frozenset(filter(None, values.pop("unless", "").split(",")))
+        into, unless = (
+            values.pop("into", ""),
+            frozenset(filter(None, values.pop("unless", "").split(","))),
+        )
         actions = {kind: self._action(kind, word) for kind, word in values.items()}
         detector = Detector(frozenset(actions), self._patterns)
-        for_rest = max((action for kind, action in actions.items() if kind in TEXT_KINDS or kind in self._patterns), default=None)
+        for_rest = max(
+            (
+                action
+                for kind, action in actions.items()
+                if kind in TEXT_KINDS or kind in self._patterns
+            ),
+            default=None,
+        )
         if INJECTION in actions:
             actions.setdefault(UNCHECKED, Action.TAG)
         if wrong := [who for who in unless if not is_name(who.removeprefix("group:"))]:
@@ -251,13 +310,19 @@ class Checks:
     def _action(self, kind: str, word: str) -> Action:
         known = (*KINDS, *self._patterns)
         if kind not in known:
-            hint = "".join(f" (did you mean {each}?)" for each in get_close_matches(kind, known, 1, 0.5))
-            raise ValueError(f"unknown kind {kind}{hint}: the kinds are {', '.join(KINDS)}, and the names of patterns")
+            hint = "".join(
+                f" (did you mean {each}?)" for each in get_close_matches(kind, known, 1, 0.5)
+            )
+            raise ValueError(
+                f"unknown kind {kind}{hint}: the kinds are {', '.join(KINDS)}, and the names of patterns"
+            )
         action = Action.__members__.get(word.upper())
         if action is None:
             raise ValueError(f"{kind}={word}: the actions are reject, quarantine and tag")
         if kind in (INJECTION, UNCHECKED) and action is Action.REJECT:
-            raise ValueError(f"{kind}=reject: the score for prompt injection is wrong too often; write tag or quarantine")
+            raise ValueError(
+                f"{kind}=reject: the score for prompt injection is wrong too often; write tag or quarantine"
+            )
         return action
 
 
@@ -268,7 +333,11 @@ def tokens_of(where: str) -> tuple[bytes, ...]:
     """The tokens of one address or pattern; empty if it is neither."""
     tokens = tuple(where.encode().split(b"."))
     names = b"".join(token for token in tokens if token not in _EXACTNESS)
-    return tokens if where and is_valid_subscription(where.encode()) and set(b"*>,=~").isdisjoint(names) else ()
+    return (
+        tokens
+        if where and is_valid_subscription(where.encode()) and set(b"*>,=~").isdisjoint(names)
+        else ()
+    )
 
 
 def _values(words: Iterable[str]) -> dict[str, str]:
@@ -276,7 +345,9 @@ def _values(words: Iterable[str]) -> dict[str, str]:
     for word in words:
         name, _, value = word.partition("=")
         if not value or "=" in value:
-            raise ValueError(f"{word}: write KIND=ACTION with spaces between them, for example: card=reject secret=tag")
+            raise ValueError(
+                f"{word}: write KIND=ACTION with spaces between them, for example: card=reject secret=tag"
+            )
         if name.lower() in values:
             raise ValueError(f"{name}= is there twice")
         values[name.lower()] = value
@@ -285,8 +356,12 @@ def _values(words: Iterable[str]) -> dict[str, str]:
 
 def _quarantine(into: str, actions: Mapping[str, Action]) -> bytes:
     if bool(into) is not (Action.QUARANTINE in actions.values()):
-        raise ValueError("the action quarantine and into= belong together, for example: secret=quarantine into=review.in")
+        raise ValueError(
+            "the action quarantine and into= belong together, for example: secret=quarantine into=review.in"
+        )
     try:
         return check_address(into.encode(), "extended") if into else b""
     except Mq9Error as failure:
-        raise ValueError(f"into= needs the public address of a mailbox: {failure.text.partition(': ')[2]}") from None
+        raise ValueError(
+            f"into= needs the public address of a mailbox: {failure.text.partition(': ')[2]}"
+        ) from None

@@ -32,7 +32,9 @@ def check_pattern(pattern: str) -> None:
     compiled = _compile(pattern)
     _compile(f"(?:{pattern})")  # an open \Q would take the patterns after it
     if compiled.programsize > PATTERN_INSTRUCTIONS_MAX:
-        raise ValueError(r"it is too large: use fewer repetitions, or a range of letters instead of \pL")
+        raise ValueError(
+            r"it is too large: use fewer repetitions, or a range of letters instead of \pL"
+        )
     if compiled.search(b""):
         raise ValueError("it matches an empty text, and so every message")
 
@@ -40,8 +42,12 @@ def check_pattern(pattern: str) -> None:
 class Detector:
     """Finds these kinds. `patterns` contains the expressions of the operator; kinds that are not in text are ignored."""
 
-    def __init__(self, kinds: frozenset[str], patterns: Mapping[str, str] = MappingProxyType({})) -> None:
-        self._own = {name: TextKind(f"(?:{pattern})") for name, pattern in patterns.items() if name in kinds}
+    def __init__(
+        self, kinds: frozenset[str], patterns: Mapping[str, str] = MappingProxyType({})
+    ) -> None:
+        self._own = {
+            name: TextKind(f"(?:{pattern})") for name, pattern in patterns.items() if name in kinds
+        }
         self._kinds = {name: kind for name, kind in TEXT_KINDS.items() if name in kinds} | self._own
 
     def __bool__(self) -> bool:
@@ -53,7 +59,10 @@ class Detector:
 
     @cached_property
     def _expressions(self) -> dict[str, Any]:
-        return {name: _compile(kind.expression, has_groups=name not in self._own) for name, kind in self._kinds.items()}
+        return {
+            name: _compile(kind.expression, has_groups=name not in self._own)
+            for name, kind in self._kinds.items()
+        }
 
     def find(self, payload: bytes) -> dict[str, int]:
         """How often each kind is in the payload; only kinds that are there."""

@@ -38,7 +38,12 @@ _ISSUERS: Final = {
     r"5018|5020|5038|5893|6304|6759|676[1-3]": (19, 16),  # Maestro
 }
 # after the first
-_CARD_GROUPS: Final = {14: ((6, 4), (4, 4, 2)), 15: ((6, 5), (4, 4, 3)), 16: ((4, 4, 4),), 19: ((4, 4, 4, 3),)}
+_CARD_GROUPS: Final = {
+    14: ((6, 4), (4, 4, 2)),
+    15: ((6, 5), (4, 4, 3)),
+    16: ((4, 4, 4),),
+    19: ((4, 4, 4, 3),),
+}
 _CARD_GAP: Final = rf"(?:{_SPACE}{{1,3}}|\.)"
 # the sum of the digits of twice the digit
 _DOUBLED: Final = bytes.maketrans(b"0123456789", b"0246813579")
@@ -58,11 +63,21 @@ _CSV_FIELDS: Final = (
 def _card_expression() -> str:
     grouped, plain = [], []
     for first, lengths in _ISSUERS.items():
-        groups = ["".join(rf"{_CARD_GAP}\d{{{size}}}" for size in sizes) for length in lengths for sizes in _CARD_GROUPS[length]]
+        groups = [
+            "".join(rf"{_CARD_GAP}\d{{{size}}}" for size in sizes)
+            for length in lengths
+            for sizes in _CARD_GROUPS[length]
+        ]
         grouped.append(f"(?:{first})(?:{'|'.join(groups)})")
-        plain.append(f"(?:{first})(?:" + "|".join(rf"\d{{{length - 4}}}" for length in lengths) + ")")
+        plain.append(
+            f"(?:{first})(?:" + "|".join(rf"\d{{{length - 4}}}" for length in lengths) + ")"
+        )
     # A card is no part of a word or of a decimal number.
-    in_groups, digits, end = f"({'|'.join(grouped)})", f"({'|'.join(plain)})", r"(?:$|[^0-9A-Za-z.]|\.(?:$|\D))"
+    in_groups, digits, end = (
+        f"({'|'.join(grouped)})",
+        f"({'|'.join(plain)})",
+        r"(?:$|[^0-9A-Za-z.]|\.(?:$|\D))",
+    )
     places = (
         rf"(?:^|[^0-9A-Za-z.]|(?:^|\D)\.){in_groups}{end}",
         rf"(?:^|[^0-9A-Za-z.,;\t]|(?:^|\D)[.,]|(?:{'|'.join(_CSV_FIELDS)}),){digits}{end}",
@@ -74,23 +89,41 @@ def _card_expression() -> str:
 
 
 def _has_luhn_checksum(digits: bytes) -> bool:
-    return (sum(digits[::-2] + digits[-2::-2].translate(_DOUBLED)) - ord("0") * len(digits)) % 10 == 0
+    return (
+        sum(digits[::-2] + digits[-2::-2].translate(_DOUBLED)) - ord("0") * len(digits)
+    ) % 10 == 0
 
 
 def _is_card(candidate: bytes, before: bytes) -> bool:
     digits = _SEPARATORS.sub(b"", candidate)
     has_code = len(digits) == 19 and digits != candidate  # the last group can be the security code
-    return (_has_luhn_checksum(digits) or (has_code and _has_luhn_checksum(digits[:16]))) and not _ends_inside_iban(before)
+    return (
+        _has_luhn_checksum(digits) or (has_code and _has_luhn_checksum(digits[:16]))
+    ) and not _ends_inside_iban(before)
 
 
 # --- IBANs ------------------------------------------------------------------------------------------------------------
 
 # The countries by the length of their numbers, from release 101 of the IBAN registry.
 _COUNTRIES: Final = {
-    15: "NO", 16: "BE", 18: "DK FI FK FO GL NL SD", 19: "MK SI", 20: "AT BA EE KZ LT LU MN XK", 21: "CH HR LI LV",
-    22: "BG BH CR DE GB GE IE ME RS VA", 23: "AE GI IL IQ OM SO TL", 24: "AD CZ ES MD PK RO SA SE SK TN VG", 25: "LY PT ST",
-    26: "IS TR", 27: "BI DJ FR GR IT MC MR SM", 28: "AL AZ BY CY DO GT HN HU LB NI PL SV", 29: "BR EG PS QA UA",
-    30: "JO KW MU YE", 31: "MT SC", 32: "LC", 33: "RU",
+    15: "NO",
+    16: "BE",
+    18: "DK FI FK FO GL NL SD",
+    19: "MK SI",
+    20: "AT BA EE KZ LT LU MN XK",
+    21: "CH HR LI LV",
+    22: "BG BH CR DE GB GE IE ME RS VA",
+    23: "AE GI IL IQ OM SO TL",
+    24: "AD CZ ES MD PK RO SA SE SK TN VG",
+    25: "LY PT ST",
+    26: "IS TR",
+    27: "BI DJ FR GR IT MC MR SM",
+    28: "AL AZ BY CY DO GT HN HU LB NI PL SV",
+    29: "BR EG PS QA UA",
+    30: "JO KW MU YE",
+    31: "MT SC",
+    32: "LC",
+    33: "RU",
 }
 
 
@@ -99,7 +132,9 @@ def _iban_expression() -> str:
     numbers = []
     for length, countries in _COUNTRIES.items():
         for letters, codes in (("A-Z", countries), ("a-z", countries.lower())):
-            numbers.append(rf"(?:{codes.replace(' ', '|')}) ?\d\d(?:{_SPACE}?[0-9{letters}]){{{length - 4}}}")
+            numbers.append(
+                rf"(?:{codes.replace(' ', '|')}) ?\d\d(?:{_SPACE}?[0-9{letters}]){{{length - 4}}}"
+            )
     return rf"\b(?:IBAN)?({'|'.join(numbers)})\b"
 
 
@@ -107,7 +142,10 @@ def _is_iban(candidate: bytes, _before: bytes) -> bool:
     """ISO 13616: with the first four characters at the end, and letters as 10 to 35, the remainder by 97 is 1."""
     number = _SEPARATORS.sub(b"", candidate).decode()
     is_no_sentence = 4 * sum(map(str.isdigit, number)) > len(number)
-    return is_no_sentence and int("".join([str(int(each, 36)) for each in number[4:] + number[:4]])) % 97 == 1
+    return (
+        is_no_sentence
+        and int("".join([str(int(each, 36)) for each in number[4:] + number[:4]])) % 97 == 1
+    )
 
 
 # --- Secrets ----------------------------------------------------------------------------------------------------------
@@ -131,7 +169,9 @@ _KEYS: Final = (
 _PRIVATE_KEY: Final = r"-----BEGIN [0-9A-Z ]{0,20}PRIVATE KEY"
 # The name of a file continues with its ending, or with another `~`. After a token, only a subject continues.
 _TOKEN: Final = rf"~[\w-]{{{OWNER_TOKEN_CHARS_MIN},{OWNER_TOKEN_CHARS_MAX}}}"
-_OWNER_TOKEN: Final = rf"\b[0-9a-z_]+{_TOKEN}(?:$|[^\w.~-]|\.(?:$|\W|[A-Z][a-z]))|\$mq9\.[\w.-]+{_TOKEN}\."
+_OWNER_TOKEN: Final = (
+    rf"\b[0-9a-z_]+{_TOKEN}(?:$|[^\w.~-]|\.(?:$|\W|[A-Z][a-z]))|\$mq9\.[\w.-]+{_TOKEN}\."
+)
 _ends_in_path: Final = re.compile(rb"[/\\~][\w.-]*\Z").search
 _has_word: Final = re.compile(rb"[~_-][A-Z]?[a-z]{4,}(?:[_-]|\W*\Z)").search
 _is_mixed: Final = re.compile(rb"(?:[a-z0-9][A-Z].*){3}").search
@@ -146,7 +186,9 @@ def _is_secret(candidate: bytes, before: bytes) -> bool:
     _, tilde, token = candidate.partition(b"~")
     if not tilde or _is_mixed(token):
         return not (tilde and before.endswith(b"~"))
-    return _has_digit(token) is not None and not (_has_word(tilde + token) and _ends_in_path(before))
+    return _has_digit(token) is not None and not (
+        _has_word(tilde + token) and _ends_in_path(before)
+    )
 
 
 def _is_email(candidate: bytes, _before: bytes) -> bool:
@@ -158,13 +200,23 @@ TEXT_KINDS: Final = {
     "card": TextKind(_card_expression(), _is_card, _FIELD_DIGITS),
     "iban": TextKind(_iban_expression(), _is_iban),
     "secret": TextKind(rf"\b(?:{'|'.join(_KEYS)})|{_PRIVATE_KEY}|{_OWNER_TOKEN}", _is_secret),
-    "email": TextKind(r"[\w\x{c0}-\x{17f}+-]@(?:[0-9A-Za-z\x{c0}-\x{17f}-]+\.)+[A-Za-z]{2,}\b", _is_email),
+    "email": TextKind(
+        r"[\w\x{c0}-\x{17f}+-]@(?:[0-9A-Za-z\x{c0}-\x{17f}-]+\.)+[A-Za-z]{2,}\b", _is_email
+    ),
 }
 
 # --- Files ------------------------------------------------------------------------------------------------------------
 
 # ELF, Mach-O, Java, WebAssembly, and scripts.
-_PROGRAMS: Final = (b"\x7fELF", b"\xcf\xfa\xed\xfe", b"\xce\xfa\xed\xfe", b"\xca\xfe\xba\xbe", b"\0asm", b"#!/", b"#! /")
+_PROGRAMS: Final = (
+    b"\x7fELF",
+    b"\xcf\xfa\xed\xfe",
+    b"\xce\xfa\xed\xfe",
+    b"\xca\xfe\xba\xbe",
+    b"\0asm",
+    b"#!/",
+    b"#! /",
+)
 # zip (also the documents of office programs), gzip, xz, Zstandard, 7z and RAR.
 _ARCHIVES: Final = (
     b"PK\3\4",

@@ -13,7 +13,9 @@ _LINE: Final = re.compile(rb"(?<=\r\n)amqp-headers:([^\r\n]*)")
 _NUMBERS: Final = {
     ord(kind): struct.Struct(f">{form}")
     for kind, form in zip(
-        "VtbBsuUIifDlLdT", ("0x", "?", "b", "B", "h", "H", "h", "i", "I", "f", "xi", "q", "Q", "d", "Q"), strict=True
+        "VtbBsuUIifDlLdT",
+        ("0x", "?", "b", "B", "h", "H", "h", "i", "I", "f", "xi", "q", "Q", "d", "Q"),
+        strict=True,
     )
 }
 _SIZE_BYTES: Final = 4
@@ -43,7 +45,10 @@ def _entries(table: bytes) -> Iterator[bytes]:
         start = at + 1 + table[at] if levels[-1][1] else at
         name, kind, at = table[at + 1 : start], table[start], start + 1
         if kind in _NUMBERS:
-            yield b"%b: %b" % (name, "".join(map(str, _NUMBERS[kind].unpack_from(table, at))).encode())
+            yield b"%b: %b" % (
+                name,
+                "".join(map(str, _NUMBERS[kind].unpack_from(table, at))).encode(),
+            )
             at += _NUMBERS[kind].size
             continue
         size, at = int.from_bytes(table[at : at + _SIZE_BYTES]), at + _SIZE_BYTES

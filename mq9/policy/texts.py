@@ -30,7 +30,10 @@ _STRINGS_MAX: Final = 1000  # that are read for the model; each takes a microsec
 _has_words: Final = re.compile(r"[^\W\d_]{2}").search
 
 # ECMA-48. Logs and source code show the character ESC as text.
-_SHOWN_ESC: Final = (*rb"\x1b \x1B \u001b \u001B \u{1b} \033 \33 \e #033 ^[ &#27; &#x1b; &#x1B; #x1B".split(), "\u241b".encode())
+_SHOWN_ESC: Final = (
+    *rb"\x1b \x1B \u001b \u001B \u{1b} \033 \33 \e #033 ^[ &#27; &#x1b; &#x1B; #x1B".split(),
+    "\u241b".encode(),
+)
 _has_shown_esc: Final = re.compile(rb"\[(?<=[bB}3e\[;\x9b]\[)").search
 _CONTROL: Final = re.compile(
     rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]"  # colours, and moves of the cursor
@@ -38,7 +41,9 @@ _CONTROL: Final = re.compile(
     rb"|[ -/]*+[0-~])"  # character sets, for example
 )
 # A soft hyphen, spaces without a width, marks for the direction of writing.
-_INVISIBLE: Final = tuple(each.encode() for each in "\xad\u200b\u200c\u200d\u200e\u200f\u202a\u202c\u202d\u2060\ufeff")
+_INVISIBLE: Final = tuple(
+    each.encode() for each in "\xad\u200b\u200c\u200d\u200e\u200f\u202a\u202c\u202d\u2060\ufeff"
+)
 # `man` prints a bold letter twice, with a backspace between
 _OVERSTRUCK: Final = re.compile(rb"[ -~]\x08")
 _SAMPLE_BYTES: Final = 16 * 1024
@@ -54,12 +59,18 @@ def searched_texts(payload: bytes) -> Iterator[bytes]:
         if shown != text:  # a colour can begin inside a number, or separate it from a word
             yield shown.replace(_GAP, b"")
             if _GAP in shown:
-                yield shown.replace(b"." + _GAP, b".").replace(b"," + _GAP, b",").replace(_GAP, b" ")
+                yield (
+                    shown.replace(b"." + _GAP, b".").replace(b"," + _GAP, b",").replace(_GAP, b" ")
+                )
 
 
 def _is_binary(payload: bytes) -> bool:
     """Compressed and encrypted data contains ESC by chance, and 0xFE, which is not in UTF-8 and rare in other texts."""
-    return 0xFE in payload and 0 in payload and payload.count(0xFE, 0, _SAMPLE_BYTES) > _SAMPLE_BYTES // 1024
+    return (
+        0xFE in payload
+        and 0 in payload
+        and payload.count(0xFE, 0, _SAMPLE_BYTES) > _SAMPLE_BYTES // 1024
+    )
 
 
 def _with_gaps(text: bytes) -> bytes:
@@ -86,7 +97,9 @@ def _without_escapes(payload: bytes) -> Iterator[bytes]:
     yield text
     if b"\\" in text:  # JSON in a string or in the line of a log, or source code
         yield _unescaped(text.decode()).encode(errors="replace")
-    if (b"%" in text and _has_percent_escape(text)) or (b"+" in text and b"=" in text and _has_form_field(text)):
+    if (b"%" in text and _has_percent_escape(text)) or (
+        b"+" in text and b"=" in text and _has_form_field(text)
+    ):
         # Quoted-printable has = where URLs have %. Its decoder is in C, and that of urllib needs 0.1 ms for each KiB.
         yield binascii.a2b_qp(text.replace(b"=", b"%3D").replace(b"%", b"=").replace(b"+", b" "))
 
@@ -98,9 +111,17 @@ def prose(payload: bytes) -> str:
         return ""
     words = text.decode()
     if _begins_as_json(text) and (len(payload) > POLICY_SEARCH_BYTES_MAX or is_json(text)):
-        strings = (found for found, _ in zip(_STRING.finditer(words), range(_STRINGS_MAX), strict=False) if not found[2])
-        words = _unescaped("\n".join([found[1] for found in strings])[: INJECTION_CHARS_MAX * _ESCAPE_CHARS])
-    shown = _CONTROL.sub(b"", words.lstrip()[: INJECTION_CHARS_MAX * _ESCAPE_CHARS].encode(errors="replace"))
+        strings = (
+            found
+            for found, _ in zip(_STRING.finditer(words), range(_STRINGS_MAX), strict=False)
+            if not found[2]
+        )
+        words = _unescaped(
+            "\n".join([found[1] for found in strings])[: INJECTION_CHARS_MAX * _ESCAPE_CHARS]
+        )
+    shown = _CONTROL.sub(
+        b"", words.lstrip()[: INJECTION_CHARS_MAX * _ESCAPE_CHARS].encode(errors="replace")
+    )
     words = shown.decode()[:INJECTION_CHARS_MAX]
     return words if _has_words(words) else ""
 
@@ -136,4 +157,9 @@ def _unescaped(text: str) -> str:
     try:
         return str(json.loads(f'"{inside}"', strict=False))
     except ValueError:
-        return text.replace(r"\n", "\n").replace(r"\r", "\r").replace(r"\t", "\t").replace(r"\xa0", " ")
+        return (
+            text.replace(r"\n", "\n")
+            .replace(r"\r", "\r")
+            .replace(r"\t", "\t")
+            .replace(r"\xa0", " ")
+        )

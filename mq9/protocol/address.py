@@ -52,7 +52,10 @@ def check_address(name: bytes, naming: str) -> bytes:
     if not (_EXTENDED if extended else _STRICT).fullmatch(name):
         allowed = "a-z, 0-9, '.', '-' and '_'" if extended else "a-z, 0-9 and '.'"
         advice = _ADVICE if not extended and _EXTENDED.fullmatch(name) else ""
-        raise error("INVALID_ADDRESS", reason=f"only {allowed}, beginning and ending with a letter or digit{advice}")
+        raise error(
+            "INVALID_ADDRESS",
+            reason=f"only {allowed}, beginning and ending with a letter or digit{advice}",
+        )
     return name
 
 
@@ -66,7 +69,10 @@ def check_public_address(name: bytes) -> bytes:
     if len(name) > ADDRESS_BYTES_MAX_EXTENDED:
         raise error("INVALID_ADDRESS", reason=f"longer than {ADDRESS_BYTES_MAX_EXTENDED} bytes")
     if not _PUBLIC.fullmatch(name):
-        raise error("INVALID_ADDRESS", reason="not subject tokens: empty token, wildcard, space or control character")
+        raise error(
+            "INVALID_ADDRESS",
+            reason="not subject tokens: empty token, wildcard, space or control character",
+        )
     return name
 
 
@@ -80,7 +86,9 @@ def new_secret() -> bytes:
     characters = b""
     # the first attempt is nearly always sufficient
     while len(characters) < GENERATED_ADDRESS_CHARS:
-        characters = secrets.token_bytes(2 * GENERATED_ADDRESS_CHARS).translate(_DIGIT_OF_BYTE, _BYTES_LEFT_OVER)
+        characters = secrets.token_bytes(2 * GENERATED_ADDRESS_CHARS).translate(
+            _DIGIT_OF_BYTE, _BYTES_LEFT_OVER
+        )
     return characters[:GENERATED_ADDRESS_CHARS]
 
 
@@ -113,10 +121,13 @@ def address_for(name: str) -> str | None:
 
 def check_token(token: bytes) -> bytes:
     """Return an owner token that a client chose if it is long enough; else raise INVALID_ADDRESS."""
-    if not OWNER_TOKEN_CHARS_MIN <= len(token) <= OWNER_TOKEN_CHARS_MAX or not _TOKEN.fullmatch(token):
+    if not OWNER_TOKEN_CHARS_MIN <= len(token) <= OWNER_TOKEN_CHARS_MAX or not _TOKEN.fullmatch(
+        token
+    ):
         limits = f"{OWNER_TOKEN_CHARS_MIN} to {OWNER_TOKEN_CHARS_MAX}"
         raise error(
-            "INVALID_ADDRESS", reason=f"the owner token after '~' needs {limits} characters: letters, digits, '-' and '_'"
+            "INVALID_ADDRESS",
+            reason=f"the owner token after '~' needs {limits} characters: letters, digits, '-' and '_'",
         )
     return token
 

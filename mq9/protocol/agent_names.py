@@ -25,7 +25,9 @@ LEASE_HEADER: Final = "mq9-lease"  # attaches an instance to the lease that AGEN
 
 _ADDRESS: Final = re.compile(r"[a-z0-9]+(?:\.[a-z0-9]+)*")
 # Languages differ in what they call a space, so this list is complete: the spaces of Unicode, and the byte-order mark.
-_SPACES: Final = re.compile("[\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000\ufeff]+")
+_SPACES: Final = re.compile(
+    "[\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000\ufeff]+"
+)
 _ACCENTS: Final = re.compile("[\u0300-\u036f]")
 _UNREADABLE: Final = re.compile(r"[^a-z0-9]+")
 _UPPER: Final = {upper: upper + 32 for upper in range(ord("A"), ord("Z") + 1)}
@@ -39,7 +41,11 @@ def clean_name(name: str) -> str:
 def address_of(name: str) -> str:
     """The address of the agent with this name. Different names have different addresses."""
     name = clean_name(name)
-    return name if len(name) <= ADDRESS_BYTES_MAX and _ADDRESS.fullmatch(name) else hashed_address(name)
+    return (
+        name
+        if len(name) <= ADDRESS_BYTES_MAX and _ADDRESS.fullmatch(name)
+        else hashed_address(name)
+    )
 
 
 def hashed_address(name: str) -> str:
@@ -55,7 +61,11 @@ def dead_letter_address(address: str) -> str:
     """The mailbox for the messages that an agent could not process. If `address` has an owner token, it is the same."""
     public, separator, token = address.partition("~")
     dead = f"{public}.dead"
-    return (dead if len(dead) <= ADDRESS_BYTES_MAX else f"{hashed_address(public)}.dead") + separator + token
+    return (
+        (dead if len(dead) <= ADDRESS_BYTES_MAX else f"{hashed_address(public)}.dead")
+        + separator
+        + token
+    )
 
 
 def owner_token(key: str, address: str) -> str:

@@ -27,13 +27,31 @@ NO_ATTEMPTS: Final = Attempts()
 
 def parse_attempts(values: Mapping[bytes, bytes]) -> Attempts:
     """`values`: the headers by their names in lower case. Raises INVALID_HEADER."""
-    timeout_ms = header_milliseconds("mq9-attempt-timeout", values.get(b"mq9-attempt-timeout", b""), DELAY_S_MAX)
+    timeout_ms = header_milliseconds(
+        "mq9-attempt-timeout", values.get(b"mq9-attempt-timeout", b""), DELAY_S_MAX
+    )
     if 0 < timeout_ms < ACK_WAIT_MS_MIN:
-        raise error("INVALID_HEADER", name="mq9-attempt-timeout", reason=f"less than {ACK_WAIT_MS_MIN / 1000} seconds")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-attempt-timeout",
+            reason=f"less than {ACK_WAIT_MS_MIN / 1000} seconds",
+        )
     count = values.get(b"mq9-max-deliver") or b"0"
     if not _is_count(count) or int(count) > MAX_DELIVER_MAX:
-        raise error("INVALID_HEADER", name="mq9-max-deliver", reason=f"not a number from 0 to {MAX_DELIVER_MAX}")
-    delays = [each for each in map(bytes.strip, values.get(b"mq9-retry-delay", b"").split(b",")) if each]
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-max-deliver",
+            reason=f"not a number from 0 to {MAX_DELIVER_MAX}",
+        )
+    delays = [
+        each for each in map(bytes.strip, values.get(b"mq9-retry-delay", b"").split(b",")) if each
+    ]
     if len(delays) > RETRY_DELAYS_MAX:
-        raise error("INVALID_HEADER", name="mq9-retry-delay", reason=f"more than {RETRY_DELAYS_MAX} numbers")
-    return Attempts(timeout_ms, int(count), tuple(header_milliseconds("mq9-retry-delay", each, DELAY_S_MAX) for each in delays))
+        raise error(
+            "INVALID_HEADER", name="mq9-retry-delay", reason=f"more than {RETRY_DELAYS_MAX} numbers"
+        )
+    return Attempts(
+        timeout_ms,
+        int(count),
+        tuple(header_milliseconds("mq9-retry-delay", each, DELAY_S_MAX) for each in delays),
+    )

@@ -5,7 +5,19 @@ from __future__ import annotations
 from typing import Final
 
 _YES: Final = ("yes", "y", "true", "approve", "approved", "accept", "accepted", "allow")
-_NO: Final = ("no", "n", "false", "deny", "denied", "reject", "rejected", "refuse", "refused", "decline", "declined")
+_NO: Final = (
+    "no",
+    "n",
+    "false",
+    "deny",
+    "denied",
+    "reject",
+    "rejected",
+    "refuse",
+    "refused",
+    "decline",
+    "declined",
+)
 _WORDS: Final = dict.fromkeys(_YES, True) | dict.fromkeys(_NO, False)
 CONSENT_FIELDS: Final = ("approved", "approve")  # of an answer that is an object
 

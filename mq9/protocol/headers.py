@@ -19,7 +19,13 @@ from functools import cache
 from typing import Final
 
 from mq9.errors import Mq9Error, error
-from mq9.limits import CONTEXT_BYTES_MAX, CONTEXT_BYTES_MIN, HEADERS_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX, START_WITHIN_S_DEFAULT
+from mq9.limits import (
+    CONTEXT_BYTES_MAX,
+    CONTEXT_BYTES_MIN,
+    HEADERS_BYTES_MAX,
+    MSG_ID_HEADER_BYTES_MAX,
+    START_WITHIN_S_DEFAULT,
+)
 from mq9.protocol import broker_headers
 from mq9.protocol.address import hash_token, split_token
 from mq9.protocol.options import (
@@ -90,12 +96,18 @@ def with_lines(block: bytes, more: bytes) -> bytes:
     return (block or _EMPTY)[:-2] + more + b"\r\n"
 
 
-def with_values(block: bytes, names: tuple[str, ...], change: Callable[[bytes, bytes], bytes]) -> bytes:
+def with_values(
+    block: bytes, names: tuple[str, ...], change: Callable[[bytes, bytes], bytes]
+) -> bytes:
     """The block in which each line with these names has the value `change(name in lower case, value)`. All other bytes stay."""
 
     def changed(line: re.Match[bytes]) -> bytes:
         text = line[2].rstrip(b" \t")
-        return block[line.start() : line.start(2)] + change(line[1].lower(), text) + line[2][len(text) :]
+        return (
+            block[line.start() : line.start(2)]
+            + change(line[1].lower(), text)
+            + line[2][len(text) :]
+        )
 
     return lines(*names).sub(changed, block)
 
@@ -104,7 +116,9 @@ def header_dict(block: bytes) -> dict[str, str]:
     """All headers of a block, by name as sent. Invalid UTF-8 is replaced."""
     headers: dict[str, str] = {}
     for name, text in _ANY.findall(block):
-        headers.setdefault(name.decode("utf-8", "replace"), text.rstrip(b" \t").decode("utf-8", "replace"))
+        headers.setdefault(
+            name.decode("utf-8", "replace"), text.rstrip(b" \t").decode("utf-8", "replace")
+        )
     return headers
 
 
@@ -112,11 +126,14 @@ def header_dict(block: bytes) -> dict[str, str]:
 
 # how the header block of each message of a task begins
 TASK_START: Final = b"NATS/1.0\r\nmq9-task: "
-ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
+ONLY_MSG_ID: Final = re.compile(
+    rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX
+)
 _TRACE_LINE: Final = rb"(?:traceparent: [-0-9a-f]{55}\r\n)?"
 # The block of most SENDs of our clients. It contains no option except the idempotency id.
 USUAL_SEND: Final = re.compile(
-    rb"NATS/1\.0\r\n%bmq9-msg-id: ([!-~]{1,%d})\r\n%b\r\n" % (_TRACE_LINE, MSG_ID_HEADER_BYTES_MAX, _TRACE_LINE)
+    rb"NATS/1\.0\r\n%bmq9-msg-id: ([!-~]{1,%d})\r\n%b\r\n"
+    % (_TRACE_LINE, MSG_ID_HEADER_BYTES_MAX, _TRACE_LINE)
 )
 # The blocks of most tasks: as their callers send them, as the broker stores them, and as it delivers them.
 _TASK_BLOCK: Final = re.compile(
@@ -156,7 +173,11 @@ def parse_send_headers(block: bytes) -> SendOptions:
     if usual := _TASK_BLOCK.fullmatch(block):
         task_lines, _, idempotency_id, new_line = usual.groups()
         if new_line and not task_lines:
-            return SendOptions(idempotency_id=idempotency_id, task=NEW_TASK, start_within_ms=START_WITHIN_S_DEFAULT * 1000)
+            return SendOptions(
+                idempotency_id=idempotency_id,
+                task=NEW_TASK,
+                start_within_ms=START_WITHIN_S_DEFAULT * 1000,
+            )
     found = _values(_OPTION_LINES, block)
     if broker_headers.may_have(block) is None:
         has_token = b"~" in block and has(block, *_RECIPIENTS)
@@ -181,7 +202,9 @@ def _with_context(options: SendOptions, block: bytes, session: bytes) -> SendOpt
         # otherwise no client could send the message again
         reason = f"the context and the other headers together may have {HEADERS_BYTES_MAX} bytes"
     else:
-        return options._replace(context_bytes=int(budget), session_hash=hash_token(split_token(session)[1]))
+        return options._replace(
+            context_bytes=int(budget), session_hash=hash_token(split_token(session)[1])
+        )
     raise error("INVALID_HEADER", name="mq9-context", reason=reason)
 
 
@@ -243,7 +266,13 @@ def with_task(block: bytes, task: bytes, attempt: int = 0) -> bytes:
     attempt_line = b"\r\nmq9-attempt: %d" % attempt if attempt else b""
     if usual := _TASK_BLOCK.fullmatch(block):
         _, type_line, idempotency_id, _ = usual.groups()
-        return b"%b%b%b\r\n%bmq9-msg-id: %b\r\n\r\n" % (TASK_START, task, attempt_line, type_line, idempotency_id)
+        return b"%b%b%b\r\n%bmq9-msg-id: %b\r\n\r\n" % (
+            TASK_START,
+            task,
+            attempt_line,
+            type_line,
+            idempotency_id,
+        )
     others = without_task(block) if block else _EMPTY
     return TASK_START + task + attempt_line + others[others.index(b"\r\n") :]
 
@@ -271,7 +300,9 @@ def without_idempotency_id(block: bytes) -> bytes:
 # --- The headers that the broker writes -------------------------------------------------------------------------------
 
 
-def delivery_header(stored: bytes, msg_id: int, tier: int, create_ms: int, extra: bytes = b"") -> bytes:
+def delivery_header(
+    stored: bytes, msg_id: int, tier: int, create_ms: int, extra: bytes = b""
+) -> bytes:
     """The header block of a message that the broker delivers as a NATS message.
 
     It contains the headers of the sender and then those of the broker. The broker drops headers of the sender
@@ -287,15 +318,30 @@ def _sender_lines(stored: bytes) -> bytes:
         return b""
     if usual := _TASK_BLOCK.fullmatch(stored):
         return stored[usual.start(1) : usual.end(2)] + (usual[4] or b"")
-    sent = (f"{name}: {text}\r\n" for name, text in header_dict(stored).items() if name.lower() not in _OF_DELIVERY)
+    sent = (
+        f"{name}: {text}\r\n"
+        for name, text in header_dict(stored).items()
+        if name.lower() not in _OF_DELIVERY
+    )
     return "".join(sent).encode()
 
 
-_DELIVERY: Final = b"NATS/1.0\r\n%bmq9-msg-id: %d\r\nmq9-priority: %b\r\nmq9-create-time: %d\r\n%b\r\n"
+_DELIVERY: Final = (
+    b"NATS/1.0\r\n%bmq9-msg-id: %d\r\nmq9-priority: %b\r\nmq9-create-time: %d\r\n%b\r\n"
+)
 _NAMES: Final = tuple(name.encode() for name in NAMES)
 # Earlier releases have stored these lines of a sender.
 _OF_DELIVERY: Final = frozenset(
-    {"mq9-msg-id", "mq9-priority", "mq9-create-time", "mq9-deliveries", "mq9-expires-at", "mq9-reply", "mq9-count", "mq9-fence"}
+    {
+        "mq9-msg-id",
+        "mq9-priority",
+        "mq9-create-time",
+        "mq9-deliveries",
+        "mq9-expires-at",
+        "mq9-reply",
+        "mq9-count",
+        "mq9-fence",
+    }
 )
 # Clients do not list these among the headers of a received message.
 HIDDEN_HEADERS: Final = _OF_DELIVERY | {"mq9-attempt", *headers_with(Trait.HIDDEN)}
@@ -307,7 +353,9 @@ USUAL_DELIVERY: Final = re.compile(
 )
 
 
-def dead_letter_header(stored: bytes, origin: bytes, reason: str, deliveries: int, msg_id: int, extra: bytes = b"") -> bytes:
+def dead_letter_header(
+    stored: bytes, origin: bytes, reason: str, deliveries: int, msg_id: int, extra: bytes = b""
+) -> bytes:
     """The header block of a dead letter: the sender's headers, then its origin and the reason. `extra` as above."""
     reasons = (
         f"mq9-dead-letter-from: {origin.decode('utf-8', 'replace')}\r\nmq9-dead-letter-reason: {reason}\r\n"

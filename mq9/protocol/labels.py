@@ -44,9 +44,17 @@ _decoder: Final = msgspec.json.Decoder(Labelled)
 def check_label(part_type: str, source: object, part_id: object) -> None:
     """Raise INVALID_REQUEST."""
     if part_type not in PART_TYPES:
-        raise error("INVALID_REQUEST", reason=f"the type of a part is one of {', '.join(PART_TYPES)}; it is {part_type!r:.60}")
-    if not all(isinstance(each, str) and len(each) <= LABEL_CHARS_MAX for each in (source, part_id)):
-        raise error("INVALID_REQUEST", reason=f"`source` and `id` of a part are texts of up to {LABEL_CHARS_MAX} characters")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the type of a part is one of {', '.join(PART_TYPES)}; it is {part_type!r:.60}",
+        )
+    if not all(
+        isinstance(each, str) and len(each) <= LABEL_CHARS_MAX for each in (source, part_id)
+    ):
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"`source` and `id` of a part are texts of up to {LABEL_CHARS_MAX} characters",
+        )
 
 
 def with_label(json: bytes, part_type: str, source: str, part_id: str) -> bytes:

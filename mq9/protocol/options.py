@@ -188,15 +188,29 @@ def _is_archived(options: SendOptions) -> bool:
 
 
 _TASKS: Final = "tasks, sessions and fencing tokens need"
-_LIMITS: Final = (Level(features.ATTEMPT_LIMITS, "limits of attempts need", lambda options: any(options.attempts)),)
+_LIMITS: Final = (
+    Level(
+        features.ATTEMPT_LIMITS, "limits of attempts need", lambda options: any(options.attempts)
+    ),
+)
 
 # If an origin refuses several options of a message, its error names the first one of this table.
 OPTIONS: Final = (
-    Option("mq9-priority", "tier", "low", Trait.SIMPLE_TASK | Trait.INHERITED | Trait.HIDDEN, tier_of),
+    Option(
+        "mq9-priority", "tier", "low", Trait.SIMPLE_TASK | Trait.INHERITED | Trait.HIDDEN, tier_of
+    ),
     Option("mq9-key", "key", "status", Trait.HIDDEN, _key),
     Option("mq9-ttl", "ttl_ms", "60", Trait.HIDDEN, _ttl_ms),
-    Option("mq9-tags", "tags", "red,blue", Trait.SIMPLE_TASK | Trait.INHERITED | Trait.HIDDEN, _tags),
-    Option("mq9-msg-id", "idempotency_id", "order-7", _ANY_PATH | Trait.HIDDEN, _printable(MSG_ID_HEADER_BYTES_MAX)),
+    Option(
+        "mq9-tags", "tags", "red,blue", Trait.SIMPLE_TASK | Trait.INHERITED | Trait.HIDDEN, _tags
+    ),
+    Option(
+        "mq9-msg-id",
+        "idempotency_id",
+        "order-7",
+        _ANY_PATH | Trait.HIDDEN,
+        _printable(MSG_ID_HEADER_BYTES_MAX),
+    ),
     Option("mq9-capability", "capability", "translate", _ANY_PATH, bytes),
     Option("mq9-attempt-timeout", "attempts", "30", _ANY_PATH | Trait.INHERITED, levels=_LIMITS),
     Option("mq9-max-deliver", "attempts", "3", _ANY_PATH | Trait.INHERITED, levels=_LIMITS),
@@ -207,7 +221,14 @@ OPTIONS: Final = (
         "customer-7",
         Trait.INHERITED,
         _printable(FAIR_KEY_BYTES_MAX),
-        levels=(Level(features.FAIR_KEYS, "fair keys need", lambda options: options.fair_key and not options.delay_ms, True),),
+        levels=(
+            Level(
+                features.FAIR_KEYS,
+                "fair keys need",
+                lambda options: options.fair_key and not options.delay_ms,
+                True,
+            ),
+        ),
     ),
     Option(
         "mq9-context",
@@ -247,7 +268,11 @@ OPTIONS: Final = (
         },
         levels=(
             Level(features.TASKS, _TASKS, attrgetter("task"), is_of_target=True),
-            Level(features.DELAY_IDS, "delayed tasks need", lambda options: options.task and options.delay_ms),
+            Level(
+                features.DELAY_IDS,
+                "delayed tasks need",
+                lambda options: options.task and options.delay_ms,
+            ),
         ),
     ),
     Option(
@@ -260,7 +285,9 @@ OPTIONS: Final = (
         needs=_IN_NEW_TASK,
         levels=(Level(features.TASK_LABELS, "mq9-signal needs", _has_signal),),
     ),
-    Option("mq9-start-within", "start_within_ms", "1", _ANY_PATH | Trait.OF_TASK, needs=_IN_NEW_TASK),
+    Option(
+        "mq9-start-within", "start_within_ms", "1", _ANY_PATH | Trait.OF_TASK, needs=_IN_NEW_TASK
+    ),
     Option("mq9-if-generation", "if_generation", "1", Trait.OF_TASK, needs=("mq9-task", "t1")),
     Option(
         "mq9-session",
@@ -271,7 +298,14 @@ OPTIONS: Final = (
         levels=(Level(features.TASKS, _TASKS, attrgetter("session"), is_of_target=True),),
     ),
     Option("mq9-imported", "is_imported", "1", Trait.PLAIN, needs=("mq9-session", "chat")),
-    Option("mq9-delay", "delay_ms", "10", Trait.HIDDEN, _delay_ms, uses={"delay": attrgetter("delay_ms")}),
+    Option(
+        "mq9-delay",
+        "delay_ms",
+        "10",
+        Trait.HIDDEN,
+        _delay_ms,
+        uses={"delay": attrgetter("delay_ms")},
+    ),
     Option("mq9-object", "reference", "id 1", Trait.PLAIN, uses={"file": attrgetter("reference")}),
     Option(
         "mq9-files",
@@ -290,7 +324,14 @@ OPTIONS: Final = (
         Trait.SIMPLE_TASK | Trait.INHERITED,
         _storage,
         uses={"memory": lambda options: options.storage == IN_MEMORY, "archive": _is_archived},
-        levels=(Level(features.ARCHIVED_MESSAGES, "mq9-storage: archive needs", _is_archived, is_of_target=True),),
+        levels=(
+            Level(
+                features.ARCHIVED_MESSAGES,
+                "mq9-storage: archive needs",
+                _is_archived,
+                is_of_target=True,
+            ),
+        ),
     ),
 )
 # They concern only their own message. Each origin with options permits them, and they travel with the message.
@@ -311,13 +352,19 @@ def has_only(*fields: str) -> Callable[[SendOptions], bool]:
 
 def has_only_trait(trait: Trait) -> Callable[[SendOptions], bool]:
     """`has_only` for the options with this trait, of a message that is admitted and therefore clean."""
-    fields = [name for option in OPTIONS if trait in option.traits for name in option.fields.split()]
+    fields = [
+        name for option in OPTIONS if trait in option.traits for name in option.fields.split()
+    ]
     return has_only("needs_cleaning", *fields)
 
 
 # --- Reading ----------------------------------------------------------------------------------------------------------
 
-_READERS: Final = {option.header.encode(): (option.fields, option.read) for option in OPTIONS if option.read is not None}
+_READERS: Final = {
+    option.header.encode(): (option.fields, option.read)
+    for option in OPTIONS
+    if option.read is not None
+}
 
 
 def read_options(values: Mapping[bytes, bytes], *, needs_cleaning: bool) -> SendOptions:
@@ -353,7 +400,9 @@ def _with_conversation(options: SendOptions, values: Mapping[bytes, bytes]) -> S
     alternatives = _alternatives(values.get(b"mq9-alternatives", b""), options.task)
     if conflict := _conflict_with_conversation(options):
         raise _invalid(conflict, "not possible for messages of tasks and sessions")
-    start_within_ms = header_milliseconds("mq9-start-within", values.get(b"mq9-start-within", b""), TTL_S_MAX)
+    start_within_ms = header_milliseconds(
+        "mq9-start-within", values.get(b"mq9-start-within", b""), TTL_S_MAX
+    )
     return options._replace(
         if_generation=generation,
         alternatives=alternatives,
@@ -374,7 +423,9 @@ def _generation(value: bytes, task: bytes) -> int:
 def _alternatives(value: bytes, task: bytes) -> tuple[bytes, ...]:
     if not value:
         return ()
-    addresses = tuple(split_token(address)[0] for address in map(bytes.strip, value.split(b",")) if address)
+    addresses = tuple(
+        split_token(address)[0] for address in map(bytes.strip, value.split(b",")) if address
+    )
     if addresses and (len(addresses) > ALTERNATIVES_MAX or task != NEW_TASK):
         raise _invalid("mq9-alternatives", f"up to {ALTERNATIVES_MAX} addresses, for a new task")
     return addresses

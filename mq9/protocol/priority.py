@@ -13,7 +13,13 @@ LOW: Final = 3
 NAMES: Final = ("critical", "urgent", "normal", "low")
 
 # The v1 dialect has three priorities: `high`, `normal` and `low`.
-_TIERS: Final = {b"critical": CRITICAL, b"high": CRITICAL, b"urgent": URGENT, b"normal": NORMAL, b"low": LOW}
+_TIERS: Final = {
+    b"critical": CRITICAL,
+    b"high": CRITICAL,
+    b"urgent": URGENT,
+    b"normal": NORMAL,
+    b"low": LOW,
+}
 
 WORDS: Final = frozenset(_TIERS)
 

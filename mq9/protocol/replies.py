@@ -55,7 +55,9 @@ class MessagesReply(msgspec.Struct):
     ack_wait_ms: int | UnsetType = UNSET
 
 
-def message_reply(tier: int, msg_id: int, message: StoredMessage, deliveries: int, encoding: str) -> MessageReply:
+def message_reply(
+    tier: int, msg_id: int, message: StoredMessage, deliveries: int, encoding: str
+) -> MessageReply:
     """`message` in the form of a reply. A payload that is not UTF-8 is always base64."""
     create_ms, expires_ms, header, key, tags, reply, raw = message
     payload: str | bytes = raw
@@ -66,7 +68,16 @@ def message_reply(tier: int, msg_id: int, message: StoredMessage, deliveries: in
             payload_encoding = TEXT
         except UnicodeDecodeError:
             payload_encoding = BASE64
-    out = MessageReply(msg_id, payload, payload_encoding, NAMES[tier], create_ms // 1000, create_ms, _NO_HEADERS, deliveries)
+    out = MessageReply(
+        msg_id,
+        payload,
+        payload_encoding,
+        NAMES[tier],
+        create_ms // 1000,
+        create_ms,
+        _NO_HEADERS,
+        deliveries,
+    )
     if header:
         out.headers = header_dict(header)
         task = task_in(header)
@@ -86,7 +97,10 @@ def message_reply(tier: int, msg_id: int, message: StoredMessage, deliveries: in
 
 
 def messages_reply(
-    messages: Iterable[tuple[int, int, StoredMessage, int]], encoding: str, fence: str = "", lease_ms: int = 0
+    messages: Iterable[tuple[int, int, StoredMessage, int]],
+    encoding: str,
+    fence: str = "",
+    lease_ms: int = 0,
 ) -> bytes:
     """The JSON reply with these messages. An item is (tier, msg_id, message, deliveries). `fence` is the fencing token of
     their lease, and `lease_ms` its length, if the client did not request one."""
@@ -154,4 +168,7 @@ def stream_parts(messages: list[Fetched], fence: str) -> Iterator[tuple[bytes, b
             extra += b"mq9-reply: %b\r\n" % message.reply.decode("utf-8", "replace").encode()
         if fence:
             extra += b"mq9-fence: %b\r\n" % fence.encode()
-        yield delivery_header(message.header, msg_id, tier, message.create_ms, extra), message.payload
+        yield (
+            delivery_header(message.header, msg_id, tier, message.create_ms, extra),
+            message.payload,
+        )

@@ -29,12 +29,16 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
-            self.model_calls + other.model_calls, self.input_tokens + other.input_tokens, self.output_tokens + other.output_tokens
+            self.model_calls + other.model_calls,
+            self.input_tokens + other.input_tokens,
+            self.output_tokens + other.output_tokens,
         )
 
     def __sub__(self, other: Usage) -> Usage:
         return Usage(
-            self.model_calls - other.model_calls, self.input_tokens - other.input_tokens, self.output_tokens - other.output_tokens
+            self.model_calls - other.model_calls,
+            self.input_tokens - other.input_tokens,
+            self.output_tokens - other.output_tokens,
         )
 
 
@@ -52,6 +56,10 @@ class StepUsage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 def checked_usage(input_tokens: object, output_tokens: object) -> Usage:
     """That of one call. Raises INVALID_REQUEST."""
     try:
-        return msgspec.convert({"input_tokens": input_tokens, "output_tokens": output_tokens}, StepUsage).counted()
+        return msgspec.convert(
+            {"input_tokens": input_tokens, "output_tokens": output_tokens}, StepUsage
+        ).counted()
     except msgspec.ValidationError as failure:
-        raise error("INVALID_REQUEST", reason=f"a number of tokens is not valid: {failure}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"a number of tokens is not valid: {failure}"
+        ) from None

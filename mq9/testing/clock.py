@@ -93,7 +93,9 @@ class ManualLoop:
 
     def call_later(self, seconds: float, call: Callable[[], None]) -> _Timer:
         entry = _Timer(call)
-        heapq.heappush(self._timers, (self.clock.monotonic_s() + seconds, next(self._sequence), entry))
+        heapq.heappush(
+            self._timers, (self.clock.monotonic_s() + seconds, next(self._sequence), entry)
+        )
         return entry
 
     def run(self) -> None:

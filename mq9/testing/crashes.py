@@ -46,14 +46,19 @@ class CrashReport:
         lines = [f"{len(self.crashes)} crashes, {len(self.repeats)} repeats"]
         lines[0] += f", {len(self.differences)} differences" if self.differences else ""
         lines += self.differences
-        lines += [f"{each.what}: {each.times} and not {each.expected}, with a crash after {each.after}" for each in self.repeats]
+        lines += [
+            f"{each.what}: {each.times} and not {each.expected}, with a crash after {each.after}"
+            for each in self.repeats
+        ]
         return "\n".join(lines + [f"outside of a step: {call}" for call in self.calls])
 
 
 class _Crashing(Simulation):
     """Crashes the task once: when it has `row_count` rows, or else when its function returns. With 0, it does not crash."""
 
-    def __init__(self, function: Callable[..., Any], options: ScriptOptions, row_count: int) -> None:
+    def __init__(
+        self, function: Callable[..., Any], options: ScriptOptions, row_count: int
+    ) -> None:
         super().__init__(function, options)
         self.point = ""
         self.calls = OutsideCalls()
@@ -70,11 +75,14 @@ class _Crashing(Simulation):
         return [
             row
             for row in rows
-            if row["kind"] not in (CALLS, WARNING) or any(each["is"] == "end" for each in row.get("order", ()))
+            if row["kind"] not in (CALLS, WARNING)
+            or any(each["is"] == "end" for each in row.get("order", ()))
         ]
 
     def differences(self) -> list[str]:
-        return [row["error"] for row in self.stand_in.root.rows if row["kind"] == WARNING] + self.oracle.differences
+        return [
+            row["error"] for row in self.stand_in.root.rows if row["kind"] == WARNING
+        ] + self.oracle.differences
 
     def on_change(self) -> None:
         root = self.stand_in.root
@@ -104,16 +112,27 @@ class _Crashing(Simulation):
                 failure.add_note(f"This has happened only with a crash after {self.point}.")
             raise
         counts = Counter({name: count() - before[name] for name, count in effects.items()})
-        counts.update(f"the step {step.name!r}" for step in (*outcome.steps, *outcome.cleanup) if not step.error)
+        counts.update(
+            f"the step {step.name!r}"
+            for step in (*outcome.steps, *outcome.cleanup)
+            if not step.error
+        )
         counts.update(f"subtasks for {subtask.address}" for subtask in outcome.subtasks)
-        counts.update(f"the question {asked.name!r}" if asked.name else "questions" for asked in outcome.questions)
+        counts.update(
+            f"the question {asked.name!r}" if asked.name else "questions"
+            for asked in outcome.questions
+        )
         counts.update(f"messages to {message.address}" for message in outcome.sent)
         counts[f"the state {outcome.state}"] += 1
         return outcome, counts
 
 
 async def simulate_crashes(
-    function: Callable[..., Any], payload: Payload = None, *, effects: Effects | None = None, **script: Unpack[ScriptOptions]
+    function: Callable[..., Any],
+    payload: Payload = None,
+    *,
+    effects: Effects | None = None,
+    **script: Unpack[ScriptOptions],
 ) -> CrashReport:
     """Simulate the task once without a crash, and then once for each step, with a crash of the worker after this step.
 
@@ -122,12 +141,16 @@ async def simulate_crashes(
     """
     effects = effects or {}
     if not hasattr(effects, "values") or not all(map(callable, effects.values())):
-        raise TypeError('each effect needs a function that returns a count: effects={"e-mails": lambda: len(outbox)}')
+        raise TypeError(
+            'each effect needs a function that returns a count: effects={"e-mails": lambda: len(outbox)}'
+        )
     calm = _Crashing(function, script, 0)
     outcome, expected = await calm.count(payload, effects)
     # otherwise a function with a bug would repeat nothing
     if outcome.error is not None and not script.get("cancel_at"):
-        raise ScriptError(f"the task is {outcome.state} without any crash: {outcome.reason}") from outcome.error
+        raise ScriptError(
+            f"the task is {outcome.state} without any crash: {outcome.reason}"
+        ) from outcome.error
     crashes, repeats, calls = [], [], set[str]()
     # each with its first occasion
     differences = dict.fromkeys(calm.differences(), "without a crash")
@@ -139,17 +162,29 @@ async def simulate_crashes(
             counts = Counter({"the state paused": 1})
             crashing.oracle.differences.append(str(pause))
         for text in crashing.differences():
-            differences.setdefault(text, f"with a crash after {crashing.point}" if crashing.point else "without a crash")
+            differences.setdefault(
+                text,
+                f"with a crash after {crashing.point}" if crashing.point else "without a crash",
+            )
         if crashing.point:
             crashes.append(crashing.point)
-            repeats += [Repeat(what, crashing.point, counts[what], expected[what]) for what in counts - expected]
+            repeats += [
+                Repeat(what, crashing.point, counts[what], expected[what])
+                for what in counts - expected
+            ]
             calls.update(crashing.calls.counts() - calm.calls.counts())
     texts = [f"{text} ({occasion})" for text, occasion in differences.items()]
-    return CrashReport(outcome=outcome, crashes=crashes, repeats=repeats, calls=sorted(calls), differences=texts)
+    return CrashReport(
+        outcome=outcome, crashes=crashes, repeats=repeats, calls=sorted(calls), differences=texts
+    )
 
 
 def simulate_crashes_sync(
-    function: Callable[..., Any], payload: Payload = None, *, effects: Effects | None = None, **script: Unpack[ScriptOptions]
+    function: Callable[..., Any],
+    payload: Payload = None,
+    *,
+    effects: Effects | None = None,
+    **script: Unpack[ScriptOptions],
 ) -> CrashReport:
     """`simulate_crashes` for a test without `async`."""
     return run_to_end(simulate_crashes(function, payload, effects=effects, **script))

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def mq9_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryServer]:
+def mq9_server(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[MemoryServer]:
     """A new server for this test, in memory. `mq9.connect()` without an address connects to it."""
     from mq9.client.transport.environment import VARIABLES  # noqa: PLC0415  # tests without a server start faster
     from mq9.testing.server import MemoryServer  # noqa: PLC0415

@@ -78,7 +78,11 @@ async def outcome_of(stand_in: StandIn, task: Task) -> Outcome:
     """`task` is the root of the stand-in, as its caller has it."""
     root, clock = stand_in.root, stand_in.tasks
     subtasks = [
-        SubtaskRecord(stand_in.names.get(child.address, child.address), decode_payload(*child.input), child.state)
+        SubtaskRecord(
+            stand_in.names.get(child.address, child.address),
+            decode_payload(*child.input),
+            child.state,
+        )
         for child in root.children.values()
     ]
     return Outcome(
@@ -86,7 +90,9 @@ async def outcome_of(stand_in: StandIn, task: Task) -> Outcome:
         reason=root.reason,
         steps=_steps(stand_in, root),
         cleanup=_cleanup(stand_in, root.cleanup),
-        questions=[QuestionRecord(asked.name, asked.value, asked.answer) for asked in stand_in.questions],
+        questions=[
+            QuestionRecord(asked.name, asked.value, asked.answer) for asked in stand_in.questions
+        ],
         subtasks=subtasks,
         sent=[SentRecord(address, decode_payload(*letter)) for address, letter in stand_in.sent],
         output=list(root.parts.values()),
@@ -102,7 +108,11 @@ def _steps(stand_in: StandIn, task: StoredTask) -> list[StepRecord]:
     records = []
     for row in task.rows:
         if row["kind"] == STEP:
-            records.append(StepRecord(row["name"], result_in(stand_in.loaded(row["value"], is_object="object" in row))))
+            records.append(
+                StepRecord(
+                    row["name"], result_in(stand_in.loaded(row["value"], is_object="object" in row))
+                )
+            )
         elif row["kind"] == FAILURE:
             records.append(StepRecord(row["name"], error=row["error"]))
     return records

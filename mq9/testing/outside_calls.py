@@ -87,7 +87,9 @@ class OutsideCalls:
             # such as a constructor
             is_implicit = called.co_name.startswith(("<", "__")) and called.co_name != "__call__"
             if caller in self._plan and called not in self._plan and not is_implicit:
-                counts[f"{Path(caller.co_filename).name}:{line} {called.co_qualname.rpartition('<locals>.')[2]}"] += count
+                counts[
+                    f"{Path(caller.co_filename).name}:{line} {called.co_qualname.rpartition('<locals>.')[2]}"
+                ] += count
         return counts
 
 

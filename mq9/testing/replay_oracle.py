@@ -37,11 +37,17 @@ class ReplayOracle:
         record = record_of(call)
         if record.ended is None or record.is_by_name or record.is_saved or call.optional:
             return
-        first = self._seen.setdefault((record.began.id, record.ended.at), _Seen(len(self._seen), call.hint))
+        first = self._seen.setdefault(
+            (record.began.id, record.ended.at), _Seen(len(self._seen), call.hint)
+        )
         if first.hint != call.hint and call.kind != SLEEP:
-            self.differences.append(f"the outcome of {call.kind} {call.name!r} has gone to a call with other variables")
+            self.differences.append(
+                f"the outcome of {call.kind} {call.name!r} has gone to a call with other variables"
+            )
         if first.rank < self._rank:
-            self.differences.append(f"the outcome of {call.kind} {call.name!r} has arrived in another order")
+            self.differences.append(
+                f"the outcome of {call.kind} {call.name!r} has arrived in another order"
+            )
         self._rank = first.rank
 
     def on_result(self, result: Any) -> None:

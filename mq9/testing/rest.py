@@ -54,8 +54,12 @@ async def _states(client: CommandClient, address: str, name: str, now_ms: int) -
     why, is_parent = status.get("waiting", {}), own.get("waiting") == "children"
     due_ms = why.get("at_ms") or own.get("question", {}).get("deadline_ms", 0)
     is_waiting = "waiting" in own or own["state"] in ASKING or why.get("code") in _PAUSES
-    is_continuing = own["state"] != status["state"] or 0 < due_ms <= now_ms or (is_parent and not below)
+    is_continuing = (
+        own["state"] != status["state"] or 0 < due_ms <= now_ms or (is_parent and not below)
+    )
     obstacle = ""
     if is_continuing or not is_waiting:
-        obstacle = f"a task of {address} is {status['state']}; {why.get('text', 'its function runs')}"
+        obstacle = (
+            f"a task of {address} is {status['state']}; {why.get('text', 'its function runs')}"
+        )
     return [Rest(status["generation"], due_ms, is_parent, obstacle), *below]

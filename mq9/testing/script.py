@@ -11,7 +11,12 @@ from mq9.client.data.wire import check_options
 from mq9.protocol.duration import milliseconds
 
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
-    "boolean": (bool,), "integer": (int,), "number": (int, float), "string": (str,), "object": (dict,), "array": (list,),
+    "boolean": (bool,),
+    "integer": (int,),
+    "number": (int, float),
+    "string": (str,),
+    "object": (dict,),
+    "array": (list,),
 }
 NO_AGENT: Final = object()  # in `subtasks`: no agent fits this capability
 
@@ -67,9 +72,15 @@ class Script:
         self._subtasks = options.get("subtasks", {})
         self._signals = options.get("signals", {})
         self._used: Counter[tuple[str, str]] = Counter()
-        for option, given in (("answers", self._answers), ("subtasks", self._subtasks), ("signals", self._signals)):
+        for option, given in (
+            ("answers", self._answers),
+            ("subtasks", self._subtasks),
+            ("signals", self._signals),
+        ):
             if not (isinstance(given, Mapping) or (option == "answers" and callable(given))):
-                raise TypeError(f"`{option}` must be a dict with a value for each name, and not {given!r:.60}")
+                raise TypeError(
+                    f"`{option}` must be a dict with a value for each name, and not {given!r:.60}"
+                )
 
     def answer(self, name: str, question: Any) -> After:
         """`name` is empty if the question has none."""
@@ -78,15 +89,25 @@ class Script:
         keys = [each for each in (name, question) if each and isinstance(each, str)]
         key = next((each for each in keys if each in self._answers), None)
         if key is None:
-            advice = f"add answers={{{name!r}: ...}}" if name else "`answers` needs its exact text, or give the question a `name`"
+            advice = (
+                f"add answers={{{name!r}: ...}}"
+                if name
+                else "`answers` needs its exact text, or give the question a `name`"
+            )
             raise ScriptError(f"the question {question!r} has no answer: {advice}")
         answer = self._next("answers", key, self._answers[key])
-        return After(answer.delay_ms / 1000, answer.value(question)) if callable(answer.value) else answer
+        return (
+            After(answer.delay_ms / 1000, answer.value(question))
+            if callable(answer.value)
+            else answer
+        )
 
     def subtask(self, address: str, payload: Any) -> After:
         """Its value is the function of a worker, or NO_AGENT."""
         if address not in self._subtasks:
-            raise ScriptError(f"no agent takes the subtask {payload!r:.200}: add subtasks={{{address!r}: ...}}")
+            raise ScriptError(
+                f"no agent takes the subtask {payload!r:.200}: add subtasks={{{address!r}: ...}}"
+            )
         given = self._next("subtasks", address, self._subtasks[address])
 
         async def constant(_payload: Any) -> Any:
@@ -94,7 +115,11 @@ class Script:
                 raise given.value
             return given.value
 
-        return given if callable(given.value) or given.value is NO_AGENT else After(given.delay_ms / 1000, constant)
+        return (
+            given
+            if callable(given.value) or given.value is NO_AGENT
+            else After(given.delay_ms / 1000, constant)
+        )
 
     def signals(self) -> Iterator[tuple[str, After]]:
         """Each with its name."""
@@ -107,7 +132,9 @@ class Script:
             return _timed(given)
         self._used[option, key] += 1
         if (count := self._used[option, key]) > len(given.values):
-            raise ScriptError(f"the function needs value {count} of {option}[{key!r}], which has only {len(given.values)}")
+            raise ScriptError(
+                f"the function needs value {count} of {option}[{key!r}], which has only {len(given.values)}"
+            )
         return _timed(given.values[count - 1])
 
 
@@ -118,9 +145,13 @@ def _timed(value: Any) -> After:
 def check_answer(question: Any, answer: Any, rules: Mapping[str, Any]) -> None:
     """Raise ScriptError for an answer that a broker refuses. `rules` is the field `ask` of the question."""
     if "choices" in rules and answer not in rules["choices"]:
-        raise ScriptError(f"the answer {answer!r} to {question!r} is none of the choices {rules['choices']}")
+        raise ScriptError(
+            f"the answer {answer!r} to {question!r} is none of the choices {rules['choices']}"
+        )
     if "type" in rules and type(answer) not in _TYPES[rules["type"]]:
-        raise ScriptError(f"the answer {answer!r} to {question!r} does not have the type {rules['type']}")
+        raise ScriptError(
+            f"the answer {answer!r} to {question!r} does not have the type {rules['type']}"
+        )
 
 
 class Paused(ScriptError):

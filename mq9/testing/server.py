@@ -36,7 +36,9 @@ try:
     from broker_node.dispatch.broker import Broker
     from broker_node.process.server import Server
 except ModuleNotFoundError as missing:
-    text = f"mq9.testing.server runs a real server and needs its packages: {install_command('server')}"
+    text = (
+        f"mq9.testing.server runs a real server and needs its packages: {install_command('server')}"
+    )
     raise ImportError(text) from missing
 
 HOST: Final = "127.0.0.1"
@@ -163,7 +165,11 @@ class MemoryServer:
         """
         left_s, earlier = seconds("the duration", duration), None
         while (states := await wait_for_rest(task, self.clock.real_ms, timeout_s)) and left_s > 0:
-            steps_s = [max(0, state.due_ms - self.clock.real_ms()) / 1000 for state in states if state.due_ms]
+            steps_s = [
+                max(0, state.due_ms - self.clock.real_ms()) / 1000
+                for state in states
+                if state.due_ms
+            ]
             if states != earlier and any(state.is_parent for state in states):
                 steps_s.append(_SIBLINGS_S)
             step_s, earlier = min([left_s, *steps_s]), states
@@ -191,7 +197,12 @@ class MemoryServer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
         self.stop()
 
     def on_loop(self, call: Callable[[], T]) -> T:

@@ -31,7 +31,9 @@ QUIET_S: Final = 0.1  # a run that can end while it waits for a subtask does thi
 Result = TypeVar("Result")
 
 
-async def simulate(function: Callable[..., Any], payload: Payload = None, **script: Unpack[ScriptOptions]) -> Outcome:
+async def simulate(
+    function: Callable[..., Any], payload: Payload = None, **script: Unpack[ScriptOptions]
+) -> Outcome:
     """Run a function of a worker for one task, until the task and its clean-up have ended. Sleeps pass at once.
 
     Raises ScriptError if the function needs something that `script` does not have: see ScriptOptions.
@@ -39,7 +41,9 @@ async def simulate(function: Callable[..., Any], payload: Payload = None, **scri
     return await Simulation(function, script).run(payload)
 
 
-def simulate_sync(function: Callable[..., Any], payload: Payload = None, **script: Unpack[ScriptOptions]) -> Outcome:
+def simulate_sync(
+    function: Callable[..., Any], payload: Payload = None, **script: Unpack[ScriptOptions]
+) -> Outcome:
     """`simulate` for a test without `async`. The function can have `async` or not."""
     return run_to_end(simulate(function, payload, **script))
 
@@ -74,7 +78,9 @@ class Simulation:
             await self._stop_runs()
         if self.script.cancel_at is not None and not self.stand_in.is_canceled:
             root = self.stand_in.root
-            text = f"the task is {root.state}, and has not reached cancel_at={self.script.cancel_at!r}"
+            text = (
+                f"the task is {root.state}, and has not reached cancel_at={self.script.cancel_at!r}"
+            )
             raise ScriptError(text) from root.error
         return await outcome_of(self.stand_in, task)
 
@@ -99,9 +105,13 @@ class Simulation:
             if task.attempt == RUNS_MAX:
                 questions = [asked.value for asked in self.stand_in.questions if asked.task is task]
                 hint = (
-                    f"; its last question was {questions[-1]!r}" if questions else ": end its loop with a signal or `cancel_at`"
+                    f"; its last question was {questions[-1]!r}"
+                    if questions
+                    else ": end its loop with a signal or `cancel_at`"
                 )
-                raise ScriptError(f"the function has started {RUNS_MAX} times, and the task has not ended{hint}") from task.error
+                raise ScriptError(
+                    f"the function has started {RUNS_MAX} times, and the task has not ended{hint}"
+                ) from task.error
             self.runs[task] = run = SimulatedRun(self, task, task.letter)
             performing = asyncio.create_task(self.perform(run))
             self._performing.add(performing)
@@ -123,7 +133,9 @@ class Simulation:
         with suppress(TimeoutError):
             async with asyncio.timeout(QUIET_S):
                 await changed.wait()
-        return not changed.is_set() and all(self._waiting_for_child[run] for run in self.runs.values())
+        return not changed.is_set() and all(
+            self._waiting_for_child[run] for run in self.runs.values()
+        )
 
     async def _stop_runs(self) -> None:
         for run in self.runs.values():
@@ -165,7 +177,9 @@ class Simulation:
 
 
 def _why_stuck(tasks: list[StoredTask]) -> str:
-    names = [name for task in tasks if task.wait is not None for name in task.wait.get("signals", ())]
+    names = [
+        name for task in tasks if task.wait is not None for name in task.wait.get("signals", ())
+    ]
     if not names:
         return "the task waits for something that never comes"
     return f"the function waits for the signal {names[0]!r} without a deadline: add one to signals={{{names[0]!r}: ...}}"

@@ -66,8 +66,15 @@ class StandIn:
         return {"task": self.root.name}
 
     def _signal_later(self, name: str, signal: After) -> None:
-        tasks, value = self.tasks, msgspec.json.decode(encode_json(signal.value, f"the signal {name}"))
-        tasks.call_at(tasks.now_ms + signal.delay_ms, lambda: tasks.signal(self.root, name, value), lambda: True)
+        tasks, value = (
+            self.tasks,
+            msgspec.json.decode(encode_json(signal.value, f"the signal {name}")),
+        )
+        tasks.call_at(
+            tasks.now_ms + signal.delay_ms,
+            lambda: tasks.signal(self.root, name, value),
+            lambda: True,
+        )
 
     def resolve(self, text: str) -> Fields:
         """AGENT.RESOLVE: each text is the name of an agent."""
@@ -95,11 +102,23 @@ class StandIn:
 
     def update(self, task: StoredTask, request: Fields, headers: dict[str, str]) -> Fields:
         """TASK.UPDATE"""
-        rows, state, is_object = request.get("steps", []), request.get("state", "working"), OBJECT in headers
+        rows, state, is_object = (
+            request.get("steps", []),
+            request.get("state", "working"),
+            OBJECT in headers,
+        )
         if "pause" in request:
-            raise Paused("the task is paused: {reason}; expected {expected}, got {actual}".format_map(request["pause"]))
+            raise Paused(
+                "the task is paused: {reason}; expected {expected}, got {actual}".format_map(
+                    request["pause"]
+                )
+            )
         if "result" in request:
-            task.result = {"result": request["result"], "result_object": is_object, "result_files": FILES in headers}
+            task.result = {
+                "result": request["result"],
+                "result_object": is_object,
+                "result_files": FILES in headers,
+            }
         elif "snapshot" in request:
             task.snapshot = {"snapshot": request["snapshot"], "snapshot_object": is_object}
         elif is_object:
@@ -116,14 +135,23 @@ class StandIn:
         elif "event" in request:
             task.progress.append(request["event"])
         self._on_reached(task, *(row["name"] for row in rows if row["kind"] in _REACHED_KINDS))
-        return {"state": task.state, "last_step": len(task.rows), "now_ms": self.tasks.now_ms, "journal": FORMAT}
+        return {
+            "state": task.state,
+            "last_step": len(task.rows),
+            "now_ms": self.tasks.now_ms,
+            "journal": FORMAT,
+        }
 
     def _written(self, item: Fields) -> str:
         """The recipient of an element of `sends`, as the function has written it."""
         return str(self.names.get(item["to"], item["to"]) or item["headers"].get(CAPABILITY, ""))
 
     def _on_reached(self, task: StoredTask, *names: object) -> None:
-        if task is self.root and self._script.cancel_at is not None and self._script.cancel_at in names:
+        if (
+            task is self.root
+            and self._script.cancel_at is not None
+            and self._script.cancel_at in names
+        ):
             self.is_canceled = True
             self.tasks.end(task, "canceled", "the test has canceled the task")
 
@@ -136,19 +164,33 @@ class StandIn:
         if not is_duplicate:
             agent = self._script.subtask(written, decode_payload(*letter))
             if agent.value is NO_AGENT:
-                return {"error": error("NO_AGENT", reason="the script has none").text, "code": "NO_AGENT"}
+                return {
+                    "error": error("NO_AGENT", reason="the script has none").text,
+                    "code": "NO_AGENT",
+                }
             delay_ms = agent.delay_ms + round(float(letter.headers.get("mq9-delay", 0)) * 1000)
             task.children[address, key] = self.tasks.open(address, agent.value, letter, delay_ms)
         child = task.children[address, key]
-        names = (row["name"] for row in task.rows if row["kind"] == SUBTASK and key == f"{row['name']}.{row['ref']}")
+        names = (
+            row["name"]
+            for row in task.rows
+            if row["kind"] == SUBTASK and key == f"{row['name']}.{row['ref']}"
+        )
         self._on_reached(task, written, *names)
-        return {"task": child.name, "node": child.name, "mail_address": address, "duplicate": is_duplicate}
+        return {
+            "task": child.name,
+            "node": child.name,
+            "mail_address": address,
+            "duplicate": is_duplicate,
+        }
 
     def emit(self, task: StoredTask, request: Fields) -> Fields:
         """TASK.EMIT"""
         task.withdraw_parts(request.get("first", 0))
         labels = request.get("labels") or [None] * len(request["parts"])
-        for number, (part, label) in enumerate(zip(request["parts"], labels, strict=True), request["number"]):
+        for number, (part, label) in enumerate(
+            zip(request["parts"], labels, strict=True), request["number"]
+        ):
             # a simulation has the output that a reader of text gets
             if "type" not in (label or {}):
                 task.parts[number] = part
@@ -159,7 +201,11 @@ class StandIn:
     def _ask(self, task: StoredTask, state: str, request: Fields) -> None:
         tasks, wait, rules = self.tasks, dict(request.get("wait", {})), request.get("ask", {})
         name, value = self._name_of_question(task), request.get("event")
-        same = (each for each in self.questions if (each.task, each.name, each.value) == (task, name, value))
+        same = (
+            each
+            for each in self.questions
+            if (each.task, each.name, each.value) == (task, name, value)
+        )
         asked = next((each for each in same if not each.is_closed), None)
         if asked is None:
             self.questions.append(asked := Asked(task, name, value))
@@ -171,13 +217,19 @@ class StandIn:
         tasks.begin_wait(task, state, wait)
         deadline_ms = tasks.now_ms + rules.get("timeout_ms", asked.due_ms)
         if task.wait is wait and asked.due_ms <= deadline_ms:
-            tasks.call_at(asked.due_ms, lambda: self._answer(asked, rules), lambda: task.wait is wait)
+            tasks.call_at(
+                asked.due_ms, lambda: self._answer(asked, rules), lambda: task.wait is wait
+            )
         elif task.wait is wait:
-            tasks.call_at(deadline_ms, lambda: self._on_deadline(asked, rules), lambda: task.wait is wait)
+            tasks.call_at(
+                deadline_ms, lambda: self._on_deadline(asked, rules), lambda: task.wait is wait
+            )
 
     def _name_of_question(self, task: StoredTask) -> str:
         """A broker does not know it: only the snapshot has it."""
-        snapshot = self.loaded(task.snapshot.get("snapshot"), is_object=task.snapshot.get("snapshot_object", False))
+        snapshot = self.loaded(
+            task.snapshot.get("snapshot"), is_object=task.snapshot.get("snapshot_object", False)
+        )
         record = snapshot.get(RECORD, {}) if isinstance(snapshot, dict) else {}
         return str(record["marks"][-1].get("name", "")) if "marks" in record else ""
 
@@ -190,7 +242,9 @@ class StandIn:
     def _on_deadline(self, asked: Asked, rules: Fields) -> None:
         asked.is_closed = True
         if "default" in rules:
-            self.tasks.offer(asked.task, Letter(*encode_message(rules["default"], {"mq9-default": "true"})))
+            self.tasks.offer(
+                asked.task, Letter(*encode_message(rules["default"], {"mq9-default": "true"}))
+            )
         else:
             self.tasks.end(asked.task, "failed", "nobody has answered the question in time")
 
@@ -199,17 +253,29 @@ class StandIn:
     def get(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
         """TASK.GET. With `backlog`, a run that only waits ends at once."""
         if request.get("limit") != 0:
-            raise ScriptError("a simulation has no events of subtasks: use `result` or `stream`, or the fixture `mq9_server`")
+            raise ScriptError(
+                "a simulation has no events of subtasks: use `result` or `stream`, or the fixture `mq9_server`"
+            )
         if may_wait and not task.has_ended:
             return None
         times = {"created_ms": self.tasks.start_ms, "updated_ms": self.tasks.now_ms}
-        status = {"state": task.state, "reason": task.reason, "generation": 0, "attempt": task.attempt, **times}
+        status = {
+            "state": task.state,
+            "reason": task.reason,
+            "generation": 0,
+            "attempt": task.attempt,
+            **times,
+        }
         status["usage"] = task.usage
         return {**status, **task.result, **task.snapshot, "steps": len(task.rows), "backlog": True}
 
     def steps(self, task: StoredTask, request: Fields) -> Fields:
         """TASK.STEPS"""
-        return {"steps": task.rows[request.get("after", 0) :], "now_ms": self.tasks.now_ms, "journal": FORMAT}
+        return {
+            "steps": task.rows[request.get("after", 0) :],
+            "now_ms": self.tasks.now_ms,
+            "journal": FORMAT,
+        }
 
     def signals(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
         """TASK.SIGNALS"""
@@ -225,13 +291,23 @@ class StandIn:
         if restarts != task.restarts and after:
             items, after = [{"kind": "restart", "cursor": f"{task.restarts}.0"}], 0
         new = {number: part for number, part in task.parts.items() if number > after}
-        items += [{"kind": "part", "value": part, "cursor": f"{task.restarts}.{number}"} for number, part in new.items()]
+        items += [
+            {"kind": "part", "value": part, "cursor": f"{task.restarts}.{number}"}
+            for number, part in new.items()
+        ]
         if may_wait and not items and not task.has_ended:
             return None
-        return {"parts": items, "next": f"{task.restarts}.{max(new, default=after)}", "ended": task.has_ended}
+        return {
+            "parts": items,
+            "next": f"{task.restarts}.{max(new, default=after)}",
+            "ended": task.has_ended,
+        }
 
 
 def _letter(item: Fields) -> Letter:
     """The message in an element of `sends`."""
     is_binary = item.get("encoding") == "base64"
-    return Letter(base64.b64decode(item["payload"]) if is_binary else item["payload"].encode(), item["headers"])
+    return Letter(
+        base64.b64decode(item["payload"]) if is_binary else item["payload"].encode(),
+        item["headers"],
+    )

@@ -46,13 +46,19 @@ class _StandInConnection(Connection):
         self._worker = run
 
     async def call(
-        self, attempts: Attempts, subject: str, payload: bytes, decode: Callable[[bytes], Result],
+        self,
+        attempts: Attempts,
+        subject: str,
+        payload: bytes,
+        decode: Callable[[bytes], Result],
         headers: dict[str, str] | None = None,
     ) -> Result:
         area, verb, *arguments = subject.removeprefix(PREFIX).split(".")
         match area, verb:
             case "MSG", "SEND":
-                reply = self._stand_in.open_root(".".join(arguments), Letter(payload, headers or {}))
+                reply = self._stand_in.open_root(
+                    ".".join(arguments), Letter(payload, headers or {})
+                )
             case "AGENT", "RESOLVE":
                 reply = self._stand_in.resolve(msgspec.json.decode(payload)["name"])
             case "OBJECT", "PUT":
@@ -61,14 +67,22 @@ class _StandInConnection(Connection):
                 reply = self._stand_in.get_part(msgspec.json.decode(payload))
             case "TASK", _:
                 task = self._stand_in.tasks.by_name[arguments[-1]]
-                reply = await self._about_task(verb, task, msgspec.json.decode(payload), headers or {})
+                reply = await self._about_task(
+                    verb, task, msgspec.json.decode(payload), headers or {}
+                )
             case _:
                 raise self._simulation.fail(_needs_broker(f"{area}.{verb}"))
         return decode(msgspec.json.encode(reply))
 
-    async def _about_task(self, verb: str, task: StoredTask, request: Fields, headers: dict[str, str]) -> Fields:
+    async def _about_task(
+        self, verb: str, task: StoredTask, request: Fields, headers: dict[str, str]
+    ) -> Fields:
         """A wait for a signal ends only by the clock of the simulation, and all others also by the real one."""
-        run, loop, wait_s = self._worker, asyncio.get_running_loop(), request.get("max_wait_ms", 0) / 1000
+        run, loop, wait_s = (
+            self._worker,
+            asyncio.get_running_loop(),
+            request.get("max_wait_ms", 0) / 1000,
+        )
         end_s = loop.time() + (math.inf if wait_s and verb == "SIGNALS" else wait_s)
         await asyncio.sleep(0)  # other branches run meanwhile, as they do during a real request
         while True:
@@ -83,9 +97,19 @@ class _StandInConnection(Connection):
                 return reply
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(None if end_s == math.inf else end_s):
-                    await self._simulation.next_change(run if run is not None and task is not run.task else None)
+                    await self._simulation.next_change(
+                        run if run is not None and task is not run.task else None
+                    )
 
-    def _reply(self, verb: str, task: StoredTask, request: Fields, headers: dict[str, str], *, may_wait: bool) -> Fields | None:
+    def _reply(
+        self,
+        verb: str,
+        task: StoredTask,
+        request: Fields,
+        headers: dict[str, str],
+        *,
+        may_wait: bool,
+    ) -> Fields | None:
         stand_in = self._stand_in
         readers = {"GET": stand_in.get, "SIGNALS": stand_in.signals, "STREAM": stand_in.stream}
         others = {"SUBMIT": stand_in.submit, "EMIT": stand_in.emit, "STEPS": stand_in.steps}
@@ -172,7 +196,10 @@ class SimulatedRun:
         self._letter = letter
         self._stopped_by: Mq9Error | None = None
         self._lease = Lease(task.address, self.group_name, LEASE_S, lambda *_: None)
-        self._lease.fence, self._lease.arrived_s = str(task.attempt), asyncio.get_running_loop().time()
+        self._lease.fence, self._lease.arrived_s = (
+            str(task.attempt),
+            asyncio.get_running_loop().time(),
+        )
         client = StandInClient(simulation, self)
         self._message = client.channel.received(task.address, self._delivered(), has_group=True)
         self._message.set_source(self)
@@ -182,8 +209,16 @@ class SimulatedRun:
 
     def _delivered(self) -> Message:
         task, (payload, headers) = self.task, self._letter
-        item = {"msg_id": task.attempt, "task": task.name, "deliveries": task.failures + 1, "fence": self._lease.fence}
-        item |= {"payload": base64.b64encode(payload).decode(), "headers": {**headers, "mq9-attempt": str(task.attempt)}}
+        item = {
+            "msg_id": task.attempt,
+            "task": task.name,
+            "deliveries": task.failures + 1,
+            "fence": self._lease.fence,
+        }
+        item |= {
+            "payload": base64.b64encode(payload).decode(),
+            "headers": {**headers, "mq9-attempt": str(task.attempt)},
+        }
         return message_from({**item, "create_time": self._tasks.now_ms // 1000})
 
     # --- For the simulation -----------------------------------------------------------------------------------
@@ -198,7 +233,11 @@ class SimulatedRun:
     @property
     def has_message(self) -> bool:
         """Whether the task is still with this run."""
-        return self.task.state == "working" and self.task.letter is self._letter and self._stopped_by is None
+        return (
+            self.task.state == "working"
+            and self.task.letter is self._letter
+            and self._stopped_by is None
+        )
 
     def check(self, *, has_fence: bool) -> None:
         """Raise the error that a request of this run gets."""
@@ -251,8 +290,14 @@ class SimulatedRun:
         return had_message
 
     async def nack(
-        self, message: Message, *, delay_s: float | None = None, reason: str = "", outcome: str = "retry",
-        at: Moment | None = None, **_: object,
+        self,
+        message: Message,
+        *,
+        delay_s: float | None = None,
+        reason: str = "",
+        outcome: str = "retry",
+        at: Moment | None = None,
+        **_: object,
     ) -> None:
         if not self.has_message:
             return
@@ -260,5 +305,9 @@ class SimulatedRun:
         if self.task.failures >= self._simulation.script.attempts and outcome != "release":
             self._tasks.end(self.task, "failed", reason)
         else:
-            delay_ms = (delay_s or 0) * 1000 if at is None else moment_s("at", at) * 1000 - self._tasks.now_ms
+            delay_ms = (
+                (delay_s or 0) * 1000
+                if at is None
+                else moment_s("at", at) * 1000 - self._tasks.now_ms
+            )
             self._tasks.offer_later(self.task, self._letter, round(delay_ms))

@@ -89,7 +89,9 @@ class StoredTasks:
 
     # --- Time -------------------------------------------------------------------------------------------------
 
-    def call_at(self, due_ms: int, action: Callable[[], object], is_needed: Callable[[], bool]) -> None:
+    def call_at(
+        self, due_ms: int, action: Callable[[], object], is_needed: Callable[[], bool]
+    ) -> None:
         """Call `action` at this time, if it is still needed then."""
         if due_ms <= self.now_ms:
             action()
@@ -108,7 +110,9 @@ class StoredTasks:
 
     # --- States -----------------------------------------------------------------------------------------------
 
-    def open(self, address: str, function: Callable[..., Any], letter: Letter, delay_ms: int = 0) -> StoredTask:
+    def open(
+        self, address: str, function: Callable[..., Any], letter: Letter, delay_ms: int = 0
+    ) -> StoredTask:
         """Add a task."""
         name = f"task{len(self.by_name) + 1}"
         task = self.by_name[name] = StoredTask(address, name, function, letter)
@@ -122,7 +126,9 @@ class StoredTasks:
     def offer_later(self, task: StoredTask, letter: Letter, delay_ms: int) -> None:
         """The same after a pause."""
         task.state, task.letter = "submitted", None
-        self.call_at(self.now_ms + delay_ms, lambda: self.offer(task, letter), lambda: not task.has_ended)
+        self.call_at(
+            self.now_ms + delay_ms, lambda: self.offer(task, letter), lambda: not task.has_ended
+        )
 
     def begin_wait(self, task: StoredTask, state: str, wait: Fields) -> None:
         """The worker has given the task back. `wait` is the field of its request."""
@@ -138,20 +144,26 @@ class StoredTasks:
 
     def _check_children(self, task: StoredTask) -> None:
         """A broker lets the other children run for up to a minute. Here, that would only cost time."""
-        names = task.wait.get("children", ()) if task.wait is not None and not task.has_ended else ()
+        names = (
+            task.wait.get("children", ()) if task.wait is not None and not task.has_ended else ()
+        )
         if any(self.by_name[name].has_ended for name in names):
             self._continue(task)
 
     def signal(self, task: StoredTask, name: str, value: Any) -> None:
         """Store a signal."""
-        task.signals.append({"number": len(task.signals) + 1, "name": name, "value": value, "time_ms": self.now_ms})
+        task.signals.append(
+            {"number": len(task.signals) + 1, "name": name, "value": value, "time_ms": self.now_ms}
+        )
         if task.wait is not None and name in task.wait.get("signals", ()):
             self._continue(task)
 
     def add_row(self, task: StoredTask, row: Fields) -> None:
         """Store an element of `steps`."""
         due_ms = self.now_ms + row["delay_ms"] if "delay_ms" in row else row.get("at_ms", 0)
-        task.rows.append({**row, "number": len(task.rows) + 1, "attempt": task.attempt, "due_ms": due_ms})
+        task.rows.append(
+            {**row, "number": len(task.rows) + 1, "attempt": task.attempt, "due_ms": due_ms}
+        )
         if row["kind"] in (STEP, RESULT) and "error" not in row:
             task.failures = 0
 

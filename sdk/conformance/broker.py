@@ -44,7 +44,9 @@ class ScriptedBroker:
             self.ended_waits.put_nowait((msg.subject, msg.data.decode()))
             return
         if msg.subject == "$mq9.AI.AGENT.RESOLVE":  # each SDK decides when it asks
-            await msg.respond(json.dumps({"error": "unknown command", "code": "UNKNOWN_COMMAND"}).encode())
+            await msg.respond(
+                json.dumps({"error": "unknown command", "code": "UNKNOWN_COMMAND"}).encode()
+            )
             return
         headers = dict(msg.headers or {})
         if "mq9-msg-id" in headers:
@@ -72,11 +74,16 @@ class ScriptedBroker:
                 self._reply_later(msg, reply)
                 return
         if isinstance(reply, dict) and "stream" in reply and not is_stream:
-            reply = {"error": "", "messages": [json_message(message) for message in reply["stream"]]}
+            reply = {
+                "error": "",
+                "messages": [json_message(message) for message in reply["stream"]],
+            }
         if isinstance(reply, dict) and "stream" in reply:
             await self._stream(msg, reply["stream"], reply.get("count", len(reply["stream"])))
         elif reply is not None:
-            await msg.respond(reply.encode() if isinstance(reply, str) else json.dumps(reply).encode())
+            await msg.respond(
+                reply.encode() if isinstance(reply, str) else json.dumps(reply).encode()
+            )
 
     async def respond(self, reply_subject: str, reply: dict[str, Any]) -> None:
         """Answer a request that has got no reply yet."""
@@ -97,24 +104,45 @@ class ScriptedBroker:
 
     async def _stream(self, msg: Msg, messages: list[dict[str, Any]], count: int) -> None:
         for message in messages:
-            await msg._client.publish(msg.reply, message["payload"].encode(), headers=message["headers"])
+            await msg._client.publish(
+                msg.reply, message["payload"].encode(), headers=message["headers"]
+            )
         # nats-py cannot publish a status line.
         status = f"NATS/1.0 204\r\nmq9-count: {count}\r\n\r\n".encode()
-        await msg._client._send_command(b"HPUB %s %d %d\r\n%s\r\n" % (msg.reply.encode(), len(status), len(status), status))
+        await msg._client._send_command(
+            b"HPUB %s %d %d\r\n%s\r\n" % (msg.reply.encode(), len(status), len(status), status)
+        )
         await msg._client.flush()  # otherwise the command waits for the next publication or PING
 
 
 def stored_message(request: dict[str, Any]) -> dict[str, Any]:
     """The message of a SEND whose payload is not JSON, as it is in a JSON reply."""
-    return {"msg_id": 1, "headers": request["headers"], "payload": base64.b64encode(request["body"].encode("latin-1")).decode()}
+    return {
+        "msg_id": 1,
+        "headers": request["headers"],
+        "payload": base64.b64encode(request["body"].encode("latin-1")).decode(),
+    }
 
 
 def json_message(message: dict[str, Any]) -> dict[str, Any]:
     """A message of a stream reply as it is in a JSON reply."""
     headers = dict(message["headers"])
-    numbers = {"msg_id": "msg-id", "create_time_ms": "create-time", "deliveries": "deliveries", "expires_at": "expires-at"}
-    fields = {field: int(headers[f"mq9-{name}"]) for field, name in numbers.items() if f"mq9-{name}" in headers}
-    texts = {name: headers[f"mq9-{name}"] for name in ("priority", "key", "fence", "task") if f"mq9-{name}" in headers}
+    numbers = {
+        "msg_id": "msg-id",
+        "create_time_ms": "create-time",
+        "deliveries": "deliveries",
+        "expires_at": "expires-at",
+    }
+    fields = {
+        field: int(headers[f"mq9-{name}"])
+        for field, name in numbers.items()
+        if f"mq9-{name}" in headers
+    }
+    texts = {
+        name: headers[f"mq9-{name}"]
+        for name in ("priority", "key", "fence", "task")
+        if f"mq9-{name}" in headers
+    }
     tags = [tag.strip() for tag in headers.get("mq9-tags", "").split(",") if tag.strip()]
     payload = base64.b64encode(message["payload"].encode()).decode()
     return {**fields, **texts, "tags": tags, "headers": headers, "payload": payload}

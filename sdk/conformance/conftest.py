@@ -74,7 +74,9 @@ def driver_process(request: pytest.FixtureRequest, tenant: None) -> Iterator[Dri
 @pytest.fixture(scope="session")
 def loaded_registry(session_server: ServerProcess) -> None:  # noqa: F811  # pytest passes the fixture
     """The first registration loads the indexes and the model. On a busy machine, this takes longer than some tests wait."""
-    options: dict[str, Any] = {"tenant": SELECTED[0], "token": key_of(SELECTED[0])} if SELECTED else {}
+    options: dict[str, Any] = (
+        {"tenant": SELECTED[0], "token": key_of(SELECTED[0])} if SELECTED else {}
+    )
     with mq9.connect_sync(session_server.url, timeout_s=LOAD_S, **options) as client:
         client.agent_register({"name": "first", "mailbox": "first"})
         client.agent_unregister(name="first")
@@ -87,7 +89,9 @@ def registry_of_shared_server(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture(autouse=bool(SELECTED))
-def key_of_tenant(request: pytest.FixtureRequest, tenant: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def key_of_tenant(
+    request: pytest.FixtureRequest, tenant: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """For the Python clients that a test uses beside the driver."""
     for name in WITH_TENANTS.intersection(request.fixturenames):
         monkeypatch.setenv("MQ9_URL", request.getfixturevalue(name).url)
@@ -109,7 +113,9 @@ async def tap(shared_server: ServerProcess) -> AsyncIterator[Tap]:  # noqa: F811
 
 
 @pytest.fixture
-async def sdk(driver_process: Driver, request: pytest.FixtureRequest, record_property: Any) -> AsyncIterator[Driver]:
+async def sdk(
+    driver_process: Driver, request: pytest.FixtureRequest, record_property: Any
+) -> AsyncIterator[Driver]:
     """The driver for one test. The docstring of the test begins with the behaviours that it proves."""
     behaviours = BEHAVIOURS.match(request.function.__doc__ or "")
     assert behaviours, "the docstring does not begin with the behaviours, for example `K4, K5: ...`"
@@ -146,7 +152,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         behaviours = BEHAVIOURS.match(item.function.__doc__ or "")
         for behaviour in behaviours[0].split(", ") if behaviours else ():
             if behaviour in exceptions:
-                item.add_marker(pytest.mark.xfail(run=False, reason=f"{behaviour}: {exceptions[behaviour]}"))
+                item.add_marker(
+                    pytest.mark.xfail(run=False, reason=f"{behaviour}: {exceptions[behaviour]}")
+                )
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
@@ -167,8 +175,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         lines = defaultdict(list)
         for behaviour in sorted(RESULTS, key=lambda name: (name[0], int(name[1:]))):
             outcomes = RESULTS[behaviour][language]
-            lines[next((each for each in ("failed", "passed") if each in outcomes), "not tested")].append(behaviour)
-        summary = "; ".join(f"{len(names)} {outcome}: {' '.join(names)}" for outcome, names in lines.items())
+            lines[
+                next((each for each in ("failed", "passed") if each in outcomes), "not tested")
+            ].append(behaviour)
+        summary = "; ".join(
+            f"{len(names)} {outcome}: {' '.join(names)}" for outcome, names in lines.items()
+        )
         terminalreporter.write_line(f"{language}: {summary}")
         reasons = defaultdict(list)
         for behaviour, reason in EXCEPTIONS.get(language, {}).items():

@@ -28,7 +28,13 @@ class DriverError(Exception):
     """An error that a call of the SDK has raised. `kind` is the name of its class."""
 
     def __init__(
-        self, kind: str, code: str = "", text: str = "", *, retryable: bool = False, candidates: list[Any] | None = None
+        self,
+        kind: str,
+        code: str = "",
+        text: str = "",
+        *,
+        retryable: bool = False,
+        candidates: list[Any] | None = None,
     ) -> None:
         super().__init__(f"{kind}: {text} ({code})")
         self.kind, self.code, self.text, self.retryable = kind, code, text, retryable
@@ -77,7 +83,9 @@ class Driver:
     def __init__(self, language: str, command: list[str]) -> None:
         self.language = language
         self.deadline_s = DEADLINE_S
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self._ids = count(1)
         self._answers: dict[str, asyncio.Future[Any]] = {}
         self._events: defaultdict[tuple[str, str], asyncio.Queue[Any]] = defaultdict(asyncio.Queue)
@@ -154,7 +162,10 @@ class Driver:
             async with asyncio.timeout(self.deadline_s):
                 return await self._events[on, arguments[0]].get()
         call_id = str(next(self._ids))
-        values = [{"$capability": str(each)} if isinstance(each, mq9.Capability) else each for each in arguments]
+        values = [
+            {"$capability": str(each)} if isinstance(each, mq9.Capability) else each
+            for each in arguments
+        ]
         future = self._answers[call_id] = asyncio.get_running_loop().create_future()
         self._send(id=call_id, on=on, call=name, args=values, options=options)
         try:

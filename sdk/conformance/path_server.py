@@ -18,13 +18,23 @@ from mq9.protocol.moves import INBOX_SUFFIX, LEAVE, SUGGESTION
 from sdk.conformance.driver import DEADLINE_S
 from tests.client.server import REPLY
 
-INFO = {"server_id": "N", "server_name": "n", "version": "2.10.0", "go": "", "proto": 1, "headers": True, "max_payload": 10_000}
+INFO = {
+    "server_id": "N",
+    "server_name": "n",
+    "version": "2.10.0",
+    "go": "",
+    "proto": 1,
+    "headers": True,
+    "max_payload": 10_000,
+}
 
 
 class PathServer:
     """A broker of the cluster "ours". Changes of its attributes apply to new connections."""
 
-    def __init__(self, tls: ssl.SSLContext | None = None, *, is_tls_first: bool = False, **info: Any) -> None:
+    def __init__(
+        self, tls: ssl.SSLContext | None = None, *, is_tls_first: bool = False, **info: Any
+    ) -> None:
         self.tls, self.is_tls_first = tls, is_tls_first
         # None removes a field
         self.info = {**INFO, "host": "::", "cluster": "ours", "auth_required": True, **info}
@@ -40,7 +50,9 @@ class PathServer:
         self._clients: dict[asyncio.StreamWriter, list[Subscribe]] = {}
 
     async def start(self) -> None:
-        self._listener = await asyncio.get_running_loop().create_server(lambda: _Paused(self._accept), "127.0.0.1", 0)
+        self._listener = await asyncio.get_running_loop().create_server(
+            lambda: _Paused(self._accept), "127.0.0.1", 0
+        )
         self.port = self._listener.sockets[0].getsockname()[1]
         self.address = f"127.0.0.1:{self.port}"
 
@@ -53,14 +65,20 @@ class PathServer:
             writer.transport.abort()
 
     def announce(self, *servers: PathServer | str) -> None:
-        self.info["connect_urls"] = [each if isinstance(each, str) else each.address for each in servers]
+        self.info["connect_urls"] = [
+            each if isinstance(each, str) else each.address for each in servers
+        ]
 
     def suggest(self, other: PathServer) -> None:
         """Suggest a move to the clients that have asked for suggestions."""
         for writer, subscriptions in self._clients.items():
             for each in subscriptions:
                 if each.subject.endswith(f"{INBOX_SUFFIX}.*".encode()):
-                    writer.write(encoder.msg(each.subject[:-1] + SUGGESTION, each.sid, b"", other.address.encode()))
+                    writer.write(
+                        encoder.msg(
+                            each.subject[:-1] + SUGGESTION, each.sid, b"", other.address.encode()
+                        )
+                    )
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Wait for a condition about this server."""
@@ -107,9 +125,16 @@ class PathServer:
         if self.tls and self.is_tls_first:
             await writer.start_tls(self.tls)
         later_tls = None if self.is_tls_first else self.tls
-        own = {"port": self.port, "client_port": writer.get_extra_info("peername")[1], "tls_required": bool(later_tls)}
+        own = {
+            "port": self.port,
+            "client_port": writer.get_extra_info("peername")[1],
+            "tls_required": bool(later_tls),
+        }
         info = {name: value for name, value in (own | self.info).items() if value is not None}
-        writer.write(encoder.info(json.dumps(info).encode()) + (encoder.error(self.rejection) if self.rejection else b""))
+        writer.write(
+            encoder.info(json.dumps(info).encode())
+            + (encoder.error(self.rejection) if self.rejection else b"")
+        )
         if self.rejection:
             writer.write_eof()
         elif later_tls:
@@ -135,7 +160,9 @@ class PathServer:
 class _Paused(asyncio.StreamReaderProtocol):
     """Leaves the first bytes in the socket, because they can belong to TLS."""
 
-    def __init__(self, accept: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]) -> None:
+    def __init__(
+        self, accept: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+    ) -> None:
         super().__init__(asyncio.StreamReader(), accept)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

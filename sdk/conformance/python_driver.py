@@ -48,15 +48,28 @@ def to_json(value: Any) -> Any:
         objects[handle := f"file{len(objects)}"] = value
         return {"$stored": {"name": value.name, "size": value.size, "handle": handle}}
     if isinstance(value, msgspec.Struct):
-        names = (*value.__struct_fields__, *(name for name in ("has_ended", "text") if hasattr(value, name)))
-        record = {name: getattr(value, name) for name in names if name != "result_object" or getattr(value, name)}
+        names = (
+            *value.__struct_fields__,
+            *(name for name in ("has_ended", "text") if hasattr(value, name)),
+        )
+        record = {
+            name: getattr(value, name)
+            for name in names
+            if name != "result_object" or getattr(value, name)
+        }
     elif is_dataclass(value):
-        record = {field.name: getattr(value, field.name) for field in fields(value) if not field.name.startswith("_")}
+        record = {
+            field.name: getattr(value, field.name)
+            for field in fields(value)
+            if not field.name.startswith("_")
+        }
         del record["create_time"]  # of a message: only for programs of the published SDK
         record["mail_address"] = getattr(value, "mail_address", "")
     else:  # an object with methods
         names = ("id", "address", "index", "question")
-        record = {name: getattr(value, name) for name in names if getattr(value, name, None) is not None}
+        record = {
+            name: getattr(value, name) for name in names if getattr(value, name, None) is not None
+        }
     return {"$record": record}
 
 
@@ -64,7 +77,9 @@ def result(value: Any) -> Any:
     """The same for the subclasses of text, numbers and lists that the client returns."""
     if isinstance(value, mq9.Mailbox):
         names = ("send_address", "is_new", "ttl_s", "expires_at")
-        return {"$record": {"address": str(value), **{name: getattr(value, name) for name in names}}}
+        return {
+            "$record": {"address": str(value), **{name: getattr(value, name) for name in names}}
+        }
     if isinstance(value, mq9.Receipt):
         names = ("duplicate", "delayed", "quarantined", "delay_id")
         return {"$record": {"msg_id": int(value), **{name: getattr(value, name) for name in names}}}
@@ -90,10 +105,15 @@ def argument(value: Any) -> Any:
 
 def error(failure: BaseException) -> dict[str, Any]:
     """An exception as the suite gets it."""
-    answer: dict[str, Any] = {"kind": type(failure).__name__, "text": getattr(failure, "text", str(failure))}
+    answer: dict[str, Any] = {
+        "kind": type(failure).__name__,
+        "text": getattr(failure, "text", str(failure)),
+    }
     if isinstance(failure, mq9.Mq9Error):
         answer |= {"code": failure.code, "retryable": failure.retryable}
-        answer["kind"] = next(kind.__name__ for kind in type(failure).__mro__ if hasattr(mq9, kind.__name__))
+        answer["kind"] = next(
+            kind.__name__ for kind in type(failure).__mro__ if hasattr(mq9, kind.__name__)
+        )
         answer["text"] += "".join(f"; {note}" for note in getattr(failure, "__notes__", ()))
     if candidates := getattr(failure, "candidates", ()):
         answer["candidates"] = candidates
@@ -128,7 +148,9 @@ class Functions:
         """The key of this program, without the option `key`."""
         return own_key()
 
-    def hpke_open(self, secret: bytes, _point: bytes, info: bytes, aad: bytes, envelope: bytes) -> bytes:
+    def hpke_open(
+        self, secret: bytes, _point: bytes, info: bytes, aad: bytes, envelope: bytes
+    ) -> bytes:
         """Open the first message of HPKE for the key pair (`secret`, `_point`). Only this function of the library takes `aad`."""
         from cryptography.hazmat.bindings._rust import openssl  # noqa: PLC0415  # most tests do not need it
         from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
@@ -158,7 +180,11 @@ class InflightReplay:
 
     def apply(self, name: str, now_s: float, msg_ids: list[int]) -> list[Any]:
         """The answer to one event, and how many messages the consumer would hold and fetch afterwards."""
-        return [getattr(self, name)(now_s, *msg_ids), self.inflight.window, self.inflight.fetch_size()]
+        return [
+            getattr(self, name)(now_s, *msg_ids),
+            self.inflight.window,
+            self.inflight.fetch_size(),
+        ]
 
     def fetch(self, now_s: float, *msg_ids: int) -> list[int]:
         self.inflight.on_fetch_sent()
@@ -185,7 +211,9 @@ class InflightReplay:
         return self.inflight.on_lost(msg_id)
 
     def acknowledged(self, _: float) -> list[list[int]]:
-        batches = [[message.msg_id for message in batch] for batch in self.inflight.pending_acks().values()]
+        batches = [
+            [message.msg_id for message in batch] for batch in self.inflight.pending_acks().values()
+        ]
         self.inflight.on_acknowledged(msg_id for batch in batches for msg_id in batch)
         return sorted(map(sorted, batches))  # they have no order
 
@@ -197,7 +225,12 @@ class InflightReplay:
 
 
 def failure_of(
-    text: str, state: str = "", delay_s: float | None = None, at: datetime | float | None = None, *, abrupt: bool = False
+    text: str,
+    state: str = "",
+    delay_s: float | None = None,
+    at: datetime | float | None = None,
+    *,
+    abrupt: bool = False,
 ) -> BaseException:
     """The exception with which a run ends."""
     if at is not None:
@@ -274,7 +307,12 @@ class Runs:
             return await self.act(actor)
 
     async def call(self, request: dict[str, Any], actor: str) -> None:
-        task, name, arguments, options = mq9.current_task(), request["id"], request["args"], request["options"]
+        task, name, arguments, options = (
+            mq9.current_task(),
+            request["id"],
+            request["args"],
+            request["options"],
+        )
         if request["call"] == "block":
             threading.Event().wait(arguments[0])  # the mistake that the suite tests
             emit(id=name, ok=None)
@@ -288,17 +326,25 @@ class Runs:
             event = ["try", actor] if request["call"] == "step" else ["cleanup", self.worker]
 
             async def try_once(*_: Any) -> Any:
-                return await self.act(self.announce(event[0], event[1], {"name": arguments[0], "key": task.step_key}))
+                return await self.act(
+                    self.announce(event[0], event[1], {"name": arguments[0], "key": task.step_key})
+                )
 
             if "type" in options:
                 options["type"] = int
             inputs = [options.pop("input")] if "input" in options else []
-            emit(id=name, ok=await getattr(task, request["call"])(arguments[0], try_once, *inputs, **options))
+            emit(
+                id=name,
+                ok=await getattr(task, request["call"])(arguments[0], try_once, *inputs, **options),
+            )
         elif request["call"] == "race":
             emit(id=name, ok=await race(task, arguments))
         elif request["call"] in ("wait", "relay"):
             child = objects[arguments[0]]
-            emit(id=name, ok=await (child.result() if request["call"] == "wait" else task.relay(child)))
+            emit(
+                id=name,
+                ok=await (child.result() if request["call"] == "wait" else task.relay(child)),
+            )
         else:
             await answer(request, task)
 
@@ -319,7 +365,11 @@ class ReplayCheck:
         self._checking = asyncio.ensure_future(client.check_replay(address, runs))
 
     async def wait(self) -> list[dict[str, str]]:
-        return [{"task": each.task, "problem": each.problem} for each in await self._checking if each.problem]
+        return [
+            {"task": each.task, "problem": each.problem}
+            for each in await self._checking
+            if each.problem
+        ]
 
 
 def outcome(request: dict[str, Any], last: BaseException) -> Any:
@@ -327,7 +377,9 @@ def outcome(request: dict[str, Any], last: BaseException) -> Any:
     if request["call"] == "finish":
         return request["args"][0]
     is_grouped = request["options"].pop("grouped", False)
-    failure = last if request["call"] == "rethrow" else failure_of(*request["args"], **request["options"])
+    failure = (
+        last if request["call"] == "rethrow" else failure_of(*request["args"], **request["options"])
+    )
     raise BaseExceptionGroup("branches", [failure]) if is_grouped else failure
 
 
@@ -341,16 +393,27 @@ def start_runs(request: dict[str, Any], target: Any) -> Any:
     return worker
 
 
-async def bulk_with_progress(client: mq9.Client, arguments: list[Any], options: dict[str, Any]) -> Any:
+async def bulk_with_progress(
+    client: mq9.Client, arguments: list[Any], options: dict[str, Any]
+) -> Any:
     progress: list[int] = []
-    value = to_json(await client.task_bulk(*arguments, on_progress=lambda each: progress.append(each.done), **options))
+    value = to_json(
+        await client.task_bulk(
+            *arguments, on_progress=lambda each: progress.append(each.done), **options
+        )
+    )
     value["$record"]["progress"] = progress
     return value
 
 
 async def answer(request: dict[str, Any], target: Any) -> None:
     """Execute a request on an object, and write the result."""
-    name, call, arguments, options = request["id"], request["call"], request["args"], request["options"]
+    name, call, arguments, options = (
+        request["id"],
+        request["call"],
+        request["args"],
+        request["options"],
+    )
     if call == "next":
         value = await anext(loops.setdefault(request["on"], aiter(target)), None)
     elif call == "leave":
@@ -398,7 +461,9 @@ async def execute(request: dict[str, Any]) -> None:
 async def main() -> None:
     """Read requests until the input ends."""
     reader = asyncio.StreamReader(limit=1 << 26)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
+    )
     while line := await reader.readline():
         request = json.loads(line, object_hook=argument)
         if "cancel" in request:

@@ -34,7 +34,9 @@ class _Task:
             self._retried_at = len(self._rows)
         rows = msgspec.json.decode(msgspec.json.encode(self._rows), type=list[Row])
         journal = Journal(rows, self._floor, self._retried_at)
-        self._replay = Replay(journal, is_strict=run.get("strict", False), version=run.get("version", ""))
+        self._replay = Replay(
+            journal, is_strict=run.get("strict", False), version=run.get("version", "")
+        )
         self._calls = {}
         return [self._follow(each) for each in run["script"]]
 
@@ -50,7 +52,15 @@ class _Task:
         return next(label for label, each in self._calls.items() if each is call)
 
     def _write(self, kind: str = CALLS, value: Any = None) -> Row:
-        self._rows.append(Row(kind, kind, value=value, order=self._replay.take_events(), number=len(self._rows) + 1))
+        self._rows.append(
+            Row(
+                kind,
+                kind,
+                value=value,
+                order=self._replay.take_events(),
+                number=len(self._rows) + 1,
+            )
+        )
         return self._rows[-1]
 
     def _on_call(self, operation: dict[str, Any]) -> None:
@@ -73,7 +83,9 @@ class _Task:
     def _on_end(self, operation: dict[str, Any]) -> None:
         call = self._calls[operation["call"]]
         self._replay.wrote(call)
-        self._replay.end(call, error=operation.get("error", False), final=operation.get("final", False))
+        self._replay.end(
+            call, error=operation.get("error", False), final=operation.get("final", False)
+        )
         record_of(call).rows.append(self._write(call.kind, operation["value"]))
         if not operation.get("unstored"):
             self._replay.stored(call)

@@ -25,7 +25,9 @@ JAVAC: Final = ("--release=17", "-sourcepath", "src/main/java:src/test/java")
 # javac finds all classes that they need
 JAVA_TESTS: Final = ("src/test/java/mq9/Driver.java", "src/test/java/mq9/Habits.java")
 # Formatter, compiler warnings, Javadoc, and the files for a release.
-JAVA_PACKAGE: Final = Program("the package for Java", "java", ("mvn",), ((*MAVEN, "package"),), root=SDK)
+JAVA_PACKAGE: Final = Program(
+    "the package for Java", "java", ("mvn",), ((*MAVEN, "package"),), root=SDK
+)
 CARGO: Final = ("--quiet", "--locked", "--offline", "--target-dir", "{build}/target")
 SEALED: Final = "--features=sealed"  # the same for all commands, so that they share their builds
 CARGO_FETCH: Final = ("cargo", "fetch", "--quiet", "--locked")
@@ -64,7 +66,10 @@ def _missing_dotnet() -> str:
     """Why this machine cannot run the client for C#, or "". CI installs .NET, so there this is a failure."""
     installed = ""
     for option in ("--list-sdks", "--list-runtimes") if shutil.which("dotnet") else ():
-        installed += "\n" + subprocess.run([*DOTNET, option], capture_output=True, text=True, check=False).stdout
+        installed += (
+            "\n"
+            + subprocess.run([*DOTNET, option], capture_output=True, text=True, check=False).stdout
+        )
     if "\n10." in installed and "\nMicrosoft.AspNetCore.App 10." in installed:
         return ""
     reason = "the SDK of .NET 10 with the runtime of ASP.NET Core is not installed: see scripts/system-packages"
@@ -97,7 +102,18 @@ PROGRAMS: Final = {
         "java",
         ("mvn", "javac", "java"),
         ((*MAVEN, COPY_JARS, "-DoutputDirectory={build}/lib"),),
-        (("javac", *(f"-J{option}" for option in JVM), *JAVAC, "-cp", "{build}/lib/*", "-d", "{build}/classes", *JAVA_TESTS),),
+        (
+            (
+                "javac",
+                *(f"-J{option}" for option in JVM),
+                *JAVAC,
+                "-cp",
+                "{build}/lib/*",
+                "-d",
+                "{build}/classes",
+                *JAVA_TESTS,
+            ),
+        ),
         ("java", *JVM, "-cp", "{build}/lib/*:{build}/classes", "mq9.Driver"),
         root=SDK,
     ),
@@ -129,7 +145,9 @@ EXCEPTIONS: Final[dict[str, dict[str, str]]] = {
     "rust": {
         "P5": "the client repeats all requests after an error of the server, also the one that has caused it",
     },
-    "go": {"S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has"},
+    "go": {
+        "S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has"
+    },
     "js": {
         "P7": "JavaScript has one thread; the result of a function that blocks counts if no other worker has got the message. "
         "The agent is offline after two minutes"
@@ -149,7 +167,17 @@ async def trusting_driver(language: str, certificate: Path, directory: Path) -> 
     trust = [f"SSL_CERT_FILE={certificate}", f"NODE_EXTRA_CA_CERTS={certificate}"]
     if language == "java":
         store, password = directory / "store", "a password"
-        keytool = ("keytool", "-importcert", "-noprompt", "-file", certificate, "-keystore", store, "-storepass", password)
+        keytool = (
+            "keytool",
+            "-importcert",
+            "-noprompt",
+            "-file",
+            certificate,
+            "-keystore",
+            store,
+            "-storepass",
+            password,
+        )
         await asyncio.to_thread(subprocess.run, keytool, check=True, capture_output=True)
         (directory / "java.txt").write_text(
             f'-Djavax.net.ssl.trustStore="{store}"\n-Djavax.net.ssl.trustStorePassword="{password}"\n'

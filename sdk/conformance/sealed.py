@@ -16,13 +16,19 @@ AGENTS: Final = "\n".join(VECTORS["agents"])
 
 # Options of `connect`.
 PLANNER: Final[dict[str, Any]] = {"key": VECTORS["keys"]["planner"], "agents": AGENTS}
-TRANSLATOR: Final[dict[str, Any]] = {"key": f"{VECTORS['keys']['old']}\n{VECTORS['keys']['new']}\n", "agents": AGENTS}
+TRANSLATOR: Final[dict[str, Any]] = {
+    "key": f"{VECTORS['keys']['old']}\n{VECTORS['keys']['new']}\n",
+    "agents": AGENTS,
+}
 THIRD: Final[dict[str, Any]] = {"key": VECTORS["keys"]["third"], "agents": AGENTS}
 
 
 def driver_with_log(language: str, log: Path) -> Driver:
     """Another driver, whose clients write their log to a file. The test must close it."""
-    driver = Driver(language, ["sh", "-c", 'exec env MQ9_DRIVER_LOG=1 "$@" 2>"$0"', str(log), *driver_command(language)])
+    driver = Driver(
+        language,
+        ["sh", "-c", 'exec env MQ9_DRIVER_LOG=1 "$@" 2>"$0"', str(log), *driver_command(language)],
+    )
     driver.attach()
     return driver
 
@@ -30,7 +36,8 @@ def driver_with_log(language: str, log: Path) -> Driver:
 def reply(*messages: dict[str, Any]) -> dict[str, Any]:
     """The reply to a FETCH or a QUERY with these messages."""
     items = [
-        {"msg_id": number, "headers": each["headers"], "payload": each["payload"]} for number, each in enumerate(messages, 1)
+        {"msg_id": number, "headers": each["headers"], "payload": each["payload"]}
+        for number, each in enumerate(messages, 1)
     ]
     return {"error": "", "messages": items}
 
@@ -38,7 +45,9 @@ def reply(*messages: dict[str, Any]) -> dict[str, Any]:
 async def new_mailboxes(client: Any, **options: Any) -> tuple[str, str]:
     """The complete addresses of a private mailbox whose failed messages come back at once, and of its dead letters."""
     dead = await client.mailbox_create(ttl_s=600)
-    box = await client.mailbox_create(ttl_s=600, retry_delay_s=[0], dead_letter=dead.send_address, **options)
+    box = await client.mailbox_create(
+        ttl_s=600, retry_delay_s=[0], dead_letter=dead.send_address, **options
+    )
     return box.address, dead.address
 
 

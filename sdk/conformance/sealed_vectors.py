@@ -29,7 +29,13 @@ RFC_9180: Final = {
     "pt": "4265617574792069732074727574682c20747275746820626561757479",
 }
 # The name in the line of each key. `translator` has rotated its key, and the list of agents does not have `stranger`.
-NAMES: Final = {"planner": "planner", "old": "translator", "new": "translator", "third": "Third Agent", "stranger": "stranger"}
+NAMES: Final = {
+    "planner": "planner",
+    "old": "translator",
+    "new": "translator",
+    "third": "Third Agent",
+    "stranger": "stranger",
+}
 
 
 class Forger:
@@ -39,9 +45,21 @@ class Forger:
         self.lines = lines
         self.keys = {name: read_keys(line, PRIVATE)[0] for name, line in lines.items()}
 
-    def content(self, body: bytes, by: str = "planner", for_: str = "new", head: bytes | None = None, **fields: Any) -> bytes:
+    def content(
+        self,
+        body: bytes,
+        by: str = "planner",
+        for_: str = "new",
+        head: bytes | None = None,
+        **fields: Any,
+    ) -> bytes:
         """What HPKE encrypts. `fields` change the head."""
-        head = head or json.dumps({"id": ID, "time": 1766561000123, "to": "box", "kind": "message", **fields}).encode()
+        head = (
+            head
+            or json.dumps(
+                {"id": ID, "time": 1766561000123, "to": "box", "kind": "message", **fields}
+            ).encode()
+        )
         return self.signed(self.keys[by].public + len(head).to_bytes(2) + head + body, by, for_)
 
     def signed(self, rest: bytes, by: str = "planner", for_: str = "new") -> bytes:
@@ -50,12 +68,17 @@ class Forger:
     def stored(self, payload: bytes, for_: str = "new", **headers: str) -> dict[str, Any]:
         """The fields of a message in a reply."""
         names = {name.replace("_", "-"): value for name, value in headers.items()}
-        return {"headers": {"mq9-sealed": f"1 {self.keys[for_].id}", **names}, "payload": base64.b64encode(payload).decode()}
+        return {
+            "headers": {"mq9-sealed": f"1 {self.keys[for_].id}", **names},
+            "payload": base64.b64encode(payload).decode(),
+        }
 
     def encrypted(self, content: bytes, for_: str = "new", **headers: str) -> dict[str, Any]:
         return self.stored(envelope.encrypt(self.keys[for_], content), for_, **headers)
 
-    def message(self, body: bytes, by: str = "planner", for_: str = "new", **fields: Any) -> dict[str, Any]:
+    def message(
+        self, body: bytes, by: str = "planner", for_: str = "new", **fields: Any
+    ) -> dict[str, Any]:
         return self.encrypted(self.content(body, by, for_, **fields), for_)
 
     def value(self, value: Any, by: str, for_: str, **fields: Any) -> dict[str, str]:
@@ -72,7 +95,9 @@ def _flipped(data: bytes, index: int) -> bytes:
 
 def _valid(forger: Forger) -> list[dict[str, Any]]:
     """Messages for `translator` in the mailbox `box`, with what the program gets."""
-    typed = forger.encrypted(forger.content(b"5"), mq9_type="json", mq9_context='{"messages":[{"text":"x"}],"omitted":1}')
+    typed = forger.encrypted(
+        forger.content(b"5"), mq9_type="json", mq9_context='{"messages":[{"text":"x"}],"omitted":1}'
+    )
     other_case = forger.message(b"hi")
     other_case["headers"] = {"Mq9-Sealed": other_case["headers"]["mq9-sealed"]}
     rows = (
@@ -89,7 +114,10 @@ def _valid(forger: Forger) -> list[dict[str, Any]]:
         ("the broker adds a type and context", typed, "5", "planner"),
         ("another case of the header", other_case, "hi", "planner"),
     )
-    return [{"name": name, **message, "value": value, "sender": sender, "sealed_id": ID} for name, message, value, sender in rows]
+    return [
+        {"name": name, **message, "value": value, "sender": sender, "sealed_id": ID}
+        for name, message, value, sender in rows
+    ]
 
 
 def _altered(forger: Forger) -> list[dict[str, Any]]:
@@ -114,7 +142,9 @@ def _altered(forger: Forger) -> list[dict[str, Any]]:
         "a signature of zeros": forger.encrypted(bytes(64) + content[64:]),
         "a bit of the body": forger.encrypted(_flipped(content, -1)),
         "the content ends in the signature": forger.encrypted(content[:40]),
-        "the head is longer than the content": forger.encrypted(forger.signed(content[64:192] + b"\xff\xff" + content[194:-7])),
+        "the head is longer than the content": forger.encrypted(
+            forger.signed(content[64:192] + b"\xff\xff" + content[194:-7])
+        ),
         "the head is not JSON": forger.encrypted(forger.content(b"pay 100", head=b"{")),
         "sent to another address": forger.message(b"pay 100", to="other"),
         "a result as a message": forger.message(b"100", kind="result", re=ID),

@@ -37,7 +37,11 @@ async def client(clocked: MemoryServer, sdk: Driver) -> Any:
 
 async def new_box(client: Any, **options: Any) -> str:
     """A mailbox whose failed messages come back at once."""
-    return str((await client.mailbox_create(**{"ttl_s": 30 * DAY_S, "retry_delay_s": [0], **options})).address)
+    return str(
+        (
+            await client.mailbox_create(**{"ttl_s": 30 * DAY_S, "retry_delay_s": [0], **options})
+        ).address
+    )
 
 
 async def begin_step(actor: Any, name: str, **options: Any) -> tuple[asyncio.Future[Any], Any]:

@@ -45,7 +45,10 @@ class Tap(Proxy):
 
     def open_windows(self) -> list[int]:
         """The sizes of the windows that no request has closed."""
-        latest = {request.reply: size for request, size in zip(self.requests("FETCH"), self.windows(), strict=True)}
+        latest = {
+            request.reply: size
+            for request, size in zip(self.requests("FETCH"), self.windows(), strict=True)
+        }
         return [size for size in latest.values() if size]
 
     def acknowledged(self) -> set[int]:
@@ -68,7 +71,9 @@ class _TappedReader:
 
     async def read(self, size: int) -> bytes:
         data = await self._reader.read(size)
-        self._tap.published += [frame for frame in self._parser.feed(data) if isinstance(frame, Publish)]
+        self._tap.published += [
+            frame for frame in self._parser.feed(data) if isinstance(frame, Publish)
+        ]
         self._tap.changed.set()
         await self._tap.is_passing.wait()
         return data

@@ -22,7 +22,9 @@ from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
-VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "vectors" / "agents.json").read_text())
+VECTORS: dict[str, Any] = json.loads(
+    (Path(__file__).parent / "vectors" / "agents.json").read_text()
+)
 
 
 @pytest.fixture
@@ -67,12 +69,16 @@ async def test_only_programs_with_the_key_read_the_mail(
         await client.agent(" ", "Nobody")
 
 
-async def test_other_programs_read_the_mail_by_address(client: Any, shared_server: ServerProcess, name: str) -> None:
+async def test_other_programs_read_the_mail_by_address(
+    client: Any, shared_server: ServerProcess, name: str
+) -> None:
     """A8: a program with the agent key reads the mailbox of an agent by its address, without running the agent."""
     async with mq9.connect(shared_server.url) as other, other.agent(name) as agent:
         address = str(agent.address)
         await other.send(address, "one")
-        assert [message.payload for message in await client.fetch(address, group_name="g")] == [b"one"]
+        assert [message.payload for message in await client.fetch(address, group_name="g")] == [
+            b"one"
+        ]
         await client.ack(address, "g", [1])
         assert [message.payload for message in await client.query(address)] == [b"one"]
         assert (await client.mailbox_info(address)).agent == name
@@ -89,7 +95,10 @@ async def test_mail_of_earlier_releases(client: Any, name: str) -> None:
         assert agent.address == earlier
         assert [message.payload for message in await client.query(earlier)] == [b"old"]
         await agent.close()
-    for each, address in ((name.replace(" ", "-"), address_of(name.replace(" ", "-"))), (earlier, hashed_address(earlier))):
+    for each, address in (
+        (name.replace(" ", "-"), address_of(name.replace(" ", "-"))),
+        (earlier, hashed_address(earlier)),
+    ):
         agent = await client.agent(each, "Pays")
         assert agent.address == address
         await agent.close()
@@ -99,9 +108,14 @@ async def test_mail_of_earlier_releases(client: Any, name: str) -> None:
 
 async def test_access_control(sdk: Driver, start_server: MakeServer, tmp_path: Path) -> None:
     """A6: the grants for agents are enough for an agent of any name. It reads only its own mail."""
-    users = [f"user {user} groups=agents password={hash_password('a long password')}" for user in ("worker", "planner")]
+    users = [
+        f"user {user} groups=agents password={hash_password('a long password')}"
+        for user in ("worker", "planner")
+    ]
     grants = ("manage $mailboxes", "manage $agents.>", "receive $agents", "send >")
-    (tmp_path / "access.txt").write_text("\n".join([*users, *(f"group:agents may {grant}" for grant in grants), ""]))
+    (tmp_path / "access.txt").write_text(
+        "\n".join([*users, *(f"group:agents may {grant}" for grant in grants), ""])
+    )
     server = start_server(access_file=str(tmp_path / "access.txt"))
     worker = await sdk.connect(server.url, user="worker", password="a long password")
     agents = {name: await worker.agent(name, "Pays") for name in ("Payment Agent", "payments")}
@@ -118,9 +132,17 @@ async def test_access_control(sdk: Driver, start_server: MakeServer, tmp_path: P
         assert (await owner.find_task("payments", "order-1")).id == task.id
 
 
-async def test_two_programs_with_one_name(sdk: Driver, shared_server: ServerProcess, name: str, tmp_path: Path) -> None:
+async def test_two_programs_with_one_name(
+    sdk: Driver, shared_server: ServerProcess, name: str, tmp_path: Path
+) -> None:
     """A7: copies of a program share an agent. Another program with the same name is probably a mistake, so it is in the log."""
-    command = ["sh", "-c", 'MQ9_DRIVER_LOG=1 exec "$@" 2>"$0"', str(tmp_path / "log"), *driver_command(sdk.language)]
+    command = [
+        "sh",
+        "-c",
+        'MQ9_DRIVER_LOG=1 exec "$@" 2>"$0"',
+        str(tmp_path / "log"),
+        *driver_command(sdk.language),
+    ]
     driver = Driver(sdk.language, command)
     driver.attach()
     try:
@@ -132,7 +154,9 @@ async def test_two_programs_with_one_name(sdk: Driver, shared_server: ServerProc
             await another.report(program="another.program")
             await client.agent(name, "Pays")
             await driver.close_clients()
-        (warning,) = re.findall(".*different agents need different names.*", (tmp_path / "log").read_text())
+        (warning,) = re.findall(
+            ".*different agents need different names.*", (tmp_path / "log").read_text()
+        )
         assert "another.program" in warning
     finally:
         driver.close()
@@ -140,7 +164,12 @@ async def test_two_programs_with_one_name(sdk: Driver, shared_server: ServerProc
 
 async def test_key_file(driver_process: Driver, tmp_path: Path) -> None:
     """A4: without the variable, all programs of a user share the key in a file. The first one creates it."""
-    command = ["env", "--unset=MQ9_AGENT_KEY", f"XDG_CONFIG_HOME={tmp_path}/new", *driver_command(driver_process.language)]
+    command = [
+        "env",
+        "--unset=MQ9_AGENT_KEY",
+        f"XDG_CONFIG_HOME={tmp_path}/new",
+        *driver_command(driver_process.language),
+    ]
     driver = Driver(driver_process.language, command)
     driver.attach()
     try:

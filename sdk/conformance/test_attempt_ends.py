@@ -13,7 +13,9 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
 
-async def test_a_paused_worker(sdk: Driver, client: Any, box: str, shared_server: ServerProcess) -> None:
+async def test_a_paused_worker(
+    sdk: Driver, client: Any, box: str, shared_server: ServerProcess
+) -> None:
     """J1: a paused process gets no further attempt, although it waits for messages. When it continues, it gets work again."""
     worker = await client.work(box, concurrency=2, ack_wait_s=2)
     async with mq9.connect(shared_server.url) as other:

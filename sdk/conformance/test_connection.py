@@ -74,7 +74,11 @@ async def test_server_urls(sdk: Driver, shared_server: ServerProcess) -> None:
         assert caught.value.code == "INVALID_REQUEST"
         assert "secret" not in caught.value.text
     address = shared_server.url.removeprefix("nats://")
-    for servers in (address, f"nats://127.0.0.1:{free_ports(1)[0]}, {address}", [shared_server.url]):
+    for servers in (
+        address,
+        f"nats://127.0.0.1:{free_ports(1)[0]}, {address}",
+        [shared_server.url],
+    ):
         await (await sdk.connect(servers)).mailbox_list(limit=1)
 
 
@@ -97,7 +101,9 @@ async def test_connecting_fails(sdk: Driver, start_server: MakeServer) -> None:
 async def test_first_bytes(sdk: Driver) -> None:
     """C3, C6: the client tells its name. With a tls URL, it sends nothing to a server without TLS."""
     received: asyncio.Queue[bytes] = asyncio.Queue()
-    async with listener({"version": "2.10.0", "proto": 1, "headers": True, "max_payload": 1000}, received) as address:
+    async with listener(
+        {"version": "2.10.0", "proto": 1, "headers": True, "max_payload": 1000}, received
+    ) as address:
         async with failure("UnavailableError"):
             await sdk.connect(f"nats://{address}", connect_timeout_s=1)
         connect = json.loads((await received.get()).removeprefix(b"CONNECT ").partition(b"\r\n")[0])
@@ -142,7 +148,9 @@ async def test_calls_succeed_after_a_restart(sdk: Driver, server: ServerProcess)
         await other.mailbox_info(box)
     assert not caught.value.retryable
     await asyncio.to_thread(server.start)
-    assert sorted([receipt.msg_id for receipt in await asyncio.gather(*waiting)]) == list(range(2, 22))
+    assert sorted([receipt.msg_id for receipt in await asyncio.gather(*waiting)]) == list(
+        range(2, 22)
+    )
 
 
 async def test_silent_connection_is_replaced(proxy: Proxy, sdk: Driver) -> None:
@@ -201,7 +209,9 @@ async def test_deadlines(proxy: Proxy, behind: Any, client: Any, box: str) -> No
 async def test_long_poll_continues(proxy: Proxy, behind: Any, client: Any, box: str) -> None:
     """T6: after a reconnect, the FETCH also returns the messages whose delivery was lost, and this is their first attempt."""
     await behind.fetch(box, group_name="g", max_wait_s=0.001)
-    waiting = asyncio.create_task(behind.fetch(box, group_name="g", max_wait_s=30, hold=True, fence=True, timeout_s=1))
+    waiting = asyncio.create_task(
+        behind.fetch(box, group_name="g", max_wait_s=30, hold=True, fence=True, timeout_s=1)
+    )
     await behind.mailbox_info(box)
     proxy.lose_replies = True
     await client.send(box, b"here")
@@ -261,4 +271,7 @@ async def test_closing(proxy: Proxy, sdk: Driver, client: Any, box: str) -> None
     await client.mailbox_info(box)
     async with asyncio.timeout(20):
         await silent.close()
-    assert all(isinstance(result, DriverError) for result in await asyncio.gather(*sends, return_exceptions=True))
+    assert all(
+        isinstance(result, DriverError)
+        for result in await asyncio.gather(*sends, return_exceptions=True)
+    )

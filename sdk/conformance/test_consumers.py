@@ -80,7 +80,9 @@ async def test_leaving_a_loop_returns_its_messages(client: Any, box: str, other:
 async def test_failed_function(client: Any) -> None:
     """K5: the message comes back, after max_deliver attempts as a dead letter with the reason. Others are not affected."""
     dead = (await client.mailbox_create(ttl_s=600)).send_address
-    box = (await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2, dead_letter=dead)).address
+    box = (
+        await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2, dead_letter=dead)
+    ).address
     await fill(client, box, 2)
     worker = await client.work(box, concurrency=2, **GROUP)
     deliveries = []
@@ -231,11 +233,15 @@ async def test_watch(client: Any, box: str) -> None:
     assert not (await client.mailbox_info(box)).groups
 
 
-async def test_watch_with_large_headers(client: Any, box: str, shared_server: ServerProcess) -> None:
+async def test_watch_with_large_headers(
+    client: Any, box: str, shared_server: ServerProcess
+) -> None:
     """K12: the broker cuts a reply by its size with all headers, and the least urgent messages are missing then."""
     async with mq9.connect(shared_server.url) as sender:
         await sender.send(box, "", priority="low")
-        await asyncio.gather(*(sender.send(box, "", headers={"large": "x" * 15_000}) for _ in range(300)))
+        await asyncio.gather(
+            *(sender.send(box, "", headers={"large": "x" * 15_000}) for _ in range(300))
+        )
     loop = await client.watch(box)
     assert (await loop.next()).msg_id == 1
     await loop.leave()

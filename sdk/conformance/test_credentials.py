@@ -18,7 +18,9 @@ TOKEN = "the token of the operator"
 AS_ON_WINDOWS = CREDS.replace("\n", "\r\n")
 
 
-async def test_credentials_files(sdk: Driver, start_server: MakeServer, shared_server: ServerProcess, tmp_path: Path) -> None:
+async def test_credentials_files(
+    sdk: Driver, start_server: MakeServer, shared_server: ServerProcess, tmp_path: Path
+) -> None:
     """C7: a `.creds` file, or one with only a seed, also if an editor on Windows has saved it."""
     access, path = tmp_path / "access.txt", tmp_path / "anna.creds"
     access.write_text("anna may manage $mailboxes\n")
@@ -30,7 +32,13 @@ async def test_credentials_files(sdk: Driver, start_server: MakeServer, shared_s
         await (await sdk.connect(server.url)).mailbox_create()
     assert caught.value.code == "FORBIDDEN"
     seed = f"# anna\r\n{SEED}\r\n"
-    files = (CREDS.encode(), SEED.encode(), AS_ON_WINDOWS.encode("utf-8-sig"), seed.encode("utf-8-sig"), seed.encode("utf-16"))
+    files = (
+        CREDS.encode(),
+        SEED.encode(),
+        AS_ON_WINDOWS.encode("utf-8-sig"),
+        seed.encode("utf-8-sig"),
+        seed.encode("utf-16"),
+    )
     for content in files:
         path.write_bytes(content)
         client = await sdk.connect(server.url, credentials=str(path))
@@ -40,7 +48,12 @@ async def test_credentials_files(sdk: Driver, start_server: MakeServer, shared_s
             await (await sdk.connect(server.url, credentials=text)).mailbox_create()
         with pytest.raises(DriverError, match="the text in `credentials` contains no seed"):
             await sdk.connect(server.url, credentials=SEED[:-1])
-    for text in ("", "a token", SEED[:-1] + ("A" if SEED[-1] != "A" else "B"), CREDS.replace(SEED, "")):
+    for text in (
+        "",
+        "a token",
+        SEED[:-1] + ("A" if SEED[-1] != "A" else "B"),
+        CREDS.replace(SEED, ""),
+    ):
         path.write_text(text)
         with pytest.raises(DriverError, match=f"{path} contains no seed of a NATS user") as caught:
             await sdk.connect(server.url, credentials=str(path))

@@ -15,8 +15,14 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 async def test_delayed_messages(client: Any) -> None:
     """D1: the receipt of a delayed message has an id, with which it is canceled or moved until it is due."""
     box = (await client.mailbox_create(ttl_s=600)).address
-    never, soon = [await client.send(box, text, delay_s=3600, msg_id=text) for text in ("never", "soon")]
-    assert (await client.send(box, "soon", delay_s=3600, msg_id="soon")).delay_id == soon.delay_id != never.delay_id
+    never, soon = [
+        await client.send(box, text, delay_s=3600, msg_id=text) for text in ("never", "soon")
+    ]
+    assert (
+        (await client.send(box, "soon", delay_s=3600, msg_id="soon")).delay_id
+        == soon.delay_id
+        != never.delay_id
+    )
     await client.delayed_move(box, never.delay_id, at=datetime.now(UTC) + timedelta(days=1))
     await client.delayed_cancel(box, never.delay_id)
     await client.delayed_move(box, soon.delay_id, delay_s=0)

@@ -35,7 +35,11 @@ INSTALL_AND_RUN = {
         dotnet restore --source "$PWD/../csharp"; dotnet run --no-restore""",
 }
 ENV = {
-    **{name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")},
+    **{
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("PYTHONPATH", "VIRTUAL_ENV")
+    },
     **dict(word.split("=") for word in DOTNET if "=" in word),
     "MAVEN_OPTS": " ".join(JVM),
     "PATH": PATH,
@@ -44,8 +48,19 @@ ENV = {
 
 def shell(script: str, folder: Path, **env: str) -> str:
     folder.mkdir(exist_ok=True)
-    done = subprocess.run(["sh", "-ec", script], cwd=folder, env=ENV | env, capture_output=True, text=True, check=False)
-    if done.returncode and UNREACHABLE.search(done.stdout + done.stderr) and not os.environ.get("CI"):
+    done = subprocess.run(
+        ["sh", "-ec", script],
+        cwd=folder,
+        env=ENV | env,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if (
+        done.returncode
+        and UNREACHABLE.search(done.stdout + done.stderr)
+        and not os.environ.get("CI")
+    ):
         pytest.skip(f"a package registry is not reachable: {done.stderr[-200:]}")
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -56,16 +71,26 @@ def build(part: str, output: Path, **env: str) -> None:
 
 
 def first_program(readme: str, language: str, url: str) -> str:
-    return (ROOT / readme).read_text().split(f"```{language}\n")[1].partition("```")[0].replace("nats://127.0.0.1:4222", url)
+    return (
+        (ROOT / readme)
+        .read_text()
+        .split(f"```{language}\n")[1]
+        .partition("```")[0]
+        .replace("nats://127.0.0.1:4222", url)
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("language", INSTALL_AND_RUN)
 def test_package_of_a_client(language: str, start_server: MakeServer, tmp_path: Path) -> None:
-    if missing := [tool for tool in (PARTS[language].tool, *PROGRAMS[language].tools) if not shutil.which(tool)]:
+    if missing := [
+        tool for tool in (PARTS[language].tool, *PROGRAMS[language].tools) if not shutil.which(tool)
+    ]:
         pytest.skip(f"{missing[0]} is not installed")
     build(language, tmp_path)
-    (tmp_path / "program").write_text(first_program(f"sdk/{language}/README.md", language, start_server().url))
+    (tmp_path / "program").write_text(
+        first_program(f"sdk/{language}/README.md", language, start_server().url)
+    )
     assert shell(INSTALL_AND_RUN[language], tmp_path / "example").splitlines()[-1] == "hello"
 
 
@@ -75,10 +100,15 @@ def test_python_package(package: str, tmp_path: Path) -> None:
     build("python", tmp_path)
     [file] = (tmp_path / "python").glob(package)
     for name, extra in {"client": "", "server": "[server]"}.items():
-        shell(f"uv venv --python '{sys.executable}' {name}; uv pip install --python {name}/bin/python '{file}{extra}'", tmp_path)
+        shell(
+            f"uv venv --python '{sys.executable}' {name}; uv pip install --python {name}/bin/python '{file}{extra}'",
+            tmp_path,
+        )
     [installed] = tmp_path.glob("server/lib/python*/site-packages")
     assert not [
-        name for name in shell("git ls-files mq9 broker_node meta_service", ROOT).split() if not (installed / name).exists()
+        name
+        for name in shell("git ls-files mq9 broker_node meta_service", ROOT).split()
+        if not (installed / name).exists()
     ]
     flags = ["--port=0", "--monitor-port=0", "--embedding=none", f"--data-dir={tmp_path}/data"]
     server = Process([f"{tmp_path}/server/bin/mq9", "server", *flags], tmp_path / "log", ENV)
@@ -95,10 +125,14 @@ def test_python_package(package: str, tmp_path: Path) -> None:
 def test_chart(tmp_path: Path, helm: Program) -> None:
     path = f"{Path(prepare(helm)[0]).parent}{os.pathsep}{PATH}"
     build("chart", tmp_path, PATH=path)
-    assert "kind: StatefulSet" in shell(f"helm template chart/mq9-{VERSION}.tgz --kube-version {KUBERNETES}", tmp_path, PATH=path)
+    assert "kind: StatefulSet" in shell(
+        f"helm template chart/mq9-{VERSION}.tgz --kube-version {KUBERNETES}", tmp_path, PATH=path
+    )
 
 
 def test_missing_tool_is_a_failure(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "scripts.dist", "rust", "--output", str(tmp_path)]
-    done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stderr) == (1, "rust was not built: install cargo\n")

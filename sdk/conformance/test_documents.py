@@ -16,10 +16,25 @@ import pytest
 
 from bench.systems import attempts
 from scripts.dist import VERSION
-from sdk.conformance.sdks import DOTNET, JAVA_PACKAGE, PROGRAMS, RUST_PACKAGE, SEALED, driver_command
+from sdk.conformance.sdks import (
+    DOTNET,
+    JAVA_PACKAGE,
+    PROGRAMS,
+    RUST_PACKAGE,
+    SEALED,
+    driver_command,
+)
 from sdk.conformance.sealed import AGENTS, PLANNER, TRANSLATOR
 from tests.conftest import MakeServer
-from tests.docs.test_quickstart import BLOCK, CARGO_RUN, INTERPRETERS, ROOT, Example, check_output, run
+from tests.docs.test_quickstart import (
+    BLOCK,
+    CARGO_RUN,
+    INTERPRETERS,
+    ROOT,
+    Example,
+    check_output,
+    run,
+)
 from tests.interop.programs import JVM, UNREACHABLE, directory, prepare
 from tests.interop.test_browser import run_page
 from tests.support.server import ServerProcess
@@ -90,13 +105,19 @@ def programs(page: str) -> list[Example]:
             for example in found:
                 example.output = example.output or match["text"]
         elif match["kind"] in PAGES.get(page, INTERPRETERS):
-            found.append(Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1))
+            found.append(
+                Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1)
+            )
     return found
 
 
 @pytest.mark.timeout(240, func_only=True)  # compiles each program
-@pytest.mark.parametrize(("page", "language"), [(page, language) for page in PAGES for language in PAGES[page]])
-def test_examples(page: str, language: str, folder: Path, start_server: MakeServer, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("page", "language"), [(page, language) for page in PAGES for language in PAGES[page]]
+)
+def test_examples(
+    page: str, language: str, folder: Path, start_server: MakeServer, tmp_path: Path
+) -> None:
     server = start_server(monitor_port=0, webhook_networks="localhost")
     with ExitStack() as workers:
         for example in programs(page):
@@ -111,7 +132,11 @@ def test_examples(page: str, language: str, folder: Path, start_server: MakeServ
 
 def with_key_files(program: str, folder: Path) -> str:
     """The program with paths of the files that the reader has made with `mq9 key new`."""
-    for name, content in {"planner.key": PLANNER["key"], "translator.key": TRANSLATOR["key"], "agents.txt": AGENTS}.items():
+    for name, content in {
+        "planner.key": PLANNER["key"],
+        "translator.key": TRANSLATOR["key"],
+        "agents.txt": AGENTS,
+    }.items():
         (folder / name).touch(0o600)
         (folder / name).write_text(content)
         program = program.replace(f'"{name}"', f'"{folder / name}"')
@@ -122,7 +147,10 @@ def wait_for_agent(example: Example, server: ServerProcess) -> None:
     """The next program of the page calls it."""
     with server.raw() as client:
         for _ in attempts("the agent of the program to register", 120):
-            if any(f'"{agent["name"]}"' in example.text for agent in client.call(b"$mq9.AI.AGENT.DISCOVER", {})["agents"]):
+            if any(
+                f'"{agent["name"]}"' in example.text
+                for agent in client.call(b"$mq9.AI.AGENT.DISCOVER", {})["agents"]
+            ):
                 break
 
 
@@ -132,10 +160,20 @@ def command_for(example: Example, folder: Path, tmp_path: Path) -> list[str]:
     if example.kind == "go":  # `go run` does not forward the signal
         command = [str(tmp_path / "worker")]
         (tmp_path / "main.go").write_text(example.text)
-        subprocess.run(["go", "build", "-o", command[0], tmp_path / "main.go"], cwd=folder, check=True)
+        subprocess.run(
+            ["go", "build", "-o", command[0], tmp_path / "main.go"], cwd=folder, check=True
+        )
     elif example.kind == "java":
         (tmp_path / "Worker.java").write_text(example.text)
-        command = ["java", *JVM, "--source", "17", "-cp", "../lib/*:../classes", str(tmp_path / "Worker.java")]
+        command = [
+            "java",
+            *JVM,
+            "--source",
+            "17",
+            "-cp",
+            "../lib/*:../classes",
+            str(tmp_path / "Worker.java"),
+        ]
     elif example.kind == "rust":  # `cargo run` does not forward the signal
         (folder / "examples").mkdir(exist_ok=True)
         name = f"worker{os.getpid()}"  # tests run at the same time
@@ -149,10 +187,14 @@ def command_for(example: Example, folder: Path, tmp_path: Path) -> list[str]:
 
 
 @contextmanager
-def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Path) -> Iterator[None]:
+def working(
+    example: Example, server: ServerProcess, folder: Path, tmp_path: Path
+) -> Iterator[None]:
     """Run a program that works until it is stopped. After SIGTERM, it must end without an error."""
     with subprocess.Popen(
-        command_for(example, folder, tmp_path), cwd=folder, env={**os.environ, "MQ9_URL": server.url}
+        command_for(example, folder, tmp_path),
+        cwd=folder,
+        env={**os.environ, "MQ9_URL": server.url},
     ) as worker:
         try:
             wait_for_agent(example, server)
@@ -214,10 +256,14 @@ def test_go_installation(tmp_path: Path) -> None:
     """The steps of the README lead to a program that builds."""
     folder = source("go")
     page = (ROOT / "sdk/go/README.md").read_text()
-    (tmp_path / "main.go").write_text(next(each.text for each in programs("sdk/go/README.md") if each.kind == "go"))
+    (tmp_path / "main.go").write_text(
+        next(each.text for each in programs("sdk/go/README.md") if each.kind == "go")
+    )
     steps = page.split("```console\n")[1].partition("```")[0].replace("CLONE/sdk/go", str(folder))
     script = f"go mod init example && {steps.strip()} && go mod tidy && go build ."
-    done = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
     if UNREACHABLE.search(done.stderr):
         pytest.skip(f"no access to Go modules: {done.stderr[-200:]}")
     assert done.returncode == 0, done.stderr
@@ -225,31 +271,49 @@ def test_go_installation(tmp_path: Path) -> None:
 
 def test_go_linter() -> None:
     for command in (["sh", "-c", "gofmt -l *.go"], ["go", "vet", "."]):
-        done = subprocess.run(command, cwd=source("go"), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command, cwd=source("go"), capture_output=True, text=True, check=False
+        )
         assert (done.returncode, done.stdout) == (0, ""), done.stdout + done.stderr
 
 
 def test_java_package(java_package: Path) -> None:
     """Formatter, linter and Javadoc have no findings, or the build fails."""
-    assert {path.name.split("-")[-1] for path in java_package.glob("*.jar")} == {f"{VERSION}.jar", "sources.jar", "javadoc.jar"}
+    assert {path.name.split("-")[-1] for path in java_package.glob("*.jar")} == {
+        f"{VERSION}.jar",
+        "sources.jar",
+        "javadoc.jar",
+    }
 
 
 def test_js_linter_and_package_checks(js: Path) -> None:
-    done = subprocess.run(["npm", "run", "--silent", "check"], cwd=js, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["npm", "run", "--silent", "check"], cwd=js, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_js_package_can_be_required(js: Path) -> None:
     """For programs that do not use ES modules."""
-    program = "const { connect, NotFound } = require('mq9'); console.log(typeof connect, typeof NotFound)"
-    done = subprocess.run(["node", "-e", program], cwd=js, capture_output=True, text=True, check=True)
+    program = (
+        "const { connect, NotFound } = require('mq9'); console.log(typeof connect, typeof NotFound)"
+    )
+    done = subprocess.run(
+        ["node", "-e", program], cwd=js, capture_output=True, text=True, check=True
+    )
     assert done.stdout == "function function\n"
 
 
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not installed")
 def test_js_in_a_browser(js: Path, start_server: MakeServer, tmp_path: Path) -> None:
     """Over WebSocket, in one file that a bundler has made."""
-    bundle = ["node_modules/.bin/esbuild", "conformance/page.js", "--bundle", "--format=esm", f"--outfile={tmp_path}/page.js"]
+    bundle = [
+        "node_modules/.bin/esbuild",
+        "conformance/page.js",
+        "--bundle",
+        "--format=esm",
+        f"--outfile={tmp_path}/page.js",
+    ]
     subprocess.run(bundle, cwd=js, capture_output=True, check=True)
     url = start_server(ws_port=0).websocket_url
     assert asyncio.run(run_page((tmp_path / "page.js").read_text(), {"url": str(url)})) == "HELLO"
@@ -265,12 +329,33 @@ def test_rust_canceled_calls(rust: Path, start_server: MakeServer) -> None:
     env = {**os.environ, "MQ9_URL": start_server().url}
     # no examples, because other tests create and delete theirs meanwhile
     for targets in (["--lib", "--tests"], ["--doc"]):
-        command = ["cargo", "test", *targets, SEALED, "--quiet", "--locked", "--offline", "--target-dir", "../target"]
-        done = subprocess.run(command, cwd=rust, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        command = [
+            "cargo",
+            "test",
+            *targets,
+            SEALED,
+            "--quiet",
+            "--locked",
+            "--offline",
+            "--target-dir",
+            "../target",
+        ]
+        done = subprocess.run(
+            command,
+            cwd=rust,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-CSHARP_MINIMAL = ("-p:JsonSerializerIsReflectionEnabledByDefault=false", "-p:InvariantGlobalization=true")
+CSHARP_MINIMAL = (
+    "-p:JsonSerializerIsReflectionEnabledByDefault=false",
+    "-p:InvariantGlobalization=true",
+)
 CSHARP_MINIMAL_PROGRAM = """
 await using var client = await Mq9.Mq9Client.ConnectAsync(args[0]);
 var box = await client.MailboxCreateAsync();
@@ -286,7 +371,9 @@ catch (Mq9.RequestException failure) { Console.WriteLine(failure.Text); }
 
 def dotnet(folder: Path, *arguments: str) -> str:
     """Run a command of .NET, and return its output."""
-    done = subprocess.run([*DOTNET, *arguments], cwd=folder, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*DOTNET, *arguments], cwd=folder, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -301,21 +388,32 @@ def test_csharp_packages(csharp: Path, tmp_path: Path) -> None:
     dotnet(csharp, "pack", "--no-build", "-maxCpuCount:1", f"-p:PackageOutputPath={tmp_path}")
     for name in ("Mq9", "Mq9.Hosting"):
         with ZipFile(tmp_path / f"{name}.{VERSION}.nupkg") as package:
-            assert {f"lib/net10.0/{name}.dll", f"lib/net10.0/{name}.xml", "README.md", "LICENSE"} <= set(package.namelist())
+            assert {
+                f"lib/net10.0/{name}.dll",
+                f"lib/net10.0/{name}.xml",
+                "README.md",
+                "LICENSE",
+            } <= set(package.namelist())
             description = package.read(f"{name}.nuspec").decode()
-        assert ("<dependency " in description or "<frameworkReference " in description) == (name == "Mq9.Hosting")
+        assert ("<dependency " in description or "<frameworkReference " in description) == (
+            name == "Mq9.Hosting"
+        )
 
 
 @pytest.mark.long  # builds the client again
 @pytest.mark.timeout(900, func_only=True)
-def test_csharp_installation_and_formatter(csharp: Path, start_server: MakeServer, tmp_path: Path) -> None:
+def test_csharp_installation_and_formatter(
+    csharp: Path, start_server: MakeServer, tmp_path: Path
+) -> None:
     """The steps of the README lead to a program that works, also without reflection and without Unicode data."""
     clone, program = tmp_path / "clone", tmp_path / "program"
     shutil.copytree(csharp, clone, ignore=shutil.ignore_patterns("target"))
     dotnet(clone, "format", "--verify-no-changes")
     program.mkdir()
     (program / "nuget.config").write_text((clone / "nuget.config").read_text())  # no network
-    for step in (clone / "README.md").read_text().split("```console\n")[1].partition("```")[0].splitlines():
+    for step in (
+        (clone / "README.md").read_text().split("```console\n")[1].partition("```")[0].splitlines()
+    ):
         dotnet(program, *step.replace("CLONE/sdk/csharp", str(clone)).split()[1:])
     example, url = programs("sdk/csharp/README.md")[0], start_server().url
     (program / "Program.cs").write_text(example.text.replace("nats://127.0.0.1:4222", url))

@@ -67,7 +67,10 @@ async def test_mailbox_with_the_name_of_an_agent(client: Any) -> None:
 async def test_limits_of_an_agent(client: Any) -> None:
     """A10: each start sets the limits that it names, and keeps the others."""
     name = f"limited{secrets.token_hex(4)}"
-    for limits, expected in (({"key_limit": 1, "rate_limit": 5}, (1, 5, 20)), ({"rate_limit": 0, "max_deliver": 3}, (1, 0, 3))):
+    for limits, expected in (
+        ({"key_limit": 1, "rate_limit": 5}, (1, 5, 20)),
+        ({"rate_limit": 0, "max_deliver": 3}, (1, 0, 3)),
+    ):
         agent = await client.agent(name, **limits)
         info = await client.mailbox_info(agent.address)
         assert (info.key_limit, info.rate_limit, info.max_deliver) == expected

@@ -29,15 +29,26 @@ async def test_worker_without_mailbox(client: Any) -> None:
 def test_go_habits(start_server: MakeServer) -> None:
     """Goroutines that end, and canceled contexts: sdk/go/habits_test.go."""
     command = [word for word in driver_command("go") if word != "MQ9_DRIVER=1"]
-    done = subprocess.run(command, env={**os.environ, "MQ9_URL": start_server().url}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command,
+        env={**os.environ, "MQ9_URL": start_server().url},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_js_habits(start_server: MakeServer) -> None:
     """Promises that nobody awaits, CommonJS, and large numbers: sdk/js/conformance/habits.js."""
     driver = Path(driver_command("js")[-1])
-    command, env = ["node", str(driver.with_name("habits.js"))], {**os.environ, "MQ9_URL": start_server().url}
-    done = subprocess.run(command, cwd=driver.parent, env=env, capture_output=True, text=True, check=False)
+    command, env = (
+        ["node", str(driver.with_name("habits.js"))],
+        {**os.environ, "MQ9_URL": start_server().url},
+    )
+    done = subprocess.run(
+        command, cwd=driver.parent, env=env, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stdout) == (0, "done\n"), done.stdout + done.stderr
 
 
@@ -64,11 +75,16 @@ def test_csharp_habits(csharp: list[str], start_server: MakeServer) -> None:
     assert (done.returncode, done.stdout) == (0, "done\n"), done.stdout + done.stderr
 
 
-async def test_csharp_transports(csharp: list[str], start_server: MakeServer, tmp_path: Path) -> None:
+async def test_csharp_transports(
+    csharp: list[str], start_server: MakeServer, tmp_path: Path
+) -> None:
     """The client has its own NATS connection: WebSocket, tokens, and certificates of both sides."""
     authority = Authority(tmp_path)
     own, agent = authority.issue("broker", hosts=("127.0.0.1",)), authority.issue("agent")
-    plain, secure = start_server(ws_port=0, token="the token"), start_server(ws_port=0, tls_verify=True, **own.settings())
+    plain, secure = (
+        start_server(ws_port=0, token="the token"),
+        start_server(ws_port=0, tls_verify=True, **own.settings()),
+    )
     trust = {"tls_ca": str(authority.cert), "connect_timeout_s": 20}
     tls = {**trust, "tls_cert": str(agent.cert), "tls_key": str(agent.key)}
     payload = os.urandom(300_000)  # more than one WebSocket message of the server
@@ -91,7 +107,11 @@ async def test_csharp_transports(csharp: list[str], start_server: MakeServer, tm
             (secure.url, trust, "UNAVAILABLE"),
             (secure.url, {**tls, "tls_ca": None}, "certificate"),
             (secure.websocket_url, {**tls, "tls_hostname": "another.example"}, "certificate"),
-            (secure.url, {**tls, "tls_key": str(own.key)}, "cannot use the certificate.*INVALID_REQUEST"),
+            (
+                secure.url,
+                {**tls, "tls_key": str(own.key)},
+                "cannot use the certificate.*INVALID_REQUEST",
+            ),
             (secure.url, {"tls_ca": str(agent.key)}, "contains no certificate"),
         ]
         for url, options, error in rejected:

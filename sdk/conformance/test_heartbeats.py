@@ -24,12 +24,18 @@ PATIENT = {"timeout_s": DEADLINE_S, "reconnect_delay_s": 0.02}
 
 
 def published(tap: Tap, verb: str) -> list[dict[str, Any]]:
-    return [json.loads(each.payload) for each in tap.published if each.subject.endswith(f".AGENT.{verb}".encode())]
+    return [
+        json.loads(each.payload)
+        for each in tap.published
+        if each.subject.endswith(f".AGENT.{verb}".encode())
+    ]
 
 
 async def reconnect(proxy: Proxy, client: Any, agent: Any) -> None:
     """The Python client sends heartbeats over its connection for reading, which opens with the first FETCH."""
-    await (await client.work(agent.address, until_empty=True, max_wait_s=0.01, tags=["none"])).wait()
+    await (
+        await client.work(agent.address, until_empty=True, max_wait_s=0.01, tags=["none"])
+    ).wait()
     proxy.cut()
 
 
@@ -44,7 +50,11 @@ async def test_idle_agents_share_one_heartbeat(tap: Tap, sdk: Driver, client: An
     (keepalive,) = published(tap, "KEEPALIVE")
     assert (await client.command("AGENT.KEEPALIVE", fields=keepalive))["agents"] == len(agents)
     await behind.close()
-    assert (published(tap, "KEEPALIVE"), published(tap, "REPORT"), published(tap, "REGISTER")) == ([keepalive], [], [])
+    assert (published(tap, "KEEPALIVE"), published(tap, "REPORT"), published(tap, "REGISTER")) == (
+        [keepalive],
+        [],
+        [],
+    )
 
 
 async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: Any) -> None:
@@ -53,7 +63,9 @@ async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: 
 
     async def reports() -> dict[str, Any]:
         found = await client.agent_discover(team, keywords=True)
-        return {each["name"]: each.get("report") or {} for each in found.agents if team in each["name"]}
+        return {
+            each["name"]: each.get("report") or {} for each in found.agents if team in each["name"]
+        }
 
     async def has_returned() -> bool:
         return bool((await reports()).get(lost, {}).get("load") == 7)
@@ -73,14 +85,18 @@ async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: 
     assert stopped not in [body["name"] for body in published(tap, "REPORT")]
 
 
-async def test_agent_whose_last_worker_has_failed_is_unavailable(proxy: Proxy, sdk: Driver, client: Any) -> None:
+async def test_agent_whose_last_worker_has_failed_is_unavailable(
+    proxy: Proxy, sdk: Driver, client: Any
+) -> None:
     """A20: the status holds until another worker starts. The fields that the program has reported stay."""
     name = f"clerk{uuid4().hex}"
 
     async def registry_shows(status: str, load: int) -> None:
         async def has_arrived() -> bool:
             found = await client.command("AGENT.DISCOVER", fields={"name": name, "status": "any"})
-            return [(each["status"], (each.get("report") or {}).get("load")) for each in found["agents"]] == [(status, load)]
+            return [
+                (each["status"], (each.get("report") or {}).get("load")) for each in found["agents"]
+            ] == [(status, load)]
 
         await until(f"the status {status} with the load {load}", has_arrived, DEADLINE_S)
 
@@ -141,7 +157,14 @@ async def broker(nats_server: NatsServer) -> AsyncIterator[ScriptedBroker]:
 
 async def requests(broker: ScriptedBroker, verb: str, at_least: int = 0) -> list[dict[str, Any]]:
     async with asyncio.timeout(DEADLINE_S):
-        while len(found := [each for each in broker.requests if each["subject"].endswith(f".AGENT.{verb}")]) < at_least:
+        while (
+            len(
+                found := [
+                    each for each in broker.requests if each["subject"].endswith(f".AGENT.{verb}")
+                ]
+            )
+            < at_least
+        ):
             broker.received.clear()
             await broker.received.wait()
     return found
@@ -153,11 +176,16 @@ async def test_broker_without_keepalive(link: Proxy, broker: ScriptedBroker, sdk
     names = ["leased", "plain"]
     agents = [await client.agent(name, "Files letters") for name in names]
     await reconnect(link, client, agents[0])
-    assert sorted(each["body"]["name"] for each in await requests(broker, "REPORT", at_least=2)) == names
+    assert (
+        sorted(each["body"]["name"] for each in await requests(broker, "REPORT", at_least=2))
+        == names
+    )
     assert len(await requests(broker, "KEEPALIVE")) == 1
 
 
-async def test_failed_unregister_ends_the_lease(link: Proxy, broker: ScriptedBroker, sdk: Driver) -> None:
+async def test_failed_unregister_ends_the_lease(
+    link: Proxy, broker: ScriptedBroker, sdk: Driver
+) -> None:
     """A19: the running agents move to a new lease, so that no KEEPALIVE keeps the stopped one online."""
     client = await sdk.connect(link.url, **PATIENT)
     running = await client.agent("leased.running", "Files letters")

@@ -39,7 +39,13 @@ async def test_end_of_an_instance(sdk: Driver, nats_server: NatsServer) -> None:
             return {"error": "mailbox clerk does not exist", "code": "MAILBOX_NOT_FOUND"}
         if request["subject"].endswith(".REGISTER"):
             card.update(request["body"])
-        return {"error": "", "mail_address": "clerk", "mailbox": "clerk", "agents": [card | script], **script}
+        return {
+            "error": "",
+            "mail_address": "clerk",
+            "mailbox": "clerk",
+            "agents": [card | script],
+            **script,
+        }
 
     async with scripted_broker(nats_server) as broker:
         broker.answer = answer
@@ -52,6 +58,10 @@ async def test_end_of_an_instance(sdk: Driver, nats_server: NatsServer) -> None:
         ):
             broker.requests.clear()
             await (await client.agent("clerk", "Files letters")).close()
-            verbs = [each["subject"].rpartition(".")[2] for each in broker.requests if ".AGENT." in each["subject"]]
+            verbs = [
+                each["subject"].rpartition(".")[2]
+                for each in broker.requests
+                if ".AGENT." in each["subject"]
+            ]
             assert [verb for verb in verbs if verb != "REPORT"] == ["REGISTER", *expected]
         assert broker.requests[-1]["body"]["instance"] == card["instance"]

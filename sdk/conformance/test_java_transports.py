@@ -36,7 +36,11 @@ async def test_java_transports(java: list[str], start_server: MakeServer, tmp_pa
     payload = os.urandom(300_000)  # more than one WebSocket message of the server
     with closing(Driver("java", ["env", *variables, *java])) as driver:
         driver.attach()
-        for url in (websocket.replace("://", "://the%20token@"), secure.url, str(secure.websocket_url)):
+        for url in (
+            websocket.replace("://", "://the%20token@"),
+            secure.url,
+            str(secure.websocket_url),
+        ):
             client = await driver.connect(url, connect_timeout_s=20, timeout_s=20)
             box = (await client.mailbox_create()).address
             await client.send(box, payload)
@@ -48,14 +52,18 @@ async def test_java_transports(java: list[str], start_server: MakeServer, tmp_pa
         await driver.close_clients()
 
 
-async def test_java_sends_a_server_name_without_a_dot(java: list[str], new_server: path_server.NewServer, tmp_path: Path) -> None:
+async def test_java_sends_a_server_name_without_a_dot(
+    java: list[str], new_server: path_server.NewServer, tmp_path: Path
+) -> None:
     """A load balancer can select its certificate by SNI."""
     authority = Authority(tmp_path)
     context = authority.issue("balancer", hosts=("localhost",)).server_context()
     names: set[str | None] = set()
     context.sni_callback = lambda _socket, name, _context: names.add(name)
     url = f"tls://localhost:{(await new_server(context, is_tls_first=True)).port}"
-    with closing(Driver("java", ["env", f"MQ9_URL={url}", f"MQ9_TLS_CA={authority.cert}", *java])) as driver:
+    with closing(
+        Driver("java", ["env", f"MQ9_URL={url}", f"MQ9_TLS_CA={authority.cert}", *java])
+    ) as driver:
         driver.attach()
         await driver.connect(url, connect_timeout_s=20)
         await driver.close_clients()

@@ -37,13 +37,23 @@ async def leased(other: mq9.Client, count: int) -> tuple[str, list[mq9.Message]]
     box = await other.mailbox_create(ttl_s=600)
     for _ in range(count):
         await other.send(box, "job")
-    fetches = (other.fetch(box, group_name="g", num_msgs=1, fence=True, hold=True, ack_wait_s=600) for _ in range(count))
+    fetches = (
+        other.fetch(box, group_name="g", num_msgs=1, fence=True, hold=True, ack_wait_s=600)
+        for _ in range(count)
+    )
     return box, [(await fetch)[0] for fetch in fetches]
 
 
 async def reports(other: mq9.Client) -> list[dict[str, Any]]:
     """The options of ACKs: the first one has an output, for a new mailbox."""
-    return [{"sends": [{"to": await other.mailbox_create(ttl_s=600), "payload": "output", "headers": {}}]}, *REPORTS]
+    return [
+        {
+            "sends": [
+                {"to": await other.mailbox_create(ttl_s=600), "payload": "output", "headers": {}}
+            ]
+        },
+        *REPORTS,
+    ]
 
 
 async def outputs(other: mq9.Client, options: list[dict[str, Any]]) -> list[str]:
@@ -87,13 +97,18 @@ async def test_lost_request_and_lost_lease(proxy: Proxy, sdk: Driver, other: mq9
     client, options = await sdk.connect(proxy.url, **PATIENT), await reports(other)
     box, messages = await leased(other, len(options))
     proxy.lose_requests = True
-    calls = [client.ack(box, "g", each.msg_id, fence=each.fence, **more) for each, more in zip(messages, options, strict=True)]
+    calls = [
+        client.ack(box, "g", each.msg_id, fence=each.fence, **more)
+        for each, more in zip(messages, options, strict=True)
+    ]
     results = asyncio.gather(*calls, return_exceptions=True)
     await dropped(proxy, b"MSG.ACK", len(calls))
     for message in messages:
         await take_over(other, box, message)
     reconnect(proxy)
-    assert [getattr(result, "code", result) for result in await results] == ["DELIVERY_LOST"] * len(calls)
+    assert [getattr(result, "code", result) for result in await results] == ["DELIVERY_LOST"] * len(
+        calls
+    )
     assert await outputs(other, options) == []
 
 
@@ -105,7 +120,9 @@ async def test_lost_request_of_a_message(proxy: Proxy, sdk: Driver, other: mq9.C
         await other.send(box, "job")
     messages = [await client.receive(box, group_name="g") for box in boxes]
     proxy.lose_requests = True
-    results = asyncio.gather(messages[0].ack(), messages[1].nack(delay_s=600), return_exceptions=True)
+    results = asyncio.gather(
+        messages[0].ack(), messages[1].nack(delay_s=600), return_exceptions=True
+    )
     await dropped(proxy, b"mq9-msg-id", 2)
     for box, message in zip(boxes, messages, strict=True):
         await take_over(other, box, message)
@@ -113,7 +130,9 @@ async def test_lost_request_of_a_message(proxy: Proxy, sdk: Driver, other: mq9.C
     assert [getattr(result, "code", result) for result in await results] == [False, "DELIVERY_LOST"]
 
 
-async def test_lost_acknowledgement_of_a_window(proxy: Proxy, sdk: Driver, other: mq9.Client) -> None:
+async def test_lost_acknowledgement_of_a_window(
+    proxy: Proxy, sdk: Driver, other: mq9.Client
+) -> None:
     """F3, K10: the loop has sent it without waiting for a reply, so `ack` of this message cannot be a success yet."""
     box = await other.mailbox_create(ttl_s=600)
     loop = await (await sdk.connect(proxy.url, **PATIENT)).consume(box, group_name="g")
@@ -140,7 +159,9 @@ async def test_lost_reply_and_restart(sdk: Driver, start_server: MakeServer) -> 
         box, messages = await leased(other, len(options))
 
         def ack(index: int) -> Any:
-            return client.ack(box, "g", messages[index].msg_id, fence=messages[index].fence, **options[index])
+            return client.ack(
+                box, "g", messages[index].msg_id, fence=messages[index].fence, **options[index]
+            )
 
         proxy.lose_replies = True
         results = await asyncio.gather(*map(ack, range(len(options))), return_exceptions=True)
@@ -199,7 +220,13 @@ async def test_repeated_nack(proxy: Proxy, sdk: Driver, other: mq9.Client) -> No
 async def test_sends_belong_to_one_request(client: Any, box: str, count: int) -> None:
     """F6: without ids nothing would be sent, and with too many ids only some would be acknowledged with the outputs."""
     with pytest.raises(DriverError, match="needs 1 to 1000 ids"):
-        await client.ack(box, "g", list(range(1, count + 1)), fence="1", sends=[{"to": box, "payload": "x", "headers": {}}])
+        await client.ack(
+            box,
+            "g",
+            list(range(1, count + 1)),
+            fence="1",
+            sends=[{"to": box, "payload": "x", "headers": {}}],
+        )
 
 
 async def test_lost_request_of_a_removal(proxy: Proxy, sdk: Driver, other: mq9.Client) -> None:
@@ -209,17 +236,27 @@ async def test_lost_request_of_a_removal(proxy: Proxy, sdk: Driver, other: mq9.C
     async with other.agent(f"removed.{uuid4().hex}") as agent:
         address = str(agent.address)
     proxy.lose_requests = True
-    results = asyncio.gather(client.delete(private.send_address, 1), client.mailbox_remove(address), return_exceptions=True)
+    results = asyncio.gather(
+        client.delete(private.send_address, 1),
+        client.mailbox_remove(address),
+        return_exceptions=True,
+    )
     await dropped(proxy, b"$mq9.AI.", 2)
     reconnect(proxy)
-    assert [getattr(result, "code", result) for result in await results] == ["MAILBOX_NOT_FOUND", None]
+    assert [getattr(result, "code", result) for result in await results] == [
+        "MAILBOX_NOT_FOUND",
+        None,
+    ]
     with pytest.raises(mq9.NotFound):
         await other.mailbox_info(address)
 
 
 async def test_lost_reply_of_a_removal(proxy: Proxy, sdk: Driver, other: mq9.Client) -> None:
     """T5: the first attempt has removed the mailbox."""
-    client, box = await sdk.connect(proxy.url, **PATIENT), await other.mailbox_create(f"removed.{uuid4().hex}")
+    client, box = (
+        await sdk.connect(proxy.url, **PATIENT),
+        await other.mailbox_create(f"removed.{uuid4().hex}"),
+    )
     proxy.lose_replies = True
     removing = asyncio.ensure_future(client.mailbox_remove(box))
     await dropped(proxy, b'{"error":""')
@@ -229,15 +266,24 @@ async def test_lost_reply_of_a_removal(proxy: Proxy, sdk: Driver, other: mq9.Cli
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_worker", [False, True])
-async def test_drain_without_a_reply(proxy: Proxy, sdk: Driver, other: mq9.Client, tmp_path: Path, is_worker: bool) -> None:
+async def test_drain_without_a_reply(
+    proxy: Proxy, sdk: Driver, other: mq9.Client, tmp_path: Path, is_worker: bool
+) -> None:
     """L4: `drain` ends although the last acknowledgement is lost, and the log says so."""
     box, log = await other.mailbox_create(ttl_s=600), tmp_path / "log"
     await other.send(box, "job")
-    driver = Driver(sdk.language, ["sh", "-c", 'MQ9_DRIVER_LOG=1 exec "$@" 2>"$0"', str(log), *driver_command(sdk.language)])
+    driver = Driver(
+        sdk.language,
+        ["sh", "-c", 'MQ9_DRIVER_LOG=1 exec "$@" 2>"$0"', str(log), *driver_command(sdk.language)],
+    )
     driver.attach()
     try:
         client = await driver.connect(proxy.url, **{**PATIENT, "timeout_s": 4})
-        run = await ((await client.work(box, max_wait_s=0.1)).event("run") if is_worker else client.receive(box))
+        run = await (
+            (await client.work(box, max_wait_s=0.1)).event("run")
+            if is_worker
+            else client.receive(box)
+        )
         proxy.lose_requests = True
         if is_worker:
             await run.finish(None)

@@ -51,7 +51,9 @@ class Scene:
 
     async def connect(self, name: str) -> Any:
         url = f"tls://localhost:{self.cluster.brokers['b0'].port}"
-        return await self.driver.connect(url, name=name, token=key_of("shop"), timeout_s=15, connect_timeout_s=15)
+        return await self.driver.connect(
+            url, name=name, token=key_of("shop"), timeout_s=15, connect_timeout_s=15
+        )
 
     async def box_at(self, broker: str, client: Any, prefix: str) -> str:
         for number in itertools.count():
@@ -75,7 +77,10 @@ async def scene(sdk: Driver, start_server: MakeServer, tmp_path: Path) -> AsyncI
         cluster.add("b2", client_advertise=wrong_way.url.removeprefix("nats://"))
         async with cluster:
             async with cluster.client() as meta:
-                access = {"document": "\n".join(tenant_lines("shop")), "previous": sha256(b"").digest()}
+                access = {
+                    "document": "\n".join(tenant_lines("shop")),
+                    "previous": sha256(b"").digest(),
+                }
                 await change_cluster(meta, configure={"access": access})
             driver = await trusting_driver(sdk.language, authority.cert, tmp_path)
             try:
@@ -105,7 +110,10 @@ async def test_connection_follows_its_work(scene: Scene) -> None:
     with suppress(DriverError):
         await scene.connect("first")
     clients = [await scene.connect(name) for name in ("moves", "stays", "stays too")]
-    boxes = [await scene.box_at(*each) for each in zip(("b1", "b2", "b2"), clients, ("a.", "b.", "c."), strict=True)]
+    boxes = [
+        await scene.box_at(*each)
+        for each in zip(("b1", "b2", "b2"), clients, ("a.", "b.", "c."), strict=True)
+    ]
     jobs = await scene.box_at("b0", clients[0], "jobs.")
     worker, task = await clients[0].work(jobs), await clients[0].submit(jobs, "long")
     run = await worker.event("run")
@@ -114,7 +122,9 @@ async def test_connection_follows_its_work(scene: Scene) -> None:
     async def is_over() -> bool:
         return await scene.moved() >= connections and scene.wrong_way.count >= 2 * connections
 
-    await asyncio.gather(*(exchange(client, box, is_over) for client, box in zip(clients, boxes, strict=True)))
+    await asyncio.gather(
+        *(exchange(client, box, is_over) for client, box in zip(clients, boxes, strict=True))
+    )
     await run.finish("done")
     assert await task.result() == "done"
     assert (await task.status()).attempt == 1

@@ -36,13 +36,22 @@ def file(tmp_path: Path) -> Path:
 
 def reference(**changes: Any) -> dict[str, Any]:
     """The reference to PARTS."""
-    fields = {"id": ID, "mailbox": "box", "size": 9, "parts": 6, "sha256": hashlib.sha256(b"abcdefghi").hexdigest()}
+    fields = {
+        "id": ID,
+        "mailbox": "box",
+        "size": 9,
+        "parts": 6,
+        "sha256": hashlib.sha256(b"abcdefghi").hexdigest(),
+    }
     return {"$object": {**fields, **changes}}
 
 
 def stored(**changes: Any) -> dict[str, Any]:
     """A plain message with this reference."""
-    return {"headers": {"mq9-object": f"{ID} 6"}, "payload": base64.b64encode(json.dumps(reference(**changes)).encode()).decode()}
+    return {
+        "headers": {"mq9-object": f"{ID} 6"},
+        "payload": base64.b64encode(json.dumps(reference(**changes)).encode()).decode(),
+    }
 
 
 def serving(other_reply: dict[str, Any], key: bytes = b"") -> Any:
@@ -52,7 +61,10 @@ def serving(other_reply: dict[str, Any], key: bytes = b"") -> Any:
         if request["subject"] != "$mq9.AI.OBJECT.GET.box":
             return other_reply
         number = request["body"]["part"]
-        return {"error": "", "data": base64.b64encode(encrypt_part(key, number, PARTS[number])).decode()}
+        return {
+            "error": "",
+            "data": base64.b64encode(encrypt_part(key, number, PARTS[number])).decode(),
+        }
 
     return answer
 
@@ -75,13 +87,20 @@ async def test_file_as_message(client: Any, box: str, file: Path, tmp_path: Path
     await loop.leave()
     fields = json.loads(large.payload)["$object"]
     assert large.headers == {"name": "input", "mq9-object": f"{fields['id']} {fields['parts']}"}
-    assert (fields["mailbox"], fields["sha256"]) == (box.partition("~")[0], hashlib.sha256(CONTENT).hexdigest())
+    assert (fields["mailbox"], fields["sha256"]) == (
+        box.partition("~")[0],
+        hashlib.sha256(CONTENT).hexdigest(),
+    )
     assert await plain.value() == reference()
     with pytest.raises(DriverError, match="PAYLOAD_TOO_LARGE"):
         await large.value()
     for message, content in ((large, CONTENT), (plain, small.read_bytes())):
         await message.save(copy.as_posix())
-        assert (await message.size(), await message.read() == content, copy.read_bytes() == content) == (len(content), True, True)
+        assert (
+            await message.size(),
+            await message.read() == content,
+            copy.read_bytes() == content,
+        ) == (len(content), True, True)
     with pytest.raises(DriverError):
         await client.send(box, tmp_path / "missing")
 
@@ -91,7 +110,12 @@ async def test_results(client: Any, box: str, file: Path, tmp_path: Path) -> Non
     empty, copy, text = tmp_path / "empty", tmp_path / "copy", "é" * 530_000
     empty.touch()
     worker = await client.work(box)
-    for payload, result, expected in ((file, file, CONTENT), ("go", empty, b""), ("go", text, text), ("go", [text], [text])):
+    for payload, result, expected in (
+        (file, file, CONTENT),
+        ("go", empty, b""),
+        ("go", text, text),
+        ("go", [text], [text]),
+    ):
         task = await client.submit(box, payload)
         run = await worker.event("run")
         assert run.value == (CONTENT if payload is file else "go")
@@ -119,16 +143,27 @@ async def test_sealed(sdk: Driver, shared_server: ServerProcess, box: str, file:
         await translator.send(other, file, seal_for="planner")
         (message,) = await planner.fetch(other)
         assert (message.sender, await message.open().aread()) == ("translator", CONTENT)
-        part = await planner.command("OBJECT.GET", other, fields={"id": message.headers["mq9-object"][:32], "part": 0})
+        part = await planner.command(
+            "OBJECT.GET", other, fields={"id": message.headers["mq9-object"][:32], "part": 0}
+        )
         assert CONTENT[:32] not in base64.b64decode(part["data"])
 
 
 async def test_damaged_content(sdk: Driver, nats_server: NatsServer, tmp_path: Path) -> None:
     """B5: a wrong size, hash or reference is an error, and leaves no file."""
-    wrong = ({"size": 8}, {"size": 10}, {"parts": 5}, {"parts": 0}, {"sha256": "0" * 64}, {"id": "x"})
+    wrong = (
+        {"size": 8},
+        {"size": 10},
+        {"parts": 5},
+        {"parts": 0},
+        {"sha256": "0" * 64},
+        {"id": "x"},
+    )
     async with scripted_broker(nats_server) as broker:
         client = await sdk.connect(nats_server.url)
-        right, *others = await received(client, broker, stored(), *(stored(**change) for change in wrong))
+        right, *others = await received(
+            client, broker, stored(), *(stored(**change) for change in wrong)
+        )
         broker.answer = serving(NO_MESSAGES)
         assert await right.read() == b"abcdefghi"
         for message in others:
@@ -145,18 +180,33 @@ async def test_only_the_seal_makes_a_reference(sdk: Driver, nats_server: NatsSer
     marked = FORGER.encrypted(FORGER.content(body), mq9_object=f"{ID} 6")
     async with scripted_broker(nats_server) as broker:
         client = await sdk.connect(nats_server.url, **TRANSLATOR)
-        without_header, with_header = await received(client, broker, FORGER.message(body, object=True), marked)
+        without_header, with_header = await received(
+            client, broker, FORGER.message(body, object=True), marked
+        )
         broker.answer = serving(NO_MESSAGES, KEY)
         assert (await without_header.read(), await with_header.read()) == (b"abcdefghi", body)
         broker.answer = serving(NO_MESSAGES, bytes(32))
         with pytest.raises(DriverError, match="DATA_DAMAGED"):
             await without_header.read()
         await client.close()
-        task = await (await sdk.connect(nats_server.url, **PLANNER)).task(f"box/t1.{VECTORS['key_ids']['new']}.{ID}")
-        status = {"error": "", "state": "completed", "generation": 2, "attempt": 1, "created_ms": 1, "updated_ms": 2}
+        task = await (await sdk.connect(nats_server.url, **PLANNER)).task(
+            f"box/t1.{VECTORS['key_ids']['new']}.{ID}"
+        )
+        status = {
+            "error": "",
+            "state": "completed",
+            "generation": 2,
+            "attempt": 1,
+            "created_ms": 1,
+            "updated_ms": 2,
+        }
         for is_reference, expected in ((True, "abcdefghi"), (False, sealed)):
-            result = FORGER.value(sealed, "old", "planner", kind="result", re=ID, object=is_reference)
-            broker.answer = serving({**status, "events": [], "result": result, "result_object": not is_reference}, KEY)
+            result = FORGER.value(
+                sealed, "old", "planner", kind="result", re=ID, object=is_reference
+            )
+            broker.answer = serving(
+                {**status, "events": [], "result": result, "result_object": not is_reference}, KEY
+            )
             assert await task.result() == expected
 
 
@@ -167,9 +217,21 @@ async def test_limits(sdk: Driver, nats_server: NatsServer, file: Path) -> None:
         broker.answer = lambda _: {"error": "unknown command", "code": "UNKNOWN_COMMAND"}
         with pytest.raises(DriverError, match=r"(?i)upgrade.*PAYLOAD_TOO_LARGE"):
             await client.send("box", file)
-        status = {"error": "", "state": "completed", "generation": 2, "attempt": 1, "created_ms": 1, "updated_ms": 2}
+        status = {
+            "error": "",
+            "state": "completed",
+            "generation": 2,
+            "attempt": 1,
+            "created_ms": 1,
+            "updated_ms": 2,
+        }
         broker.answer = serving(
-            {**status, "events": [], "result": reference(size=2**28 + 1, type="bytes"), "result_object": True}
+            {
+                **status,
+                "events": [],
+                "result": reference(size=2**28 + 1, type="bytes"),
+                "result_object": True,
+            }
         )
         with pytest.raises(DriverError, match="PAYLOAD_TOO_LARGE"):
             await (await client.task("box/t1")).result()

@@ -20,7 +20,9 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
 
 
-async def test_cancelled_receive(sdk: Driver, client: Any, box: str, shared_server: ServerProcess) -> None:
+async def test_cancelled_receive(
+    sdk: Driver, client: Any, box: str, shared_server: ServerProcess
+) -> None:
     """P1: a message that arrives in the moment of the cancellation returns to the group at once."""
     async with mq9.connect(shared_server.url) as other:
         for step in range(10):
@@ -70,7 +72,9 @@ async def test_order_after_cancelled_receive(sdk: Driver, nats_server: NatsServe
             sdk.cancel_running()
             await asyncio.gather(receiving, return_exceptions=True)
             broker.answer = lambda _: NO_MESSAGES
-            pytest.skip("the machine was too slow: the client had stopped waiting for the reply to its release")
+            pytest.skip(
+                "the machine was too slow: the client had stopped waiting for the reply to its release"
+            )
         assert unanswered.empty()
         await broker.respond(release, {"error": ""})
         command, fetch = await unanswered.get()
@@ -133,7 +137,9 @@ async def test_unknown_server_errors(sdk: Driver) -> None:
 async def test_encoded_credentials(sdk: Driver, start_server: MakeServer) -> None:
     """P6: a URL may contain encoded characters."""
     server = start_server(user="a@b", password="p@s/s:%")
-    await (await sdk.connect(server.url.replace("://", "://a%40b:p%40s%2Fs%3A%25@"))).mailbox_create()
+    await (
+        await sdk.connect(server.url.replace("://", "://a%40b:p%40s%2Fs%3A%25@"))
+    ).mailbox_create()
 
 
 async def test_blocking_function(client: Any, box: str, shared_server: ServerProcess) -> None:
@@ -149,7 +155,9 @@ async def test_blocking_function(client: Any, box: str, shared_server: ServerPro
     assert (await task.status()).attempt == 1
 
 
-async def test_deadline_of_drain(sdk: Driver, shared_server: ServerProcess, client: Any, box: str) -> None:
+async def test_deadline_of_drain(
+    sdk: Driver, shared_server: ServerProcess, client: Any, box: str
+) -> None:
     """P8: `drain` ends at its deadline although a function still runs, and the message returns to the group."""
     draining = await sdk.connect(shared_server.url)
     await client.send(box, "job")
@@ -160,7 +168,9 @@ async def test_deadline_of_drain(sdk: Driver, shared_server: ServerProcess, clie
 
 
 @pytest.mark.long
-async def test_default_deadline_of_drain(sdk: Driver, shared_server: ServerProcess, client: Any, box: str) -> None:
+async def test_default_deadline_of_drain(
+    sdk: Driver, shared_server: ServerProcess, client: Any, box: str
+) -> None:
     """P8: without a deadline, `drain` waits for a function that needs 25 s more."""
     draining = await sdk.connect(shared_server.url)
     task = await client.submit(box, "job")

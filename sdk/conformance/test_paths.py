@@ -35,10 +35,16 @@ async def connected(sdk: Driver, url: str | list[str], **options: Any) -> Any:
 @pytest.mark.parametrize("way", ["tunnel", "service", "older", "ignore"])
 async def test_client_stays_on_its_path(new_server: NewServer, sdk: Driver, way: str) -> None:
     """C11: neither a suggestion nor an outage makes the client dial an announced address."""
-    info: Any = {"tunnel": RELAYED, "service": {"server_ip": "127.0.0.9"}, "older": {"client_port": None}}.get(way, {})
+    info: Any = {
+        "tunnel": RELAYED,
+        "service": {"server_ip": "127.0.0.9"},
+        "older": {"client_port": None},
+    }.get(way, {})
     first, other = await new_server(**info), await new_server()
     first.announce(other, first if way == "ignore" else f"127.0.0.9:{first.port}")
-    client = await connected(sdk, first.address, **({"announced_servers": "ignore"} if way == "ignore" else {}))
+    client = await connected(
+        sdk, first.address, **({"announced_servers": "ignore"} if way == "ignore" else {})
+    )
     first.suggest(other)
     await client.mailbox_list()
     await first.outage()
@@ -46,17 +52,25 @@ async def test_client_stays_on_its_path(new_server: NewServer, sdk: Driver, way:
     assert other.accepted == 0
 
 
-@pytest.mark.parametrize("way", ["announced", "dialled_name", "announced_name", "unrelayed", "follow", "without_id"])
+@pytest.mark.parametrize(
+    "way", ["announced", "dialled_name", "announced_name", "unrelayed", "follow", "without_id"]
+)
 async def test_direct_client_fails_over(new_server: NewServer, sdk: Driver, way: str) -> None:
     """C11: twice, with the credentials in its URL."""
-    info: Any = {"unrelayed": {"server_ip": "127.0.0.1"}, "without_id": {"cluster": None}}.get(way, RELAYED)
+    info: Any = {"unrelayed": {"server_ip": "127.0.0.1"}, "without_id": {"cluster": None}}.get(
+        way, RELAYED
+    )
     first, second, third = [await new_server(**info) for _ in range(3)]
-    own = {"announced_name": [f"localhost:{first.port}"], "unrelayed": [], "follow": []}.get(way, [first.address])
+    own = {"announced_name": [f"localhost:{first.port}"], "unrelayed": [], "follow": []}.get(
+        way, [first.address]
+    )
     first.announce(second, *own)
     second.announce(second, third)
     third.announce(third)
     url = f"nats://anna:secret@{'localhost' if way == 'dialled_name' else '127.0.0.1'}:{first.port}"
-    client = await sdk.connect(url, timeout_s=15, **({"announced_servers": "follow"} if way == "follow" else {}))
+    client = await sdk.connect(
+        url, timeout_s=15, **({"announced_servers": "follow"} if way == "follow" else {})
+    )
     await client.mailbox_list()
     for failed, next_one in ((first, second), (second, third)):
         failed.stop()
@@ -77,7 +91,11 @@ async def test_direct_client_moves(new_server: NewServer, sdk: Driver) -> None:
 
 async def test_variable_for_announced_servers(new_server: NewServer, sdk: Driver) -> None:
     """C11: as people write it. The option replaces it."""
-    with closing(Driver(sdk.language, ["env", "MQ9_ANNOUNCED_SERVERS= Ignore ", *driver_command(sdk.language)])) as driver:
+    with closing(
+        Driver(
+            sdk.language, ["env", "MQ9_ANNOUNCED_SERVERS= Ignore ", *driver_command(sdk.language)]
+        )
+    ) as driver:
         driver.attach()
         first, other = await new_server(), await new_server()
         first.announce(first, other)
@@ -95,9 +113,15 @@ async def test_variable_for_announced_servers(new_server: NewServer, sdk: Driver
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("ours", "theirs"), ("ours", None), (None, None)])
-async def test_stranger_gets_no_login(new_server: NewServer, sdk: Driver, ours: str | None, theirs: str | None) -> None:
+async def test_stranger_gets_no_login(
+    new_server: NewServer, sdk: Driver, ours: str | None, theirs: str | None
+) -> None:
     """C12: not by a move, and not by a reconnect. What it announces does not count. A configured address can change its id."""
-    first, stranger, behind = await new_server(cluster=ours), await new_server(cluster=theirs), await new_server(cluster=ours)
+    first, stranger, behind = (
+        await new_server(cluster=ours),
+        await new_server(cluster=theirs),
+        await new_server(cluster=ours),
+    )
     first.announce(first, stranger)
     if ours:
         stranger.announce(stranger, behind)
@@ -177,7 +201,11 @@ async def test_errors_name_the_mismatch(new_server: NewServer, sdk: Driver) -> N
     mismatches: list[tuple[str, dict[str, Any], str]] = [
         (f"tls://{plain.address}", {}, "the server has no TLS"),
         (f"nats://{plain.address}", {"tls_first": True}, "the server does not expect TLS first"),
-        (f"nats://{waiting.address}", {"connect_timeout_s": 1}, "sent no greeting: if it expects TLS first, use tls://"),
+        (
+            f"nats://{waiting.address}",
+            {"connect_timeout_s": 1},
+            "sent no greeting: if it expects TLS first, use tls://",
+        ),
     ]
     for url, options, text in mismatches:
         with pytest.raises(DriverError, match=f"{text}.*UNAVAILABLE"):
@@ -214,10 +242,14 @@ async def test_tls_first(new_server: NewServer, trusting: Driver, authority: Aut
     assert "wrong host" not in [each["name"] for each in server.logins]
     server.is_tls_first, server.delay_s = False, 0.35
     server.cut()
-    await asyncio.gather(detecting.mailbox_list(), connected(trusting, f"tls://localhost:{server.port}"))
+    await asyncio.gather(
+        detecting.mailbox_list(), connected(trusting, f"tls://localhost:{server.port}")
+    )
 
 
-async def test_announced_address_needs_tls_too(new_server: NewServer, trusting: Driver, authority: Authority) -> None:
+async def test_announced_address_needs_tls_too(
+    new_server: NewServer, trusting: Driver, authority: Authority
+) -> None:
     """C12: also if only the first server has required it. An IP address needs the certificate of the configured host."""
     tls = certificate(authority)
     first, plain, secure = await new_server(tls), await new_server(), await new_server(tls)

@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 CARD = "4111 1111 1111 1111"
 VIOLATION = {
-    "error": "content policy: card (1) in the payload", "code": "POLICY_VIOLATION", "findings": {"card": 1},
+    "error": "content policy: card (1) in the payload",
+    "code": "POLICY_VIOLATION",
+    "findings": {"card": 1},
     "line": "check > card=reject",
 }
 
@@ -26,7 +28,9 @@ class Policy:
 
     def __init__(self, broker: ScriptedBroker, *, is_task: bool) -> None:
         message = {"msg_id": 1, "payload": "Z28=", "fence": "f1", "deliveries": 1}
-        self._messages = [{**message, "task": "t1", "headers": {"mq9-attempt": "1"}} if is_task else message]
+        self._messages = [
+            {**message, "task": "t1", "headers": {"mq9-attempt": "1"}} if is_task else message
+        ]
         self.rejected = 0
         # the accepted requests that end the delivery
         self.outcomes: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
@@ -47,8 +51,12 @@ class Policy:
         return {"error": "", "state": body.get("state"), "generation": 3}
 
 
-@pytest.mark.parametrize("content", ["result", "sends", "question", "progress", "reason", "sends of a message"])
-async def test_rejected_work_is_not_repeated(sdk: Driver, nats_server: NatsServer, content: str) -> None:
+@pytest.mark.parametrize(
+    "content", ["result", "sends", "question", "progress", "reason", "sends of a message"]
+)
+async def test_rejected_work_is_not_repeated(
+    sdk: Driver, nats_server: NatsServer, content: str
+) -> None:
     """G1: the task fails at once, and an ordinary message becomes a dead letter. The reason is the text of the broker."""
     is_task = content != "sends of a message"
     async with scripted_broker(nats_server) as broker:
@@ -67,7 +75,10 @@ async def test_rejected_work_is_not_repeated(sdk: Driver, nats_server: NatsServe
                 await run.send("out", CARD)
             await run.finish(CARD if content == "result" else None)
         outcome = await asyncio.wait_for(policy.outcomes.get(), 20)
-        assert (outcome["state"] if is_task else outcome["outcome"], policy.rejected) == ("failed" if is_task else "dead", 1)
+        assert (outcome["state"] if is_task else outcome["outcome"], policy.rejected) == (
+            "failed" if is_task else "dead",
+            1,
+        )
         assert "content policy: card (1)" in outcome["reason"]
         await worker.drain()
         assert policy.outcomes.empty()

@@ -49,9 +49,21 @@ WITHOUT_VECTOR = {
 # With `seal_for`, the request is random: see test_sealed.py.
 # In the other clients, only `work` sends `worker`, `version` and `traceback`: see test_first_steps.py.
 # `on_progress` is a function: see test_task_search.py.
-WITHOUT_OPTION = {"on_progress", "timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "version", "traceback"}
+WITHOUT_OPTION = {
+    "on_progress",
+    "timeout_s",
+    "wait_s",
+    "msg_id",
+    "stream",
+    "seal_for",
+    "worker",
+    "version",
+    "traceback",
+}
 # Only the Python client filters by the prefix of a task id and by fair key.
-PYTHON_FILTERS = {(call, option) for call in ("task_list", "task_count", "task_bulk") for option in ("id", "key")}
+PYTHON_FILTERS = {
+    (call, option) for call in ("task_list", "task_count", "task_bulk") for option in ("id", "key")
+}
 
 
 @pytest.fixture
@@ -69,7 +81,11 @@ async def client(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -
 def plain(value: Any) -> Any:
     """A result of a call as JSON. Only the clients with adapters for frameworks have `usage`, and their tests check it."""
     if isinstance(value, Record):
-        return {name: plain(item) for name, item in value.fields.items() if item is not None and name != "usage"}
+        return {
+            name: plain(item)
+            for name, item in value.fields.items()
+            if item is not None and name != "usage"
+        }
     if isinstance(value, list):
         return [plain(item) for item in value]
     return to_json(value) if isinstance(value, bytes) else value
@@ -78,7 +94,11 @@ def plain(value: Any) -> Any:
 async def outcome(client: Any, vector: dict[str, Any]) -> dict[str, Any]:
     """The result of the call of a vector, or its error."""
     try:
-        return {"result": plain(await getattr(client, vector["call"])(*vector["args"], **vector.get("options", {})))}
+        return {
+            "result": plain(
+                await getattr(client, vector["call"])(*vector["args"], **vector.get("options", {}))
+            )
+        }
     except DriverError as failure:
         return {"error": [failure.kind, failure.code, failure.retryable]}
 
@@ -87,7 +107,10 @@ def with_parsed_signal(request: dict[str, Any]) -> dict[str, Any]:
     """The header `mq9-signal` is JSON in ASCII, with its fields in any order."""
     if "mq9-signal" in request["headers"]:
         signal = json.loads(request["headers"]["mq9-signal"].encode("ascii"))
-        request["headers"]["mq9-signal"] = {**signal, "id": GENERATED_ID.sub("(generated)", signal["id"])}
+        request["headers"]["mq9-signal"] = {
+            **signal,
+            "id": GENERATED_ID.sub("(generated)", signal["id"]),
+        }
     return request
 
 
@@ -96,12 +119,16 @@ async def test_requests_and_results(client: Any, broker: ScriptedBroker) -> None
     vectors = json.loads(VECTORS.read_text())
     actual = []
     for vector in vectors:
-        given = {name: vector[name] for name in ("call", "args", "options", "reply") if name in vector}
+        given = {
+            name: vector[name] for name in ("call", "args", "options", "reply") if name in vector
+        }
         broker.requests.clear()
         broker.replies.clear()
         broker.replies.append(vector.get("reply", {"error": ""}))
         result = await outcome(client, vector)
-        actual.append({**given, "requests": [with_parsed_signal(each) for each in broker.requests], **result})
+        actual.append(
+            {**given, "requests": [with_parsed_signal(each) for each in broker.requests], **result}
+        )
     if os.environ.get("MQ9_REWRITE_VECTORS"):
         VECTORS.write_text("[\n" + ",\n".join(map(json.dumps, actual)) + "\n]\n")
     for expected, each in zip(vectors, actual, strict=True):
@@ -120,10 +147,26 @@ def _options(method: Any) -> Iterator[str]:
 def test_vectors_contain_every_call_and_option() -> None:
     """So an SDK that lacks a call or an option fails."""
     vectors = json.loads(VECTORS.read_text())
-    tested = {(vector["call"], option) for vector in vectors for option in ("", *vector.get("options", {}))}
-    methods = {name: method for name, method in inspect.getmembers(mq9.Client, inspect.isfunction) if name[0] != "_"}
-    expected = {(name, option) for name in methods.keys() - WITHOUT_VECTOR for option in ("", *_options(methods[name]))}
-    assert not {(name, option) for name, option in expected - tested - PYTHON_FILTERS if option not in WITHOUT_OPTION}
+    tested = {
+        (vector["call"], option)
+        for vector in vectors
+        for option in ("", *vector.get("options", {}))
+    }
+    methods = {
+        name: method
+        for name, method in inspect.getmembers(mq9.Client, inspect.isfunction)
+        if name[0] != "_"
+    }
+    expected = {
+        (name, option)
+        for name in methods.keys() - WITHOUT_VECTOR
+        for option in ("", *_options(methods[name]))
+    }
+    assert not {
+        (name, option)
+        for name, option in expected - tested - PYTHON_FILTERS
+        if option not in WITHOUT_OPTION
+    }
 
 
 async def test_error_codes(client: Any, broker: ScriptedBroker) -> None:
@@ -133,7 +176,9 @@ async def test_error_codes(client: Any, broker: ScriptedBroker) -> None:
         if row.exception is errors.RequestTimeout:  # only clients raise it
             continue
         broker.requests.clear()
-        broker.replies.extend([{"error": "a reason", "code": code}, {"error": "", "mail_address": "box"}])
+        broker.replies.extend(
+            [{"error": "a reason", "code": code}, {"error": "", "mail_address": "box"}]
+        )
         if row.exception is errors.UnavailableError:
             await client.mailbox_info(address)
             assert len(broker.requests) == 2
@@ -151,16 +196,22 @@ async def test_late_retry_does_not_hide_the_reason(client: Any, broker: Scripted
     """T3: a request in the last 0.4 seconds would get no reply. Without the rule, a third of the calls would send one."""
     now_s = asyncio.get_running_loop().time
     silent_s = now_s() + 9.6
-    broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"} if now_s() < silent_s else None
+    broker.answer = lambda _: (
+        {"error": "no leader", "code": "UNAVAILABLE"} if now_s() < silent_s else None
+    )
     calls = [client.mailbox_info("box~a", timeout_s=10) for _ in range(40)]
     failures: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
-    assert {(failure.kind, failure.text) for failure in failures} == {("UnavailableError", "no leader")}
+    assert {(failure.kind, failure.text) for failure in failures} == {
+        ("UnavailableError", "no leader")
+    }
 
 
 async def test_retries_have_the_same_id(client: Any, broker: ScriptedBroker) -> None:
     """T4: one idempotency key for all attempts of a call, and ascending ids for different calls."""
     for _ in range(3):
-        broker.replies.extend([{"error": "wait", "code": "UNAVAILABLE"}, {"error": "", "msg_id": 1}])
+        broker.replies.extend(
+            [{"error": "wait", "code": "UNAVAILABLE"}, {"error": "", "msg_id": 1}]
+        )
         await client.send("box", "x")
     first, *_ = ids = broker.ids[::2]
     assert broker.ids[1::2] == ids
@@ -192,7 +243,10 @@ async def test_repeated_fetch(sdk: Driver, nats_server: NatsServer, broker: Scri
         proxy.cut()
         assert await fetching == []
         await client.close()
-    assert [request["body"]["config"].get("hold", False) for request in broker.requests] == [True, False]
+    assert [request["body"]["config"].get("hold", False) for request in broker.requests] == [
+        True,
+        False,
+    ]
     first, second = broker.reply_subjects
     assert first == second
     await (await sdk.connect(nats_server.url)).fetch("box")
@@ -224,7 +278,20 @@ def history(seed: int) -> tuple[int, int, list[list[Any]], list[Any]]:
     working: list[int] = []
     for _ in range(80):
         now_s += rng.choice([0, 0, 0, 0.125, 0.5, 2, 31])
-        name = rng.choice(["fetch", "next", "next", "next", "handled", "kept", "returned", "lost", "acknowledged", "stalled"])
+        name = rng.choice(
+            [
+                "fetch",
+                "next",
+                "next",
+                "next",
+                "handled",
+                "kept",
+                "returned",
+                "lost",
+                "acknowledged",
+                "stalled",
+            ]
+        )
         msg_ids = rng.sample(range(1, 13), rng.randint(0, 6)) if name == "fetch" else []
         if name in ("handled", "kept", "returned", "lost"):
             if not working:

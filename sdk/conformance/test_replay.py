@@ -11,7 +11,17 @@ import pytest
 
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import Driver, DriverError
-from sdk.conformance.stepping import DAY_S, begin_step, client, clocked, model, new_box, next_question, run_step, until
+from sdk.conformance.stepping import (
+    DAY_S,
+    begin_step,
+    client,
+    clocked,
+    model,
+    new_box,
+    next_question,
+    run_step,
+    until,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 __all__ = ["client", "clocked"]  # fixtures
@@ -54,7 +64,9 @@ async def next_run(worker: Any) -> Any:
 async def test_scenarios(sdk: Driver) -> None:
     """S31: all clients have the same state machine."""
     for scenario in json.loads(SCENARIOS.read_text()):
-        expected = [[operation.get("then", []) for operation in run["script"]] for run in scenario["runs"]]
+        expected = [
+            [operation.get("then", []) for operation in run["script"]] for run in scenario["runs"]
+        ]
         assert await sdk.call("", "replay_scenario", scenario) == expected, scenario["name"]
 
 
@@ -121,7 +133,12 @@ async def test_rollback_heals_a_paused_task(sdk: Driver, client: Any, change: st
     await task.answer("yes")
     has_type = change == "type" and sdk.language != "js"  # JavaScript has no types at run time
     bad = await client.work(box, version="v2", strict=not has_type)
-    assert await (await next_run(bad)).step("charge", **{"type": "integer"} if has_type else {"input": 1}) is None
+    assert (
+        await (await next_run(bad)).step(
+            "charge", **{"type": "integer"} if has_type else {"input": 1}
+        )
+        is None
+    )
     await until(task, state="working", waiting_code="paused", failed_attempts=0)
 
     run = await next_run(await client.work(box, version="v1"))
@@ -227,7 +244,10 @@ async def test_progress_resets_the_attempts(client: Any) -> None:
 async def test_clean_up_waits_for_its_step(clocked: MemoryServer, sdk: Driver, client: Any) -> None:
     """S37: the step ignores the cancellation. Its clean-up begins when it has returned, long before the lease ends."""
     box = await new_box(client)
-    task, worker = await client.submit(box, "go"), await client.work(box, concurrency=2, ack_wait_s=600)
+    task, worker = (
+        await client.submit(box, "go"),
+        await client.work(box, concurrency=2, ack_wait_s=600),
+    )
     call, attempt = await begin_step(await next_run(worker), "charge")
     lingers = sdk.language != "rust"  # a future that is dropped cannot continue
     if lingers:

@@ -47,7 +47,9 @@ async def test_retention_of_an_agent(sdk: Driver, client: Any) -> None:
 async def test_caller_learns_of_an_eviction(small: MemoryServer, client: Any) -> None:
     """Q5: a trimmed task still has its result."""
     async with mq9.connect(small.url) as other:
-        trimmed, evicted = [await client.task((await old_task(other, state)).id) for state in ("trimmed", "evicted")]
+        trimmed, evicted = [
+            await client.task((await old_task(other, state)).id) for state in ("trimmed", "evicted")
+        ]
     assert await trimmed.result() == "old"
     for call in (trimmed.steps, evicted.result, evicted.status):
         with pytest.raises(DriverError) as caught:
@@ -69,7 +71,11 @@ async def test_uploads_of_accepted_work(client: Any, tmp_path: Path) -> None:
     task = await client.submit(box, "go")
     for each in (box, other):
         await fill(client, each)
-    for call, payload in ((client.send, file), (client.submit, file), (client.submit, {"scan": file})):
+    for call, payload in (
+        (client.send, file),
+        (client.submit, file),
+        (client.submit, {"scan": file}),
+    ):
         with pytest.raises(DriverError, match="MAILBOX_FULL"):
             await call(box, payload)
     assert (await client.mailbox_info(box)).bytes <= MAILBOX_BYTES

@@ -45,14 +45,24 @@ async def test_decisions(client: Any, fleet: Fleet) -> None:
     for call, arguments in ((client.submit, ["x"]), (client.agent_route, [])):
         with pytest.raises(DriverError, match="NO_AGENT") as caught:
             await call(fleet.need(), *arguments)
-        assert [(each.agent, each.verdict) for each in caught.value.candidates] == [(offline, "offline")]
+        assert [(each.agent, each.verdict) for each in caught.value.candidates] == [
+            (offline, "offline")
+        ]
     task = await client.submit(fleet.need(wait_for_offline=True), "x")
     routing = (await task.status()).routing
-    assert (routing.capability, routing.agent, routing.reason) == (SKILL, offline, "wait_for_offline")
+    assert (routing.capability, routing.agent, routing.reason) == (
+        SKILL,
+        offline,
+        "wait_for_offline",
+    )
     online = await fleet.add()
     for threshold in (0, 0.25):
         routing = await client.agent_route(fleet.need(min_confidence=threshold))
-        assert (routing.mail_address, routing.min_confidence, routing.candidates[0].verdict) == (online, threshold, "chosen")
+        assert (routing.mail_address, routing.min_confidence, routing.candidates[0].verdict) == (
+            online,
+            threshold,
+            "chosen",
+        )
     assert not (await client.task_list(online)).tasks
 
 

@@ -34,17 +34,39 @@ async def client(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -
 
 
 def task_reply(state: str, **fields: Any) -> dict[str, Any]:
-    return {**OK, "state": state, "generation": 3, "attempt": 1, "created_ms": 1, "updated_ms": 2, "events": [], **fields}
+    return {
+        **OK,
+        "state": state,
+        "generation": 3,
+        "attempt": 1,
+        "created_ms": 1,
+        "updated_ms": 2,
+        "events": [],
+        **fields,
+    }
 
 
 def stream_reply(after: str, *parts: tuple[str, Any, int], **fields: Any) -> dict[str, Any]:
-    items = [{"kind": kind, "value": value, "number": 1, "attempt": 1, "omitted": omitted} for kind, value, omitted in parts]
+    items = [
+        {"kind": kind, "value": value, "number": 1, "attempt": 1, "omitted": omitted}
+        for kind, value, omitted in parts
+    ]
     return {**OK, "parts": items, "next": after, "ended": False, **fields}
 
 
 def group_reply(after: int, *indexes: int, **fields: Any) -> dict[str, Any]:
     tasks = [{"index": index, "task": f"t{index}", "state": "completed"} for index in indexes]
-    return {**OK, "count": 3, "sent": 3, "states": {}, "ended": False, "canceled": False, "tasks": tasks, "next": after, **fields}
+    return {
+        **OK,
+        "count": 3,
+        "sent": 3,
+        "states": {},
+        "ended": False,
+        "canceled": False,
+        "tasks": tasks,
+        "next": after,
+        **fields,
+    }
 
 
 def commands(broker: ScriptedBroker) -> list[str]:
@@ -60,18 +82,34 @@ async def items(loop: Any) -> list[Any]:
 
 async def test_stream(client: Any, broker: ScriptedBroker) -> None:
     """Y6: the stream follows its cursor, also to another agent, and ends with the result or the failure."""
-    broker.replies.extend([
-        stream_reply("n1", ("summary", "Hel", 2), ("part", "lo", 0), ("part", {"a": 1}, 0)), stream_reply("n2"),
-        stream_reply("n3", ("restart", None, 0), ended=True, moved_to="other"), stream_reply("n4", ("part", "Hi", 0), ended=True),
-        task_reply("completed", result="Hi"),
-    ])
+    broker.replies.extend(
+        [
+            stream_reply("n1", ("summary", "Hel", 2), ("part", "lo", 0), ("part", {"a": 1}, 0)),
+            stream_reply("n2"),
+            stream_reply("n3", ("restart", None, 0), ended=True, moved_to="other"),
+            stream_reply("n4", ("part", "Hi", 0), ended=True),
+            task_reply("completed", result="Hi"),
+        ]
+    )
     parts = await items(await (await client.task("box/t1")).stream())
     assert [(part.kind, part.fields.get("value"), part.omitted, part.text) for part in parts] == [
-        ("summary", "Hel", 2, "Hel"), ("part", "lo", 0, "lo"), ("part", {"a": 1}, 0, ""), ("restart", None, 0, ""),
-        ("part", "Hi", 0, "Hi"), ("result", "Hi", 0, ""),
+        ("summary", "Hel", 2, "Hel"),
+        ("part", "lo", 0, "lo"),
+        ("part", {"a": 1}, 0, ""),
+        ("restart", None, 0, ""),
+        ("part", "Hi", 0, "Hi"),
+        ("result", "Hi", 0, ""),
     ]
-    assert commands(broker) == ["TASK.STREAM.box.t1"] * 3 + ["TASK.STREAM.other.t1", "TASK.GET.other.t1"]
-    assert [request["body"].get("after") for request in broker.requests[:4]] == [None, "n1", "n2", "n3"]
+    assert commands(broker) == ["TASK.STREAM.box.t1"] * 3 + [
+        "TASK.STREAM.other.t1",
+        "TASK.GET.other.t1",
+    ]
+    assert [request["body"].get("after") for request in broker.requests[:4]] == [
+        None,
+        "n1",
+        "n2",
+        "n3",
+    ]
     assert all(request["body"]["max_wait_ms"] > 0 for request in broker.requests[:4])
     broker.replies.extend([stream_reply("n1", ended=True), task_reply("failed", reason="no model")])
     with pytest.raises(DriverError, match=r"TaskFailed: .*no model"):
@@ -91,7 +129,9 @@ async def test_submit_many(client: Any, broker: ScriptedBroker) -> None:
         return SENT
 
     broker.answer = answer
-    submitting = asyncio.ensure_future(client.submit_many("box~token", [f"p{index}" for index in range(250)], timeout_s=20))
+    submitting = asyncio.ensure_future(
+        client.submit_many("box~token", [f"p{index}" for index in range(250)], timeout_s=20)
+    )
     while not held or len(broker.requests) < 3:
         broker.received.clear()
         await broker.received.wait()
@@ -120,7 +160,9 @@ async def test_submit_many_after_a_failure(client: Any, broker: ScriptedBroker) 
         broker.requests.clear()
         broker.replies.extend([found, group_reply(0, count=1, sent=sent), *replies])
         assert (await client.submit_many("box", ["x"], msg_id="job")).id == "box/g1"
-        assert commands(broker) == ["TASKGROUP.CREATE.box", "TASKGROUP.GET.box.g1"] + ["MSG.SEND.box"] * len(replies)
+        assert commands(broker) == ["TASKGROUP.CREATE.box", "TASKGROUP.GET.box.g1"] + [
+            "MSG.SEND.box"
+        ] * len(replies)
 
 
 async def test_submit_many_sends_nothing(client: Any, broker: ScriptedBroker) -> None:
@@ -134,7 +176,11 @@ async def test_submit_many_sends_nothing(client: Any, broker: ScriptedBroker) ->
 
 async def test_results_of_a_group(client: Any, broker: ScriptedBroker) -> None:
     """Y8: tasks come in the order of their ends, and results in that of the payloads. A missing result is a failure."""
-    pages = {0: group_reply(1, 2), 1: group_reply(2, 0, ended=True), 2: group_reply(3, 1, ended=True, states={"completed": 3})}
+    pages = {
+        0: group_reply(1, 2),
+        1: group_reply(2, 0, ended=True),
+        2: group_reply(3, 1, ended=True, states={"completed": 3}),
+    }
     tasks = {f"t{index}": task_reply("completed", result=index * 10) for index in range(3)}
 
     def answer(request: dict[str, Any]) -> Any:
@@ -144,7 +190,9 @@ async def test_results_of_a_group(client: Any, broker: ScriptedBroker) -> None:
 
     broker.answer = answer
     group = await client.task_group("box/g1")
-    assert [(task.index, task.id) for task in await items(await group.as_completed())] == [(n, f"box/t{n}") for n in (2, 0, 1)]
+    assert [(task.index, task.id) for task in await items(await group.as_completed())] == [
+        (n, f"box/t{n}") for n in (2, 0, 1)
+    ]
     assert await group.results() == [0, 10, 20]
     tasks["t0"] = task_reply("failed", reason="no model")
     with pytest.raises(DriverError, match=r"TaskFailed: .*no model"):
@@ -152,44 +200,76 @@ async def test_results_of_a_group(client: Any, broker: ScriptedBroker) -> None:
     pages[0] = group_reply(1, 2, sent=1, ended=True, canceled=True, states={"completed": 1})
     with pytest.raises(DriverError, match="TaskFailed"):
         await group.results()
-    assert (await group.status()).fields == {"count": 3, "sent": 1, "states": {"completed": 1}, "ended": True, "canceled": True}
+    assert (await group.status()).fields == {
+        "count": 3,
+        "sent": 1,
+        "states": {"completed": 1},
+        "ended": True,
+        "canceled": True,
+    }
     await group.cancel("too late")
-    assert (commands(broker)[-1], broker.requests[-1]["body"]) == ("TASKGROUP.CANCEL.box.g1", {"reason": "too late"})
+    assert (commands(broker)[-1], broker.requests[-1]["body"]) == (
+        "TASKGROUP.CANCEL.box.g1",
+        {"reason": "too late"},
+    )
 
 
-async def test_sealed_group(sdk: Driver, client: Any, broker: ScriptedBroker, nats_server: NatsServer) -> None:
+async def test_sealed_group(
+    sdk: Driver, client: Any, broker: ScriptedBroker, nats_server: NatsServer
+) -> None:
     """Y3: the ids of the sealed tasks follow from the id of their group, so the broker cannot exchange their results."""
     broker.replies.extend([{**OK, "group": "g1", "duplicate": False}, SENT, SENT])
     group = await client.submit_many("box", ["a", 7], seal_for="translator", msg_id="job")
     key_id, group_id = VECTORS["key_ids"]["new"], hashlib.sha256(b"job").hexdigest()[:32]
-    first_ids = [hashlib.sha256(f"{group_id}.{index}".encode()).hexdigest()[:32] for index in range(2)]
+    first_ids = [
+        hashlib.sha256(f"{group_id}.{index}".encode()).hexdigest()[:32] for index in range(2)
+    ]
     assert group.id == f"box/g1.{key_id}.{group_id}"
     sends = sorted(broker.requests[1:], key=lambda send: send["headers"]["mq9-task-group"])
     broker.replies.append({**OK, "messages": [stored_message(send) for send in sends]})
     messages = await (await sdk.connect(nats_server.url, **TRANSLATOR)).query("box")
-    assert [(each.payload, each.sealed_id) for each in messages] == list(zip((b"a", b"7"), first_ids, strict=True))
+    assert [(each.payload, each.sealed_id) for each in messages] == list(
+        zip((b"a", b"7"), first_ids, strict=True)
+    )
     # a program can pass the headers on
     assert not any("mq9-task-group" in each.headers for each in messages)
     broker.replies.append(group_reply(2, 0, 1, count=2, sent=2, ended=True))
     tasks = await items(await (await client.task_group(group.id)).as_completed())
-    assert [task.id for task in tasks] == [f"box/t{index}.{key_id}.{first_ids[index]}" for index in range(2)]
+    assert [task.id for task in tasks] == [
+        f"box/t{index}.{key_id}.{first_ids[index]}" for index in range(2)
+    ]
 
 
 async def test_move_a_task_and_list_schedules(client: Any, broker: ScriptedBroker) -> None:
     """Y9: a delayed task gets a delay or a time. The list of schedules has all pages."""
     task = await client.task("box/t1")
     broker.replies.extend([{**OK, "due_ms": 5}] * 2)
-    assert [await task.move(delay_s=1.5), await task.move(at=datetime.fromtimestamp(1_900_000_000, UTC))] == [5, 5]
+    assert [
+        await task.move(delay_s=1.5),
+        await task.move(at=datetime.fromtimestamp(1_900_000_000, UTC)),
+    ] == [5, 5]
     assert commands(broker) == ["TASK.MOVE.box.t1"] * 2
-    assert [request["body"] for request in broker.requests] == [{"delay": 1.5}, {"at": 1_900_000_000}]
-    broker.replies.extend({**OK, "schedules": [{"name": name}], "next": after} for name, after in (("a", "a"), ("b", "")))
+    assert [request["body"] for request in broker.requests] == [
+        {"delay": 1.5},
+        {"at": 1_900_000_000},
+    ]
+    broker.replies.extend(
+        {**OK, "schedules": [{"name": name}], "next": after}
+        for name, after in (("a", "a"), ("b", ""))
+    )
     assert [schedule.name for schedule in await client.schedule_list("box~token")] == ["a", "b"]
     assert broker.requests[-1]["body"]["after"] == "a"
 
 
-async def test_removal_with_a_lost_reply(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -> None:
+async def test_removal_with_a_lost_reply(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
     """T5: "not found" means success for schedules and webhooks too, but not for a delayed message, which may be due."""
-    removals = (("schedule_remove", "SCHEDULE", "a"), ("webhook_remove", "WEBHOOK"), ("delayed_cancel", "MESSAGE", "d1"))
+    removals = (
+        ("schedule_remove", "SCHEDULE", "a"),
+        ("webhook_remove", "WEBHOOK"),
+        ("delayed_cancel", "MESSAGE", "d1"),
+    )
     async with Proxy(nats_server.port) as proxy:
         client = await sdk.connect(proxy.url, reconnect_delay_s=0.02, timeout_s=20)
         for call, kind, *arguments in removals:
@@ -199,6 +279,8 @@ async def test_removal_with_a_lost_reply(sdk: Driver, nats_server: NatsServer, b
             await broker.received.wait()
             proxy.cut()
             [result] = await asyncio.gather(removing, return_exceptions=True)
-            assert getattr(result, "code", result) == ("MESSAGE_NOT_FOUND" if call == "delayed_cancel" else None)
+            assert getattr(result, "code", result) == (
+                "MESSAGE_NOT_FOUND" if call == "delayed_cancel" else None
+            )
             assert not broker.replies
         await client.close()

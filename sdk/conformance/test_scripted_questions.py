@@ -38,17 +38,23 @@ async def test_questions_of_a_group(client: Any, broker: ScriptedBroker) -> None
 
     broker.answer = answer
     group = await client.task_group("box/g1")
-    assert [(task.id, task.question) for task in await items(await group.questions(follow=False))] == [("box/t2", "Why?")]
+    assert [
+        (task.id, task.question) for task in await items(await group.questions(follow=False))
+    ] == [("box/t2", "Why?")]
     broker.answer = lambda _: group_reply(0)
     with pytest.raises(DriverError, match=r"must be upgraded.*INVALID_REQUEST"):
         await items(await group.questions())
 
 
-async def test_warning_about_a_question(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker, tmp_path: Path) -> None:
+async def test_warning_about_a_question(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker, tmp_path: Path
+) -> None:
     """N3: a program that waits only for the ends of the tasks gets one warning."""
     if sdk.language == "rust":
         pytest.skip("its driver writes no log")
-    waiting = group_reply(0, questions=[{"index": 0, "task": "t0", "generation": 3}], next_question=1)
+    waiting = group_reply(
+        0, questions=[{"index": 0, "task": "t0", "generation": 3}], next_question=1
+    )
     broker.replies.extend([waiting, waiting, group_reply(0, ended=True)])
     with closing(driver_with_log(sdk.language, tmp_path / "log")) as driver:
         group = await (await driver.connect(nats_server.url)).task_group("box/g1")

@@ -37,8 +37,16 @@ class Mailbox:
 
     def add(self, msg_id: int, headers: dict[str, str] | None = None, **fields: Any) -> None:
         """The next message. It opens a task, unless `fields` say otherwise."""
-        message = {"msg_id": msg_id, "payload": "Z28=", "fence": f"f{msg_id}", "deliveries": 1, "task": f"t{msg_id}"}
-        self.messages.append({**message, "headers": {"mq9-attempt": "1", **(headers or {})}, **fields})
+        message = {
+            "msg_id": msg_id,
+            "payload": "Z28=",
+            "fence": f"f{msg_id}",
+            "deliveries": 1,
+            "task": f"t{msg_id}",
+        }
+        self.messages.append(
+            {**message, "headers": {"mq9-attempt": "1", **(headers or {})}, **fields}
+        )
 
     def _answer(self, request: dict[str, Any]) -> Any:
         command, body = ".".join(request["subject"].split(".")[2:4]), request["body"]
@@ -46,12 +54,23 @@ class Mailbox:
             if "window" in body["config"]:
                 return {"error": "no windows", "code": "INVALID_REQUEST"}
             self.fetch_sizes.put_nowait(body["config"]["num_msgs"])
-            messages = [self.messages.popleft() for _ in range(min(body["config"]["num_msgs"], len(self.messages)))]
+            messages = [
+                self.messages.popleft()
+                for _ in range(min(body["config"]["num_msgs"], len(self.messages)))
+            ]
             return {**OK, "messages": messages} if messages else NO_MESSAGES
-        if command == "MSG.ACK" and (body.get("outcome") == "working" or (self.answers_acks and "outcome" not in body)):
+        if command == "MSG.ACK" and (
+            body.get("outcome") == "working" or (self.answers_acks and "outcome" not in body)
+        ):
             return OK
         if command != "TASK.GET":  # with this one, the worker waits for a cancellation
-            self.requests.put_nowait((command, body if command != "MSG.SEND" else request, self.broker.reply_subjects[-1]))
+            self.requests.put_nowait(
+                (
+                    command,
+                    body if command != "MSG.SEND" else request,
+                    self.broker.reply_subjects[-1],
+                )
+            )
         return None
 
     async def next(self, command: str, reply: dict[str, Any] | None = OK) -> dict[str, Any]:
@@ -63,7 +82,9 @@ class Mailbox:
         return dict(body)
 
     async def reply(self, reply: dict[str, Any]) -> None:
-        await self.broker.respond(self._reply_subject, {"state": "working", "generation": 3, **reply})
+        await self.broker.respond(
+            self._reply_subject, {"state": "working", "generation": 3, **reply}
+        )
 
 
 @pytest.fixture
@@ -87,13 +108,22 @@ async def test_parts_are_sent_before_the_end(client: Any, mailbox: Mailbox, end:
     assert await mailbox.next("TASK.EMIT", None) == {"fence": "f1", "number": 1, "parts": ["a"]}
     for value in ("b", {"c": 1}, None):
         await run.emit(value)
-    ending = asyncio.ensure_future({"result": run.finish, "question": run.ask, "failure": run.fail}[end]("text"))
+    ending = asyncio.ensure_future(
+        {"result": run.finish, "question": run.ask, "failure": run.fail}[end]("text")
+    )
     if end != "question":  # the driver answers `ask` only after the broker
         await ending
     await mailbox.reply(OK)
-    assert await mailbox.next("TASK.EMIT") == {"fence": "f1", "number": 2, "parts": ["b", {"c": 1}, None]}
+    assert await mailbox.next("TASK.EMIT") == {
+        "fence": "f1",
+        "number": 2,
+        "parts": ["b", {"c": 1}, None],
+    }
     body = await mailbox.next("MSG.ACK" if end == "failure" else "TASK.UPDATE")
-    assert body.get("state", body.get("outcome")) == {"result": "completed", "question": "input-required"}.get(end, "retry")
+    assert body.get("state", body.get("outcome")) == {
+        "result": "completed",
+        "question": "input-required",
+    }.get(end, "retry")
     await ending
 
 
@@ -113,12 +143,17 @@ async def test_parts_do_not_cost_the_result(client: Any, mailbox: Mailbox) -> No
     while expected < 22:
         body = await mailbox.next("TASK.EMIT")
         numbers = [int(part.strip()) for part in body["parts"]]
-        assert (body["number"], numbers) == (expected, list(range(expected, expected + len(numbers))))
+        assert (body["number"], numbers) == (
+            expected,
+            list(range(expected, expected + len(numbers))),
+        )
         expected += len(numbers)
     assert (await mailbox.next("TASK.UPDATE"))["result"] == "done"
 
 
-async def test_parts_near_the_time_limit(sdk: Driver, mailbox: Mailbox, nats_server: NatsServer) -> None:
+async def test_parts_near_the_time_limit(
+    sdk: Driver, mailbox: Mailbox, nats_server: NatsServer
+) -> None:
     """Y2: the result waits for its parts only for half of the time that the attempt has left."""
     mailbox.add(1, {"mq9-attempt-timeout": "3"})
     client = await sdk.connect(nats_server.url, timeout_s=600)
@@ -129,13 +164,17 @@ async def test_parts_near_the_time_limit(sdk: Driver, mailbox: Mailbox, nats_ser
     assert (await mailbox.next("TASK.UPDATE"))["result"] == "done"
 
 
-async def test_parts_of_a_sealed_task(sdk: Driver, client: Any, mailbox: Mailbox, nats_server: NatsServer) -> None:
+async def test_parts_of_a_sealed_task(
+    sdk: Driver, client: Any, mailbox: Mailbox, nats_server: NatsServer
+) -> None:
     """Y3: only the caller opens them. It accepts no text of the broker, and no other value of the task as a part."""
     planner = await sdk.connect(nats_server.url, **PLANNER)
     submitting = asyncio.ensure_future(planner.submit("box", "go", seal_for="translator"))
     sent = await mailbox.next("MSG.SEND", {**OK, "msg_id": 1, "task": "t1"})
     task = await submitting
-    mailbox.add(1, {"mq9-sealed": sent["headers"]["mq9-sealed"]}, payload=stored_message(sent)["payload"])
+    mailbox.add(
+        1, {"mq9-sealed": sent["headers"]["mq9-sealed"]}, payload=stored_message(sent)["payload"]
+    )
     run = await (await client.work(BOX)).event("run")
     await run.emit("a secret")
     (part,) = (await mailbox.next("TASK.EMIT"))["parts"]
@@ -173,14 +212,18 @@ async def test_next_attempt_arrives_early(client: Any, mailbox: Mailbox) -> None
     worker = await client.work(BOX, concurrency=2)
     first = await worker.event("run")
     mailbox.add(1, {"mq9-attempt-timeout": "1"}, fence="again", deliveries=2)
-    outcomes: list[Any] = [asyncio.ensure_future(each) for each in (mailbox.next("MSG.ACK"), worker.event("run"))]
+    outcomes: list[Any] = [
+        asyncio.ensure_future(each) for each in (mailbox.next("MSG.ACK"), worker.event("run"))
+    ]
     done, (other,) = await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
     other.cancel()
     may_have_ended = time.monotonic() > runs_until_s
     await first.event("stopped")
     mailbox.broker.answer = lambda _: NO_MESSAGES
     if outcomes[0] not in done and may_have_ended:
-        pytest.skip("the machine was too slow: the first attempt had ended before the next one arrived")
+        pytest.skip(
+            "the machine was too slow: the first attempt had ended before the next one arrived"
+        )
     assert outcomes[0] in done, "both attempts run at the same time"
     assert (outcomes[0].result()["outcome"], outcomes[0].result()["fence"]) == ("release", "again")
 
@@ -214,14 +257,22 @@ def lose_lease(mailbox: Mailbox, fence: str) -> None:
     assert answer is not None
 
     def reject(request: dict[str, Any]) -> Any:
-        is_renewal = request["body"].get("outcome") == "working" and request["body"]["fence"] == fence
-        return {"error": "another worker has the message", "code": "DELIVERY_LOST"} if is_renewal else answer(request)
+        is_renewal = (
+            request["body"].get("outcome") == "working" and request["body"]["fence"] == fence
+        )
+        return (
+            {"error": "another worker has the message", "code": "DELIVERY_LOST"}
+            if is_renewal
+            else answer(request)
+        )
 
     mailbox.broker.answer = reject
 
 
 @pytest.mark.parametrize("task", ["t1", ""], ids=["task", "message"])
-async def test_late_end_of_a_stopped_function(sdk: Driver, client: Any, mailbox: Mailbox, task: str) -> None:
+async def test_late_end_of_a_stopped_function(
+    sdk: Driver, client: Any, mailbox: Mailbox, task: str
+) -> None:
     """Y10: a function that has lost its lease ends while the next attempt for its message runs. That one keeps its result."""
     can_linger = sdk.language != "rust"  # there, the worker drops the future of a function
     mailbox.add(1, task=task)
@@ -272,7 +323,9 @@ async def test_attempt_arrives_behind_a_stopped_one(client: Any, mailbox: Mailbo
     await mailbox.reply({"error": "another worker has the message", "code": "DELIVERY_LOST"})
     # until the client has this reply, a result would count
     stopping = asyncio.ensure_future(first.event("stopped"))
-    await asyncio.wait([reporting, stopping], timeout=DEADLINE_S, return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait(
+        [reporting, stopping], timeout=DEADLINE_S, return_when=asyncio.FIRST_COMPLETED
+    )
     # some clients have stopped the function already
     ending = asyncio.ensure_future(first.finish("late"))
     body = await mailbox.next("MSG.ACK")

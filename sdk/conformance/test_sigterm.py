@@ -25,9 +25,13 @@ MESSAGES = 100
 
 
 @contextmanager
-def running(command: list[str], server: ServerProcess, directory: Path) -> Iterator[subprocess.Popen[str]]:
+def running(
+    command: list[str], server: ServerProcess, directory: Path
+) -> Iterator[subprocess.Popen[str]]:
     env = {**os.environ, "MQ9_URL": server.url}
-    with subprocess.Popen(command, cwd=directory, env=env, stdout=subprocess.PIPE, text=True) as program:
+    with subprocess.Popen(
+        command, cwd=directory, env=env, stdout=subprocess.PIPE, text=True
+    ) as program:
         try:
             yield program
         finally:
@@ -48,9 +52,16 @@ def terminate(program: subprocess.Popen[str], language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_loop_finishes_its_message(language: str, folder: Path, server: ServerProcess, tmp_path: Path) -> None:  # noqa: F811
+def test_loop_finishes_its_message(
+    language: str,
+    folder: Path,  # noqa: F811
+    server: ServerProcess,
+    tmp_path: Path,
+) -> None:
     """K20: first while it waits for a message, and then while it works on one."""
-    command = command_for(next(each for each in programs(PAGE) if each.kind == language), folder, tmp_path)
+    command = command_for(
+        next(each for each in programs(PAGE) if each.kind == language), folder, tmp_path
+    )
     with mq9.connect_sync(server.url) as client:
         client.mailbox_create("jobs", public=True)
         with running(command, server, folder) as program:
@@ -62,7 +73,9 @@ def test_loop_finishes_its_message(language: str, folder: Path, server: ServerPr
         with running(command, server, folder) as program:
             lines = [next_line(program), *terminate(program, language)]
         count = len(lines) // 2
-        assert lines == [f"{word} {number}" for number in range(count) for word in ("begins", "ends")]
+        assert lines == [
+            f"{word} {number}" for number in range(count) for word in ("begins", "ends")
+        ]
         following = client.receive("jobs", timeout_s=60)
         assert following.text == str(count)
 
@@ -74,9 +87,13 @@ const message = await client.receive("jobs");
 """
 JS_PROGRAMS = {
     "has no message": (JS_START + "await message.ack();", -signal.SIGTERM),
-    "has a listener": ('process.once("SIGTERM", () => setTimeout(process.exit, 200, 3));' + JS_START, 3),
+    "has a listener": (
+        'process.once("SIGTERM", () => setTimeout(process.exit, 200, 3));' + JS_START,
+        3,
+    ),
     "ends if it is alone": (
-        JS_START + 'process.on("SIGTERM", () => process.listenerCount("SIGTERM") === 1 && process.exit(4));',
+        JS_START
+        + 'process.on("SIGTERM", () => process.listenerCount("SIGTERM") === 1 && process.exit(4));',
         4,
     ),
 }
@@ -84,7 +101,12 @@ JS_PROGRAMS = {
 
 @pytest.mark.parametrize("language", ["js"])
 @pytest.mark.parametrize("case", JS_PROGRAMS)
-def test_js_leaves_the_signal_to_the_program(case: str, language: str, folder: Path, server: ServerProcess) -> None:  # noqa: F811
+def test_js_leaves_the_signal_to_the_program(
+    case: str,
+    language: str,
+    folder: Path,  # noqa: F811
+    server: ServerProcess,
+) -> None:
     text, code = JS_PROGRAMS[case]
     command = command_for(Example(language, f'{text}console.log("ready");', 0), folder, folder)
     with mq9.connect_sync(server.url) as client:
@@ -107,11 +129,18 @@ class Failing {
 
 
 @pytest.mark.parametrize("language", ["java"])
-def test_java_exits_with_an_unfinished_message(language: str, folder: Path, server: ServerProcess, tmp_path: Path) -> None:  # noqa: F811
+def test_java_exits_with_an_unfinished_message(
+    language: str,
+    folder: Path,  # noqa: F811
+    server: ServerProcess,
+    tmp_path: Path,
+) -> None:
     """The hook does not wait for the thread that waits for it, and acknowledges nothing."""
     with mq9.connect_sync(server.url) as client:
         client.send(client.mailbox_create("jobs", public=True), "first")
-        with running(command_for(Example(language, JAVA_EXIT, 0), folder, tmp_path), server, folder) as program:
+        with running(
+            command_for(Example(language, JAVA_EXIT, 0), folder, tmp_path), server, folder
+        ) as program:
             assert next_line(program) == "ready"
             assert program.wait(END_S) == 3
         assert client.receive("jobs", timeout_s=60).deliveries == 2

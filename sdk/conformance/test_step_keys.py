@@ -40,7 +40,10 @@ async def test_key_belongs_to_its_task(client: Any) -> None:
         await client.submit(box, "go")
         run = await worker.event("run")
         keys.add(key := await key_of(run, "charge"))
-        assert key == hashlib.sha256(f"{run.task}\n0\n0\ncharge\n{FIRST_CALL}".encode()).hexdigest()[:32]
+        assert (
+            key
+            == hashlib.sha256(f"{run.task}\n0\n0\ncharge\n{FIRST_CALL}".encode()).hexdigest()[:32]
+        )
         await run.finish(None)
     assert len(keys) == 2
 
@@ -58,7 +61,9 @@ async def test_retry_renews_only_what_it_discards(client: Any) -> None:
         await attempt.finish(None)
         await call
         keys.append(attempt.key)
-        after += [(await run.submit(other, "draft", **options)).id for options in ({"name": "after"}, {})]
+        after += [
+            (await run.submit(other, "draft", **options)).id for options in ({"name": "after"}, {})
+        ]
         await fail_and_retry(task, run, from_step=from_step)
     await (await worker.event("run")).finish(None)
     assert (len(set(keys)), len(set(after)), len(await client.query(out))) == (4, 8, 4)
@@ -81,7 +86,12 @@ async def test_task_without_steps_gets_new_subtasks_from_the_start(client: Any) 
 async def nested_keys(run: Any, **failure: Any) -> list[str]:
     """Those of a step that fails after it has called other steps."""
     call, outer = await begin_step(run, "pay")
-    keys = [outer.key, await key_of(outer, "charge"), await key_of(outer, "charge"), await key_of(outer, "fee", input=1)]
+    keys = [
+        outer.key,
+        await key_of(outer, "charge"),
+        await key_of(outer, "charge"),
+        await key_of(outer, "fee", input=1),
+    ]
     inner_call, first = await begin_step(outer, "tip", attempts=2, retry_delay_s=[0])
     keys += [first.key, await key_of(first, "charge")]
     await first.fail("busy")
@@ -112,7 +122,9 @@ async def test_nested_steps_have_their_own_keys(client: Any, failure: dict[str, 
 
 
 @pytest.mark.parametrize("older", ["worker", "broker"])
-async def test_step_of_an_earlier_release_keeps_its_shared_key(clocked: MemoryServer, client: Any, older: str) -> None:
+async def test_step_of_an_earlier_release_keeps_its_shared_key(
+    clocked: MemoryServer, client: Any, older: str
+) -> None:
     """S30: with new keys, its nested steps would repeat their effects."""
     box = await new_box(client)
     task = await client.submit(box, "go")
@@ -120,7 +132,9 @@ async def test_step_of_an_earlier_release_keeps_its_shared_key(clocked: MemorySe
     def remove_mark() -> None:
         (partition,) = clocked.server.broker._partitions()
         for mailbox in partition.mailboxes.by_id.values():
-            if (stored := partition.tasks.store.find(mailbox, task.id.rpartition("/")[2].encode())) is not None:
+            if (
+                stored := partition.tasks.store.find(mailbox, task.id.rpartition("/")[2].encode())
+            ) is not None:
                 stored.head.has_new_keys = False
                 partition.tasks.store.change(mailbox, stored, None)
 
@@ -128,7 +142,10 @@ async def test_step_of_an_earlier_release_keeps_its_shared_key(clocked: MemorySe
         if older == "broker":
             clocked.on_loop(remove_mark)
             raise mq9.TaskFailed
-        await task.update(state="failed", steps=[{"kind": "failure", "name": "pay", "key": FIRST_CALL, "error": "busy"}])
+        await task.update(
+            state="failed",
+            steps=[{"kind": "failure", "name": "pay", "key": FIRST_CALL, "error": "busy"}],
+        )
 
     async with mq9.connect(clocked.url) as earlier:
         await earlier.work(box, earlier_release, until_empty=True)

@@ -13,7 +13,17 @@ import mq9
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sealed import PLANNER, TRANSLATOR
-from sdk.conformance.stepping import DAY_S, Page, begin_step, client, clocked, model, new_box, run_step, until
+from sdk.conformance.stepping import (
+    DAY_S,
+    Page,
+    begin_step,
+    client,
+    clocked,
+    model,
+    new_box,
+    run_step,
+    until,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 __all__ = ["client", "clocked"]  # fixtures
@@ -49,7 +59,9 @@ async def test_later_runs_get_the_results(client: Any) -> None:
     assert any(each.kind == "warning" for each in steps)
     steps = [each for each in steps if each.kind != "warning"]
     names = [*["think"] * 5, "dropped", "send", "added", "send"]
-    assert [(each.name, each.kind) for each in steps] == list(zip(names, [*["step"] * 6, "failure", "step", "step"], strict=True))
+    assert [(each.name, each.kind) for each in steps] == list(
+        zip(names, [*["step"] * 6, "failure", "step", "step"], strict=True)
+    )
     assert (steps[0].result, steps[0].attempt, steps[-1].attempt) == (results[0], 1, 2)
     assert "no connection" in steps[6].error
     assert [each.number for each in await task.steps(after=steps[-2].number)] == [steps[-1].number]
@@ -65,7 +77,9 @@ class Dog(Pet):
     tricks: int
 
 
-async def test_steps_of_a_python_worker_show_only_their_results(client: Any, clocked: MemoryServer) -> None:
+async def test_steps_of_a_python_worker_show_only_their_results(
+    client: Any, clocked: MemoryServer
+) -> None:
     """S16: the fields from which a replay restores a type are no part of the result."""
 
     def adopt() -> list[Pet]:
@@ -94,7 +108,10 @@ async def test_branches_change_their_order(client: Any) -> None:
     one, two = await run.branch("one"), await run.branch("two")
     await run_step(two, "read", texts["b"], input="b")
     await run_step(one, "read", texts["a"], input="a")
-    (first_call, first), (second_call, second) = await begin_step(one, "draft"), await begin_step(two, "draft")
+    (first_call, first), (second_call, second) = (
+        await begin_step(one, "draft"),
+        await begin_step(two, "draft"),
+    )
     assert first.key != second.key
     await second.finish(texts["second"])
     await second_call
@@ -104,8 +121,14 @@ async def test_branches_change_their_order(client: Any) -> None:
 
     run = await worker.event("run")
     one, two = await run.branch("one"), await run.branch("two")
-    assert list(await asyncio.gather(one.step("read", input="a"), two.step("read", input="b"))) == [texts["a"], texts["b"]]
-    assert list(await asyncio.gather(two.step("draft"), one.step("draft"))) == [texts["second"], texts["first"]]
+    assert list(await asyncio.gather(one.step("read", input="a"), two.step("read", input="b"))) == [
+        texts["a"],
+        texts["b"],
+    ]
+    assert list(await asyncio.gather(two.step("draft"), one.step("draft"))) == [
+        texts["second"],
+        texts["first"],
+    ]
 
 
 async def test_answer_waits_for_its_own_branch(client: Any) -> None:
@@ -200,7 +223,11 @@ async def test_retry_of_the_task(client: Any) -> None:
     child: Any = None
     for is_retried in (False, True):
         run = await worker.event("run")
-        assert [await run.step("plan"), await run.step("draft"), await run.ask(draft, name="approval")] == ["plan", draft, "yes"]
+        assert [
+            await run.step("plan"),
+            await run.step("draft"),
+            await run.ask(draft, name="approval"),
+        ] == ["plan", draft, "yes"]
         child = await run.submit(other, model(), name="review")
         await run.fail("a bug", state="failed")
         await until(child, state="canceled")
@@ -244,7 +271,11 @@ async def test_output_of_a_child(client: Any) -> None:
     """S24: a parent withdraws what it has passed on from a failed attempt of its child."""
     box, other = await new_box(client), await new_box(client)
     task = await client.submit(box, "go")
-    parent, worker, page = await (await client.work(box)).event("run"), await client.work(other), Page(await task.stream())
+    parent, worker, page = (
+        await (await client.work(box)).event("run"),
+        await client.work(other),
+        Page(await task.stream()),
+    )
     await parent.emit("<")
     relayed = asyncio.ensure_future(parent.relay((await parent.submit(other, "write")).ref))
     child = await worker.event("run")
@@ -289,7 +320,11 @@ async def test_clean_up(clocked: MemoryServer, client: Any, end: str) -> None:
         for name in names:
             undo = await worker.event("cleanup")
             assert undo.name == name
-            await (undo.fail("no connection") if name == "cancel hotel" and len(names) == 2 else undo.finish(None))
+            await (
+                undo.fail("no connection")
+                if name == "cancel hotel" and len(names) == 2
+                else undo.finish(None)
+            )
     [cleanup] = [each for each in (await client.task_list(box)).tasks if each.id != task.id]
     await (await client.task(cleanup.id)).result()
     assert len((await client.task_list(other)).tasks) == 1
@@ -322,7 +357,10 @@ async def test_invalid_call_fails_at_once(client: Any) -> None:
     """S26: no attempt can repair a sleep of two years, or a question that is too large."""
     box = await new_box(client)
     worker = await client.work(box)
-    for call, arguments, text in (("sleep", ("long", 730 * DAY_S), "365 days"), ("ask", ("x" * 100_000,), "too large")):
+    for call, arguments, text in (
+        ("sleep", ("long", 730 * DAY_S), "365 days"),
+        ("ask", ("x" * 100_000,), "too large"),
+    ):
         task = await client.submit(box, "go")
         run = await worker.event("run")
         with pytest.raises(DriverError, match=text):
@@ -357,12 +395,19 @@ async def test_sends_arrive_once(clocked: MemoryServer, client: Any) -> None:
     await run.send(out, "last")
     await run.finish(None)
     await task.result()
-    assert [each.payload for each in await client.query(out)] == [b"of the step", text.encode(), b"last"]
+    assert [each.payload for each in await client.query(out)] == [
+        b"of the step",
+        text.encode(),
+        b"last",
+    ]
 
 
 async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
     """X12: steps, answers and signals work as in a plain task. The broker has none of their texts, and cannot end a sleep."""
-    planner, translator = await sdk.connect(clocked.url, **PLANNER), await sdk.connect(clocked.url, **TRANSLATOR)
+    planner, translator = (
+        await sdk.connect(clocked.url, **PLANNER),
+        await sdk.connect(clocked.url, **TRANSLATOR),
+    )
     box, secret, large = await new_box(translator), model(), model() * 20_000
     task = await planner.submit(box, "go", seal_for="translator")
     worker = await translator.work(box, sealed_only=True)
@@ -388,8 +433,14 @@ async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
 
     async with mq9.connect(clocked.url) as reader:
         name = run.task.rpartition("/")[2]
-        stored = [await reader.command(each, box, name, fields={"values": True}) for each in ("TASK.STEPS", "TASK.SIGNALS")]
-    assert (sum(each["kind"] not in ("calls", "warning") for each in stored[0]["steps"]), len(stored[1]["signals"])) == (6, 1)
+        stored = [
+            await reader.command(each, box, name, fields={"values": True})
+            for each in ("TASK.STEPS", "TASK.SIGNALS")
+        ]
+    assert (
+        sum(each["kind"] not in ("calls", "warning") for each in stored[0]["steps"]),
+        len(stored[1]["signals"]),
+    ) == (6, 1)
     assert not any(text in json.dumps(stored) for text in ("secret", secret))
     await (await worker.event("run")).fail("a bug", state="failed")
     await until(task, state="failed")
@@ -399,7 +450,10 @@ async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
 
 async def test_sealed_child_of_a_plain_parent(clocked: MemoryServer, sdk: Driver) -> None:
     """X12: the rows of the parent have neither the result of a sealed child, nor a hash of its payload."""
-    planner, translator = await sdk.connect(clocked.url, **PLANNER), await sdk.connect(clocked.url, **TRANSLATOR)
+    planner, translator = (
+        await sdk.connect(clocked.url, **PLANNER),
+        await sdk.connect(clocked.url, **TRANSLATOR),
+    )
     box, other = await new_box(planner), await new_box(translator)
     worker, specialist = await planner.work(box), await translator.work(other)
     keys = set()
@@ -415,7 +469,9 @@ async def test_sealed_child_of_a_plain_parent(clocked: MemoryServer, sdk: Driver
         assert await run.call(other, payload, name="help", seal_for="translator") == secret
         await run.finish(None)
         async with mq9.connect(clocked.url) as reader:
-            stored = await reader.command("TASK.STEPS", box, run.task.rpartition("/")[2], fields={"values": True})
+            stored = await reader.command(
+                "TASK.STEPS", box, run.task.rpartition("/")[2], fields={"values": True}
+            )
         assert secret not in json.dumps(stored)
         keys.add(stored["steps"][0]["key"])
     assert len(keys) == 1

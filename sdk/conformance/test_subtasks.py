@@ -40,7 +40,10 @@ async def test_same_child_in_each_attempt(client: Any, box: str, other: str, sca
     run = await worker.event("run")
     child = await run.submit(other, "second wording", msg_id="step")
     assert child.id == named.id
-    assert [(await run.submit(other, payload)).id for payload in ({"scan": scan}, "a", "a")] == [ids[2], *ids[:2]]
+    assert [(await run.submit(other, payload)).id for payload in ({"scan": scan}, "a", "a")] == [
+        ids[2],
+        *ids[:2],
+    ]
     root, *children = await task.tree()
     assert (root.id, root.state) == (task.id, "working")
     assert sorted((each.id, each.parent, each.state) for each in children) == sorted(
@@ -79,11 +82,19 @@ async def test_question_of_a_child(client: Any, box: str, other: str) -> None:
     await parent.submit(other, "refund", msg_id="step")
     await (await worker.event("run")).ask("Refund?", choices=[True, False])
     part = await (await task.stream(questions=True, after=first.cursor)).next()
-    assert (part.kind, part.text, part.value.value, part.value.choices) == ("question", "", "Refund?", [True, False])
+    assert (part.kind, part.text, part.value.value, part.value.choices) == (
+        "question",
+        "",
+        "Refund?",
+        [True, False],
+    )
     assert (await task.tree())[1].question.id == part.value.id
     with pytest.raises(DriverError, match="must be one of"):
         await task.answer("perhaps", question=part.value.id)
-    assert [await task.answer(answer, question=part.value.id) for answer in (False, True)] == [True, False]
+    assert [await task.answer(answer, question=part.value.id) for answer in (False, True)] == [
+        True,
+        False,
+    ]
     child = await worker.event("run")
     assert await child.ask("Refund?", choices=[True, False]) is False
     await child.finish("refused")
@@ -104,7 +115,9 @@ async def test_default_answer(client: Any, box: str) -> None:
     assert await (await worker.event("run")).ask("How many?", **options) == "none"
 
 
-async def test_files_are_passed_on(sdk: Driver, client: Any, box: str, other: str, scan: Path) -> None:
+async def test_files_are_passed_on(
+    sdk: Driver, client: Any, box: str, other: str, scan: Path
+) -> None:
     """B7: a file in a value survives a question, and reaches a child and the caller as the same object."""
     task = await client.submit(box, {"subject": "refund", "scans": [scan]})
     worker, specialist = await client.work(box), await client.work(other)
@@ -112,7 +125,11 @@ async def test_files_are_passed_on(sdk: Driver, client: Any, box: str, other: st
     await task.answer("yes")
     parent = await worker.event("run")
     (file,) = parent.value["scans"]
-    assert (parent.value["subject"], file["$stored"]["name"], file["$stored"]["size"]) == ("refund", "scan.pdf", len(CONTENT))
+    assert (parent.value["subject"], file["$stored"]["name"], file["$stored"]["size"]) == (
+        "refund",
+        "scan.pdf",
+        len(CONTENT),
+    )
     whole = await parent.submit(other, file)
     child = await specialist.event("run")
     assert child.value == CONTENT
@@ -126,10 +143,14 @@ async def test_files_are_passed_on(sdk: Driver, client: Any, box: str, other: st
     for message in (parent.message, child.message):
         assert reference["$object"]["id"].encode() in message.payload
     await client.submit(other, {"scan": reference})
-    assert (await specialist.event("run")).value == {"scan": reference}, "without the header, it is an ordinary value"
+    assert (await specialist.event("run")).value == {"scan": reference}, (
+        "without the header, it is an ordinary value"
+    )
 
 
-async def test_sealed(sdk: Driver, shared_server: ServerProcess, box: str, other: str, scan: Path) -> None:
+async def test_sealed(
+    sdk: Driver, shared_server: ServerProcess, box: str, other: str, scan: Path
+) -> None:
     """X11: files, choices and subtasks of a sealed task. No key and no traceback reaches the broker."""
     translator = await sdk.connect(shared_server.url, **TRANSLATOR)
     worker = await translator.work(box)
@@ -158,4 +179,7 @@ async def test_sealed(sdk: Driver, shared_server: ServerProcess, box: str, other
         async with planner.work(other, lambda value: value):
             await run.finish(await run.call(other, run.value, seal_for="planner", msg_id="step"))
         assert await (await task.result())["scan"].aread() == CONTENT
-        assert {each.traceback for each in await planner.task(f"{box}/{run.task.rpartition('/')[2]}").attempts()} == {""}
+        assert {
+            each.traceback
+            for each in await planner.task(f"{box}/{run.task.rpartition('/')[2]}").attempts()
+        } == {""}

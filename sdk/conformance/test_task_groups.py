@@ -28,12 +28,21 @@ async def test_results_of_a_group(client: Any) -> None:
     assert await completed.next() is None
     assert await (await client.task_group(group.id)).results() == ["one", [2]]
     status = await group.status()
-    assert (status.count, status.sent, status.states, status.ended, status.canceled) == (2, 2, {"completed": 2}, True, False)
+    assert (status.count, status.sent, status.states, status.ended, status.canceled) == (
+        2,
+        2,
+        {"completed": 2},
+        True,
+        False,
+    )
 
 
 async def test_coordinator_finds_and_cancels_its_group(client: Any) -> None:
     """N2: the same `msg_id` gives the same group. After its cancellation, all tasks end, and `results` raises TaskFailed."""
-    box, payloads = (await client.mailbox_create(ttl_s=600)).address, [f"part {index}" for index in range(3)]
+    box, payloads = (
+        (await client.mailbox_create(ttl_s=600)).address,
+        [f"part {index}" for index in range(3)],
+    )
     group = await client.submit_many(box, payloads, msg_id="job")
     assert (await client.submit_many(box, payloads, msg_id="job")).id == group.id
     assert (await group.status()).states == {"submitted": 3}
@@ -46,11 +55,18 @@ async def test_coordinator_finds_and_cancels_its_group(client: Any) -> None:
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-async def test_caller_answers_the_questions(sdk: Driver, shared_server: ServerProcess, is_sealed: bool) -> None:
+async def test_caller_answers_the_questions(
+    sdk: Driver, shared_server: ServerProcess, is_sealed: bool
+) -> None:
     """N3: a caller that may only send gets each question once, and an answer is only for the question that it has read."""
-    caller, agent = await sdk.connect(shared_server.url, **PLANNER), await sdk.connect(shared_server.url, **TRANSLATOR)
+    caller, agent = (
+        await sdk.connect(shared_server.url, **PLANNER),
+        await sdk.connect(shared_server.url, **TRANSLATOR),
+    )
     box = await agent.mailbox_create(ttl_s=600)
-    group = await caller.submit_many(box.send_address, ["a", "b"], **({"seal_for": "translator"} if is_sealed else {}))
+    group = await caller.submit_many(
+        box.send_address, ["a", "b"], **({"seal_for": "translator"} if is_sealed else {})
+    )
     questions = await group.questions()
     worker = await agent.work(box.address)
     for _ in range(2):
@@ -66,7 +82,11 @@ async def test_caller_answers_the_questions(sdk: Driver, shared_server: ServerPr
     assert await run.ask("Which language?") == "French"
     await run.ask({"formal": [True, False]})
     second = await questions.next()
-    assert (second.index, second.question, await same.answer("German")) == (1, {"formal": [True, False]}, False)
+    assert (second.index, second.question, await same.answer("German")) == (
+        1,
+        {"formal": [True, False]},
+        False,
+    )
     assert await second.answer(True)
     await (await worker.event("run")).finish("B")
     assert (await questions.next(), await group.results()) == (None, ["A", "B"])

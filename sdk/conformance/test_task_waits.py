@@ -9,7 +9,17 @@ import pytest
 
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import DriverError
-from sdk.conformance.stepping import DAY_S, begin_step, client, clocked, model, new_box, next_question, run_step, until
+from sdk.conformance.stepping import (
+    DAY_S,
+    begin_step,
+    client,
+    clocked,
+    model,
+    new_box,
+    next_question,
+    run_step,
+    until,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 __all__ = ["client", "clocked"]  # fixtures
@@ -18,7 +28,10 @@ __all__ = ["client", "clocked"]  # fixtures
 async def test_sleep(clocked: MemoryServer, client: Any) -> None:
     """S20: a short sleep needs no new run. A long one frees the only worker, uses no attempt, and repeats no progress."""
     box = await new_box(client, max_deliver=1)
-    task, _ = await client.submit(box, {"topic": "bees"}, headers={"team": "red"}), await client.submit(box, "other")
+    task, _ = (
+        await client.submit(box, {"topic": "bees"}, headers={"team": "red"}),
+        await client.submit(box, "other"),
+    )
     worker = await client.work(box, concurrency=1)
     run = await worker.event("run")
     await run.sleep("moment", 0.05)
@@ -54,7 +67,11 @@ async def test_work_beside_waits(clocked: MemoryServer, client: Any) -> None:
         # the suite needs more time than a program
         hold, holder = await begin_step(await run.branch(), model())
         asking, branch = await run.branch(), await run.branch()
-        waits = [asyncio.ensure_future(asking.ask("Send?", name="approval", timeout_s=3 * DAY_S, default="late"))]
+        waits = [
+            asyncio.ensure_future(
+                asking.ask("Send?", name="approval", timeout_s=3 * DAY_S, default="late")
+            )
+        ]
         waits.append(asyncio.ensure_future(branch.sleep("reminder", DAY_S)))
         await run.progress("began")
         return (run, holder), [*waits, hold]
@@ -84,7 +101,12 @@ async def test_agents_call_each_other(client: Any) -> None:
     tasks = [await client.submit(box, "parent") for box in boxes]
     workers = [await client.work(box, concurrency=1) for box in boxes]
     parents = [await worker.event("run") for worker in workers]
-    await asyncio.gather(*(parent.call(box, model(), name="help") for parent, box in zip(parents, reversed(boxes), strict=True)))
+    await asyncio.gather(
+        *(
+            parent.call(box, model(), name="help")
+            for parent, box in zip(parents, reversed(boxes), strict=True)
+        )
+    )
     children = [await worker.event("run") for worker in workers]
     for task in tasks:
         await until(task, state="working", waiting_code="children")
@@ -147,7 +169,10 @@ async def test_signals(clocked: MemoryServer, client: Any) -> None:
 
     async def earlier_calls() -> Any:
         run = await worker.event("run")
-        assert [await run.wait_for("paid"), await run.wait_for("paid", timeout_s=0)] == [1, {"euros": 2}]
+        assert [await run.wait_for("paid"), await run.wait_for("paid", timeout_s=0)] == [
+            1,
+            {"euros": 2},
+        ]
         assert await run.wait_for("paid", timeout_s=0, default="none") == "none"
         return run
 
@@ -201,7 +226,11 @@ async def test_loop_that_asks_and_saves(client: Any, name: str | None) -> None:
         await until(task, state="input-required")
         await task.answer(answer)
         run = await worker.event("run")
-        assert (run.value, run.snapshot, await run.ask("Go on?", **options)) == ("pay", number or None, answer)
+        assert (run.value, run.snapshot, await run.ask("Go on?", **options)) == (
+            "pay",
+            number or None,
+            answer,
+        )
         await run.save(number + 1)
         if number == 1:
             await run.fail("crash")

@@ -17,7 +17,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 @pytest.fixture
 async def box(client: Any) -> str:
     """A mailbox whose failed messages come back at once, twice."""
-    address: str = (await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2)).address
+    address: str = (
+        await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2)
+    ).address
     return address
 
 
@@ -40,7 +42,12 @@ async def test_result(client: Any, box: str) -> None:
         await run.finish({"done": [1]})
         assert await task.result() == {"done": [1]}
     status = await (await client.task(task.id)).status()
-    assert (status.state, status.result, status.attempt, status.has_ended) == ("completed", {"done": [1]}, 1, True)
+    assert (status.state, status.result, status.attempt, status.has_ended) == (
+        "completed",
+        {"done": [1]},
+        1,
+        True,
+    )
     assert await events(task) == [("submitted", "5"), ("working", None), ("completed", None)]
     assert (await client.mailbox_info(box)).groups[0].lag == 0
 
@@ -57,7 +64,13 @@ async def test_progress_and_retry(client: Any, box: str) -> None:
     assert run.snapshot == {"step": 1}
     await run.progress("half")
     await run.finish(None)
-    expected = [("submitted", "go"), ("working", None), ("working", 1), ("submitted", None), ("working", None)]
+    expected = [
+        ("submitted", "go"),
+        ("working", None),
+        ("working", 1),
+        ("submitted", None),
+        ("working", None),
+    ]
     assert await events(task) == [*expected, ("working", "half"), ("completed", None)]
 
 
@@ -76,7 +89,9 @@ async def test_question(client: Any, box: str) -> None:
         if number < 2:
             await run.ask([*questions][number])
             loop = await task.events()
-            while (event := await loop.next()).value != [*questions][number] or event.state != "input-required":
+            while (event := await loop.next()).value != [*questions][
+                number
+            ] or event.state != "input-required":
                 pass
             assert await task.answer(questions[event.value])
             assert not await task.answer("too late")
@@ -86,7 +101,13 @@ async def test_question(client: Any, box: str) -> None:
 
 async def test_options_apply_after_an_answer(client: Any, box: str) -> None:
     """S3: the run after an answer has the time limit and the attempts of its task."""
-    options = {"attempt_timeout_s": 3, "max_deliver": 1, "priority": "urgent", "tags": ["a"], "fair_key": "acme"}
+    options = {
+        "attempt_timeout_s": 3,
+        "max_deliver": 1,
+        "priority": "urgent",
+        "tags": ["a"],
+        "fair_key": "acme",
+    }
     task = await client.submit(box, "Paris", **options)
     worker = await client.work(box)
     await (await worker.event("run")).ask("Which day?")
@@ -95,7 +116,12 @@ async def test_options_apply_after_an_answer(client: Any, box: str) -> None:
     with pytest.raises(DriverError, match="TaskFailed: the attempt took longer than 3 s"):
         await task.result()
     answer = (await client.query(box))[-1]
-    assert (answer.payload, answer.priority, answer.tags, answer.headers["mq9-fair-key"]) == (b"Monday", "urgent", ["a"], "acme")
+    assert (answer.payload, answer.priority, answer.tags, answer.headers["mq9-fair-key"]) == (
+        b"Monday",
+        "urgent",
+        ["a"],
+        "acme",
+    )
 
 
 async def test_answer_to_an_old_question(client: Any, box: str) -> None:
@@ -160,15 +186,24 @@ async def test_messages_with_the_result(client: Any, box: str) -> None:
     await run.send(out, "from a message")
     await run.finish(None)
     await worker.drain()
-    sent = [(message.payload, message.tags, message.priority) for message in await client.query(out)]
-    assert sent == [(b"from a task", ["copy"], "urgent"), (b"\xff", [], "normal"), (b"from a message", [], "normal")]
+    sent = [
+        (message.payload, message.tags, message.priority) for message in await client.query(out)
+    ]
+    assert sent == [
+        (b"from a task", ["copy"], "urgent"),
+        (b"\xff", [], "normal"),
+        (b"from a message", [], "normal"),
+    ]
 
 
 async def test_session_and_repeated_submit(client: Any, box: str) -> None:
     """S7: the session contains the conversation. The same `msg_id` finds the same task."""
     session = await client.mailbox_create(ttl_s=600)
     worker = await client.work(box)
-    first, second = [await client.submit(box, "hello", session=session.send_address, msg_id=f"id-{box}") for _ in range(2)]
+    first, second = [
+        await client.submit(box, "hello", session=session.send_address, msg_id=f"id-{box}")
+        for _ in range(2)
+    ]
     assert first.id == second.id
     await (await worker.event("run")).finish("bye")
     await first.result()
@@ -193,7 +228,13 @@ async def test_context(client: Any, box: str) -> None:
     for message in (first.message, second.message):
         (earlier,) = message.context
         assert earlier.pop("time_ms") > 0
-        assert earlier == {"id": 1, "to": other.send_address, "text": "A train to Zürich at nine", "cut": False, "summary": False}
+        assert earlier == {
+            "id": 1,
+            "to": other.send_address,
+            "text": "A train to Zürich at nine",
+            "cut": False,
+            "summary": False,
+        }
         assert (message.context_omitted, "mq9-context" in message.headers) == (0, False)
     await second.finish(None)
 
@@ -212,12 +253,18 @@ async def test_agent(client: Any, shared_server: ServerProcess, sdk: Driver) -> 
     (found,) = (await client.agent_discover(name, keywords=True, limit=1)).agents
     assert (found["name"], found["report"]["status"]) == (name, "busy")
     await agent.close()
-    assert not [each for each in (await client.agent_discover(name, keywords=True)).agents if each["name"] == name]
+    assert not [
+        each
+        for each in (await client.agent_discover(name, keywords=True)).agents
+        if each["name"] == name
+    ]
     # as an offline candidate, it would compete with the agent of the next language
     await program.agent_unregister(name=name)
 
 
-async def test_worker_in_another_language(client: Any, box: str, shared_server: ServerProcess) -> None:
+async def test_worker_in_another_language(
+    client: Any, box: str, shared_server: ServerProcess
+) -> None:
     """S3, S8: a Python worker continues a task that a worker of this SDK has started, with its questions and its state."""
     task = await client.submit(box, {"city": "Paris"})
     worker = await client.work(box)
@@ -227,9 +274,18 @@ async def test_worker_in_another_language(client: Any, box: str, shared_server: 
     await worker.stop()
 
     async def book(order: dict[str, str], running: mq9.RunningTask) -> list[Any]:
-        return [order["city"], running.snapshot, await running.ask({"text": "Which day?"}), await running.ask("How many?")]
+        return [
+            order["city"],
+            running.snapshot,
+            await running.ask({"text": "Which day?"}),
+            await running.ask("How many?"),
+        ]
 
-    async with asyncio.timeout(30), mq9.connect(shared_server.url) as python, python.work(box, book):
+    async with (
+        asyncio.timeout(30),
+        mq9.connect(shared_server.url) as python,
+        python.work(box, book),
+    ):
         assert await task.answer("Monday")
         loop = await task.events()
         while (event := await loop.next()).value != "How many?":

@@ -20,14 +20,21 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 async def test_tenant(sdk: Driver, client: Any, shared_server: ServerProcess) -> None:
     """C9: the option wins over the variable."""
     box = token_hex(6)
-    command = ["env", f"MQ9_URL={shared_server.url}", "MQ9_TENANT=acme", *driver_command(sdk.language)]
+    command = [
+        "env",
+        f"MQ9_URL={shared_server.url}",
+        "MQ9_TENANT=acme",
+        *driver_command(sdk.language),
+    ]
     with closing(Driver(sdk.language, command)) as driver:
         driver.attach()
         for tenant, options in (("acme", {}), ("beta", {"tenant": "beta"})):
             inside = await driver.connect(None, **options)
             await inside.mailbox_create(box, public=True)
             await inside.send(box, tenant)
-            assert [each.payload for each in await client.query(f"{tenant}.{box}")] == [tenant.encode()]
+            assert [each.payload for each in await client.query(f"{tenant}.{box}")] == [
+                tenant.encode()
+            ]
         await driver.close_clients()
     for name in ("Acme", "a.b", "acme\n", "a" * 33):
         with pytest.raises(DriverError, match="INVALID_REQUEST"):
@@ -37,7 +44,8 @@ async def test_tenant(sdk: Driver, client: Any, shared_server: ServerProcess) ->
 async def test_sealed_copy_in_a_tenant(sdk: Driver, shared_server: ServerProcess) -> None:
     """C9: the header of the copy has the prefix, and the signed address has none."""
     planner, translator, plain = [
-        await sdk.connect(shared_server.url, tenant="acme", **keys) for keys in (PLANNER, TRANSLATOR, {})
+        await sdk.connect(shared_server.url, tenant="acme", **keys)
+        for keys in (PLANNER, TRANSLATOR, {})
     ]
     box, dead = token_hex(6), token_hex(6)
     await plain.mailbox_create(dead, public=True)
@@ -141,7 +149,11 @@ async def test_loop_over_a_pattern_ends(client: Any) -> None:
     messages = [await loop.next() for _ in range(6)]
     assert await loop.next() is None
     for box, name in zip(boxes, "ab", strict=True):
-        assert [each.msg_id for each in messages if each.mail_address == f"{base}.{name}"] == [1, 2, 3]
+        assert [each.msg_id for each in messages if each.mail_address == f"{base}.{name}"] == [
+            1,
+            2,
+            3,
+        ]
         assert [group.lag for group in (await client.mailbox_info(box)).groups] == [0]
 
 

@@ -18,11 +18,19 @@ async def test_token_reads_or_also_answers(start_server: MakeServer, sdk: Driver
     http.create("pages")
     task = await client.submit("pages", "work")
     (message,) = http.fetch("pages")
-    http.post(f"pages/tasks/{message['task']}/update", {"fence": message["fence"], "state": "input-required", "event": "Which?"})
+    http.post(
+        f"pages/tasks/{message['task']}/update",
+        {"fence": message["fence"], "state": "input-required", "event": "Which?"},
+    )
 
-    reader, writer = [f"/v1/pages/{await task.token(ttl_s=600, may_answer=each)}" for each in (False, True)]
+    reader, writer = [
+        f"/v1/pages/{await task.token(ttl_s=600, may_answer=each)}" for each in (False, True)
+    ]
     assert http.get(reader)["questions"][0]["question"] == "Which?"
-    assert [http.post(f"{page}/answer", {"answer": "tea"}).status for page in (reader, writer)] == [403, 200]
+    assert [http.post(f"{page}/answer", {"answer": "tea"}).status for page in (reader, writer)] == [
+        403,
+        200,
+    ]
     with pytest.raises(DriverError, match="ttl_ms"):
         await task.token(ttl_s=31 * 86_400, may_answer=False)
     await client.close()

@@ -16,7 +16,9 @@ from tests.support.nats_server import NatsServer
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
 # A value, the payload as the scripted broker shows it, and the header `mq9-type` if there is one.
-VECTORS = json.loads((Path(__file__).parent / "vectors" / "values.json").read_text(), object_hook=from_json)
+VECTORS = json.loads(
+    (Path(__file__).parent / "vectors" / "values.json").read_text(), object_hook=from_json
+)
 VALUES = [vector["value"] for vector in VECTORS]
 NAN = {"$number": "nan"}
 SENT = {"error": "", "msg_id": 1}
@@ -47,7 +49,9 @@ async def broker(nats_server: NatsServer) -> AsyncIterator[ScriptedBroker]:
         yield scripted
 
 
-async def test_type_on_the_wire(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -> None:
+async def test_type_on_the_wire(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
     """V1: the header `mq9-type` is there only if the value would change without it."""
     client = await sdk.connect(nats_server.url)
     for vector in VECTORS:
@@ -151,10 +155,14 @@ async def test_bytes_in_an_object(client: Any, box: str) -> None:
     if client.driver.language not in forms:
         pytest.skip("the driver of this client has no value for bytes inside JSON")
     await client.send(box, {"data": b"\x01\xff"})
-    assert [json.loads(message.payload) for message in await client.query(box)] == [{"data": forms[client.driver.language]}]
+    assert [json.loads(message.payload) for message in await client.query(box)] == [
+        {"data": forms[client.driver.language]}
+    ]
 
 
-async def test_short_durations(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -> None:
+async def test_short_durations(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
     """V6: a duration above 0 never becomes 0, which means `never`."""
     client = await sdk.connect(nats_server.url)
     broker.replies.append(SENT)

@@ -32,12 +32,17 @@ async def test_many_callers_wait(client: Any, box: str, shared_server: ServerPro
     task = await client.submit(box, 21)
     results = asyncio.gather(*(task.result() for _ in range(WAITERS_PER_CONNECTION_MAX + 100)))
     await asyncio.gather(*(task.status() for _ in range(100)))  # these requests follow the others
-    async with mq9.connect(shared_server.url) as worker, worker.work(box, lambda number: 2 * number):
+    async with (
+        mq9.connect(shared_server.url) as worker,
+        worker.work(box, lambda number: 2 * number),
+    ):
         assert set(await results) == {42}
 
 
 @pytest.mark.parametrize("call", ["result", "results"])
-async def test_canceled_wait_frees_its_place(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer, call: str) -> None:
+async def test_canceled_wait_frees_its_place(
+    sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer, call: str
+) -> None:
     """U2: the client tells the broker which request has no caller any more."""
     broker.answer = lambda _: None
     client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
@@ -47,7 +52,10 @@ async def test_canceled_wait_frees_its_place(sdk: Driver, broker: ScriptedBroker
     sdk.cancel_running()
     with pytest.raises(DriverError):
         await waiting
-    assert await asyncio.wait_for(broker.ended_waits.get(), DEADLINE_S) == ("$mq9.AI.WAIT.END.my.box", broker.reply_subjects[0])
+    assert await asyncio.wait_for(broker.ended_waits.get(), DEADLINE_S) == (
+        "$mq9.AI.WAIT.END.my.box",
+        broker.reply_subjects[0],
+    )
 
 
 async def test_drain_does_not_wait_for_messages(client: Any, box: str) -> None:
@@ -82,11 +90,18 @@ class SlowBroker:
             return {**OK, "messages": [self._messages.pop()]} if self._messages else NO_MESSAGES
         if command == "MAILBOX.INFO":
             return {"error": "no such mailbox", "code": "MAILBOX_NOT_FOUND"}
-        reply = {**OK, "instances": 1, "mail_address": request["body"].get("name", ""), "is_new": True}
+        reply = {
+            **OK,
+            "instances": 1,
+            "mail_address": request["body"].get("name", ""),
+            "is_new": True,
+        }
         if command not in self.slow:
             return reply
         self.slow.remove(command)
-        self._replying.append(asyncio.create_task(self._reply_late(command, self._broker.reply_subjects[-1], reply)))
+        self._replying.append(
+            asyncio.create_task(self._reply_late(command, self._broker.reply_subjects[-1], reply))
+        )
         return None
 
     async def _reply_late(self, command: str, reply_subject: str, reply: dict[str, Any]) -> None:
@@ -95,7 +110,9 @@ class SlowBroker:
         await self._broker.respond(reply_subject, reply)
 
 
-async def test_inner_requests_have_the_deadline(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
+async def test_inner_requests_have_the_deadline(
+    sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer
+) -> None:
     """T9: the start and the end of an agent, and the last acknowledgement of a worker, wait for the deadline of the client."""
     slow = SlowBroker(broker)
     slow.slow = {"AGENT.REGISTER", "AGENT.UNREGISTER", "MSG.ACK"}
@@ -103,7 +120,10 @@ async def test_inner_requests_have_the_deadline(sdk: Driver, broker: ScriptedBro
 
     async def run_agent() -> None:
         await (await client.agent("patient", "Waits", key="a key for this test")).close()
-        assert [each for each in slow.answered if each != "MSG.ACK"] == ["AGENT.REGISTER", "AGENT.UNREGISTER"]
+        assert [each for each in slow.answered if each != "MSG.ACK"] == [
+            "AGENT.REGISTER",
+            "AGENT.UNREGISTER",
+        ]
 
     async def run_worker() -> None:
         worker = await client.work("box~token")
@@ -114,16 +134,22 @@ async def test_inner_requests_have_the_deadline(sdk: Driver, broker: ScriptedBro
     await asyncio.gather(run_agent(), run_worker())
 
 
-async def test_broker_may_load_its_model(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
+async def test_broker_may_load_its_model(
+    sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer
+) -> None:
     """T9: REGISTER and DISCOVER wait four times as long as other calls."""
     slow = SlowBroker(broker)
     slow.slow = {"AGENT.REGISTER", "AGENT.DISCOVER"}
     client = await sdk.connect(nats_server.url, timeout_s=SLOW_S - 0.1)
-    await asyncio.gather(client.agent_register({"name": "first"}), client.agent_discover("translate"))
+    await asyncio.gather(
+        client.agent_register({"name": "first"}), client.agent_discover("translate")
+    )
     assert sorted(slow.answered) == ["AGENT.DISCOVER", "AGENT.REGISTER"]
 
 
-async def test_close_does_not_wait_for_the_deadline(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
+async def test_close_does_not_wait_for_the_deadline(
+    sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer
+) -> None:
     """L3: `close` ends although the broker does not answer the last acknowledgement, and the deadline is far."""
     SlowBroker(broker)
     client = await sdk.connect(nats_server.url, timeout_s=600)

@@ -10,7 +10,12 @@ from sdk.conformance.driver import DriverError
 from tests.support.extensions import needs
 from tests.support.receiver import receiving
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True), needs("features.webhooks")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.slow,
+    pytest.mark.timeout(60, func_only=True),
+    needs("features.webhooks"),
+]
 
 URL = "https://agent.example/wake?name=b%C3%BCro&n=1"
 SECRET = "whsec_" + "ab+/" * 8
@@ -33,7 +38,10 @@ async def test_set_get_remove(client: Any, box: str) -> None:
 
 async def test_rejected_webhooks(client: Any, box: str) -> None:
     """H2: a private address, a wrong secret and a missing owner token are errors, which do not show the secret."""
-    with receiving() as receiver, pytest.raises(DriverError, match=r"not a public address.*INVALID_REQUEST"):
+    with (
+        receiving() as receiver,
+        pytest.raises(DriverError, match=r"not a public address.*INVALID_REQUEST"),
+    ):
         await client.webhook_set(box, receiver.url)
     with pytest.raises(DriverError, match="INVALID_REQUEST") as raised:
         await client.webhook_set(box, URL, secret="my password")

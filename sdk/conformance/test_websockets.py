@@ -26,11 +26,15 @@ def language(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     return str(request.param)
 
 
-async def test_frames_and_reconnect(language: str, start_server: MakeServer, tmp_path: Path) -> None:
+async def test_frames_and_reconnect(
+    language: str, start_server: MakeServer, tmp_path: Path
+) -> None:
     """The size of a frame has three encodings."""
     authority = Authority(tmp_path)
     pair = authority.issue("broker", hosts=("127.0.0.1",))
-    server = start_server(ws_port=free_ports(1)[0], token="right", tls_cert=str(pair.cert), tls_key=str(pair.key))
+    server = start_server(
+        ws_port=free_ports(1)[0], token="right", tls_cert=str(pair.cert), tls_key=str(pair.key)
+    )
     payloads = [os.urandom(size) for size in (1, 1000, 300_000)]
     with closing(await trusting_driver(language, authority.cert, tmp_path)) as driver:
         with pytest.raises(DriverError, match="FORBIDDEN"):

@@ -35,7 +35,9 @@ async def worker(tap: Tap, sdk: Driver, client: Any, box: str) -> Any:
 async def until_group(client: Any, box: str, expected: tuple[int, int]) -> None:
     """Wait for the number of unacknowledged messages, and for how many of them are delivered."""
     async with asyncio.timeout(DEADLINE_S):
-        while [(group.lag, group.unacked) for group in (await client.mailbox_info(box)).groups] != [expected]:
+        while [(group.lag, group.unacked) for group in (await client.mailbox_info(box)).groups] != [
+            expected
+        ]:
             pass
 
 
@@ -57,7 +59,9 @@ async def test_single_messages_need_no_fetch(tap: Tap, client: Any, box: str, wo
     await until_group(client, box, (0, 0))
 
 
-async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
+async def test_idle_consumer_waits_in_a_window(
+    tap: Tap, sdk: Driver, client: Any, box: str
+) -> None:
     """K21: a worker that has never had a message opens a window, also after a reconnect, and does not poll."""
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S, reconnect_delay_s=0.02)
     worker = await behind.work(box, max_wait_s=0.01)
@@ -73,8 +77,12 @@ async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: An
     await until_group(client, box, (0, 0))
 
 
-@pytest.mark.parametrize("options", [{"tags": ["a"]}, {"auto_ack": False}, {}], ids=["tags", "manual", "time-limit"])
-async def test_window_only_while_idle(tap: Tap, sdk: Driver, client: Any, box: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "options", [{"tags": ["a"]}, {"auto_ack": False}, {}], ids=["tags", "manual", "time-limit"]
+)
+async def test_window_only_while_idle(
+    tap: Tap, sdk: Driver, client: Any, box: str, options: dict[str, Any]
+) -> None:
     """K21: a consumer whose messages must not arrive unasked does not poll either. It closes its window at the first one."""
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
     loop = await behind.consume(box, max_wait_s=0.01, **options)
@@ -94,14 +102,18 @@ async def test_window_only_while_idle(tap: Tap, sdk: Driver, client: Any, box: s
 
 
 @pytest.mark.parametrize("end", ["status", "error", "inbox"])
-async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, client: Any, box: str, end: str) -> None:
+async def test_end_that_the_client_has_not_requested(
+    tap: Tap, sdk: Driver, client: Any, box: str, end: str
+) -> None:
     """K22: the consumer fetches, and opens a window again. No earlier one stays open, which would take messages away."""
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
     worker = await behind.work(box, max_wait_s=0.01)
     await tap.until(tap.has_window)
     window = tap.requests("FETCH")[-1]
     if end == "status":
-        tap.from_client.feed_data(publish(window.subject, window.reply, b"", b'{"config": {"window": 0}}'))
+        tap.from_client.feed_data(
+            publish(window.subject, window.reply, b"", b'{"config": {"window": 0}}')
+        )
     elif end == "error":
         # as for a request that a later one has replaced, so the window is still open
         tap.from_client.feed_data(publish(b"$mq9.AI.MAILBOX.INFO.missing", window.reply, b"", b""))
@@ -114,7 +126,9 @@ async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, clie
     assert (await worker.event("run")).message.deliveries == 1
 
 
-async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
+async def test_idle_window_follows_a_new_ack_wait(
+    tap: Tap, sdk: Driver, client: Any, box: str
+) -> None:
     """K21: a worker that takes its lease duration from the mailbox gets a new one before the next message."""
     # the others have a default of their own
     expected_ms = 600_000 if sdk.language in ("js", "go", "csharp") else 30_000
@@ -122,21 +136,33 @@ async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client:
     worker = await behind.work(box, max_wait_s=0.01)
     await tap.until(tap.has_window)
     await client.mailbox_update(box, ack_wait_s=600)
-    await tap.until(lambda: tap.has_window() and tap.bodies("FETCH")[-1]["config"]["ack_wait_ms"] == expected_ms)
+    await tap.until(
+        lambda: tap.has_window() and tap.bodies("FETCH")[-1]["config"]["ack_wait_ms"] == expected_ms
+    )
     await client.send(box, "first")
     assert (await worker.event("run")).message.deliveries == 1
 
 
 async def test_headers_in_a_window(tap: Tap, client: Any, box: str, worker: Any) -> None:
     """K14, M1: a message has the same fields as in the reply to a FETCH."""
-    await client.send(box, b"\xff", headers={"X-City": "Zürich: 1"}, key="größe", tags=["été", "b"], priority="urgent", ttl_s=600)
+    await client.send(
+        box,
+        b"\xff",
+        headers={"X-City": "Zürich: 1"},
+        key="größe",
+        tags=["été", "b"],
+        priority="urgent",
+        ttl_s=600,
+    )
     pushed = (await worker.event("run")).message
     (fetched,) = await client.fetch(box, deliver="from_id", from_id=2)
     for name in ("msg_id", "payload", "headers", "key", "tags", "priority", "create_time_ms"):
         assert pushed.fields[name] == fetched.fields[name]
 
 
-async def test_dropped_message_leaves_the_window(tap: Tap, client: Any, box: str, worker: Any) -> None:
+async def test_dropped_message_leaves_the_window(
+    tap: Tap, client: Any, box: str, worker: Any
+) -> None:
     """K14: the message of a canceled task does not keep the next one away until its lease ends."""
     task = await client.submit(box, "canceled")
     run = await worker.event("run")
@@ -169,7 +195,9 @@ async def test_window_after_a_reconnect(tap: Tap, client: Any, box: str, worker:
 
 
 @pytest.mark.parametrize("end", ["stop", "drain"])
-async def test_message_on_its_way_at_the_end(tap: Tap, client: Any, box: str, worker: Any, end: str) -> None:
+async def test_message_on_its_way_at_the_end(
+    tap: Tap, client: Any, box: str, worker: Any, end: str
+) -> None:
     """K16: the broker sends a message before it learns that the window ends. The group gets it back, and no attempt counts."""
     tap.is_passing.clear()
     ending = asyncio.ensure_future(getattr(worker, end)())
@@ -183,15 +211,23 @@ async def test_message_on_its_way_at_the_end(tap: Tap, client: Any, box: str, wo
 
 
 @pytest.mark.parametrize("rejects", [False, True])
-async def test_broker_without_windows(sdk: Driver, nats_server: NatsServer, *, rejects: bool) -> None:
+async def test_broker_without_windows(
+    sdk: Driver, nats_server: NatsServer, *, rejects: bool
+) -> None:
     """K17: the broker rejects a window, or replies as to an ordinary FETCH. The consumer tries it once, and misses nothing."""
-    waiting = [{"msg_id": msg_id, "payload": "YQ==", "fence": f"f{msg_id}", "deliveries": 1} for msg_id in range(6, 0, -1)]
+    waiting = [
+        {"msg_id": msg_id, "payload": "YQ==", "fence": f"f{msg_id}", "deliveries": 1}
+        for msg_id in range(6, 0, -1)
+    ]
 
     def answer(request: dict[str, Any]) -> Any:
         if ".MSG.FETCH." not in request["subject"]:
             return {"error": ""}
         if rejects and "window" in request["body"]["config"]:
-            return {"error": "invalid request: `window` needs the newest release", "code": "INVALID_REQUEST"}
+            return {
+                "error": "invalid request: `window` needs the newest release",
+                "code": "INVALID_REQUEST",
+            }
         return {"error": "", "messages": [waiting.pop()]} if waiting else NO_MESSAGES
 
     async with scripted_broker(nats_server) as broker:

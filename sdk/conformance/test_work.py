@@ -15,7 +15,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 @pytest.fixture
 async def box(client: Any) -> str:
     """A mailbox whose failed messages come back at once, twice."""
-    address: str = (await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2)).address
+    address: str = (
+        await client.mailbox_create(ttl_s=600, retry_delay_s=[0], max_deliver=2)
+    ).address
     return address
 
 

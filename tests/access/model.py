@@ -25,13 +25,21 @@ PATTERNS: Final = [
         *product((b"a", b"b", b"$a", b"*"), (b"a", b"b", b"*"), (b"a", b"b", b"*", b">")),
     )
 ]
-MATCHED: Final = {pattern: frozenset(subject for subject in SUBJECTS if matches(pattern, subject)) for pattern in PATTERNS}
+MATCHED: Final = {
+    pattern: frozenset(subject for subject in SUBJECTS if matches(pattern, subject))
+    for pattern in PATTERNS
+}
 DOLLAR: Final = frozenset(subject for subject in SUBJECTS if subject.startswith(b"$"))
 # The same for grants: a wildcard in the first token does not match `$`.
 COVERED: Final = {
-    pattern: subjects - DOLLAR if pattern.startswith((b"*", b">")) else subjects for pattern, subjects in MATCHED.items()
+    pattern: subjects - DOLLAR if pattern.startswith((b"*", b">")) else subjects
+    for pattern, subjects in MATCHED.items()
 }
-NETWORKS: Final = {"10.0.0.1": ("10.0.0.1",), "10.0.0.0/24": ("10.0.0.1", "10.0.0.2"), "fd00::/8": ("fd00::1",)}
+NETWORKS: Final = {
+    "10.0.0.1": ("10.0.0.1",),
+    "10.0.0.0/24": ("10.0.0.1", "10.0.0.2"),
+    "fd00::/8": ("fd00::1",),
+}
 
 
 class Client(NamedTuple):
@@ -69,7 +77,11 @@ class Line(NamedTuple):
     def applies(self, client: Client, operation: str, now_ms: int) -> bool:
         kind, _, group = self.who.partition(":")
         return (
-            (group in client.principal.groups if kind == "group" else kind in ("anyone", client.principal.name))
+            (
+                group in client.principal.groups
+                if kind == "group"
+                else kind in ("anyone", client.principal.name)
+            )
             and self.operation == operation
             and (self.until_s is None or now_ms < self.until_s * 1000)
             and (self.network is None or client.address in NETWORKS[self.network])
@@ -82,12 +94,16 @@ class Subscriber:
     def __init__(self, lines: list[Line], client: Client, now_ms: int) -> None:
         applying = [line for line in lines if line.applies(client, "subscribe", now_ms)]
         self._may = [COVERED[line.where] for line in applying if line.effect == "may"]
-        self._never = {line.where: COVERED[line.where] for line in applying if line.effect == "never"}
+        self._never = {
+            line.where: COVERED[line.where] for line in applying if line.effect == "never"
+        }
         self.subjects = frozenset[bytes]().union(*self._may).difference(*self._never.values())
 
     def is_permitted(self, pattern: bytes) -> bool:
         subjects = COVERED[pattern]
-        return any(subjects <= may for may in self._may) and not any(subjects <= never for never in self._never.values())
+        return any(subjects <= may for may in self._may) and not any(
+            subjects <= never for never in self._never.values()
+        )
 
     def exceptions(self, pattern: bytes) -> set[bytes]:
         return {where for where, subjects in self._never.items() if subjects & COVERED[pattern]}
@@ -101,12 +117,16 @@ class Sent:
         # sender, second, and a line that counts the message
         self._counted: list[tuple[str, int, Line]] = []
 
-    def is_permitted(self, client: Client, address: bytes, size: int, priority: str, now_ms: int) -> bool:
+    def is_permitted(
+        self, client: Client, address: bytes, size: int, priority: str, now_ms: int
+    ) -> bool:
         name, second = client.principal.name, now_ms // 1000
         lines = [
             line
             for line in self._lines
-            if line.applies(client, "send", now_ms) and address in COVERED[line.where] and line.priority in (None, priority)
+            if line.applies(client, "send", now_ms)
+            and address in COVERED[line.where]
+            and line.priority in (None, priority)
         ]
         exceeded = [
             line
@@ -116,7 +136,9 @@ class Sent:
         ]
         never = [line for line in lines if line.effect == "never"]
         may = [line for line in lines if line.effect == "may" and line not in exceeded]
-        if not may or any(line in exceeded or (line.size_kib is None and line.rate is None) for line in never):
+        if not may or any(
+            line in exceeded or (line.size_kib is None and line.rate is None) for line in never
+        ):
             return False
         counting = {*never} if any(line.rate is None for line in may) else {*never, may[0]}
         self._counted += [(name, second, line) for line in counting]

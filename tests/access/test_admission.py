@@ -36,7 +36,9 @@ def _sample(option: table.Option) -> dict[str, Any]:
 
 
 # Headers that set each field.
-SAMPLES: Final = {name: _sample(option) for option in table.OPTIONS for name in option.fields.split()}
+SAMPLES: Final = {
+    name: _sample(option) for option in table.OPTIONS for name in option.fields.split()
+}
 SAMPLES["needs_cleaning"] = {"to": "forged"}
 
 # Calls that belong to `admit`, and the other files that may contain them.
@@ -46,7 +48,9 @@ CALLS: Final[dict[str, dict[str, str]]] = {
         "commands/request.py": "the idempotency id of any request",
         "commands/routing/need.py": "to choose the mailbox; the SEND to it passes `admit`",
     },
-    "Transfer|without_object": {"mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"},
+    "Transfer|without_object": {
+        "mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"
+    },
     "check_later": {"access/control.py": "the parts of a file"},
     "screen_again|screen_later": {"mailbox/writing/screening.py": "a step of `admit`"},
     "pack_message|pack_messages|pack_plain_message|stage_part": {
@@ -67,7 +71,10 @@ CALLS: Final[dict[str, dict[str, str]]] = {
 def _called() -> dict[str, set[str]]:
     """The names that each file calls."""
     call = re.compile(r"(?<!def )(?<!class )\b(\w+)\(")
-    return {path.relative_to(BROKER).as_posix(): set(call.findall(path.read_text())) for path in BROKER.rglob("*.py")}
+    return {
+        path.relative_to(BROKER).as_posix(): set(call.findall(path.read_text()))
+        for path in BROKER.rglob("*.py")
+    }
 
 
 @pytest.mark.parametrize("names", CALLS)
@@ -85,14 +92,21 @@ def broker() -> Iterator[InProcessBroker]:
     broker.close()
 
 
-def _admit(broker: InProcessBroker, header: bytes, origin: Origin = CLIENT, author: Author | None = None) -> NewMessage:
+def _admit(
+    broker: InProcessBroker, header: bytes, origin: Origin = CLIENT, author: Author | None = None
+) -> NewMessage:
     mailboxes = broker.broker.partition.mailboxes
-    return admit(mailboxes, Offer(origin, mailboxes.find(b"box", None), b"box", header, b"reply", b"x", author))
+    return admit(
+        mailboxes,
+        Offer(origin, mailboxes.find(b"box", None), b"box", header, b"reply", b"x", author),
+    )
 
 
 def _only(name: str) -> SendOptions:
     """Options that differ from the default in this field alone."""
-    options = replace(NO_OPTIONS, **{name: getattr(parse_send_headers(header_block(**SAMPLES[name])), name)})
+    options = replace(
+        NO_OPTIONS, **{name: getattr(parse_send_headers(header_block(**SAMPLES[name])), name)}
+    )
     assert options != NO_OPTIONS
     return options
 
@@ -104,16 +118,28 @@ def test_each_field_belongs_to_a_row() -> None:
 @pytest.mark.parametrize("name", [name for name in FIELDS if name not in ORDINARY])
 def test_origin_rejects_what_it_does_not_permit(broker: InProcessBroker, name: str) -> None:
     with pytest.raises(Mq9Error, match="not possible in this test"):
-        _admit(broker, header_block(**SAMPLES[name]), Origin(name="this test", permits=(), grant=None, policy=None))
+        _admit(
+            broker,
+            header_block(**SAMPLES[name]),
+            Origin(name="this test", permits=(), grant=None, policy=None),
+        )
 
 
 @pytest.mark.parametrize("name", [name for name in ORDINARY if name != "needs_cleaning"])
 def test_ordinary_option_survives_transfer_and_delay(broker: InProcessBroker, name: str) -> None:
-    new = _admit(broker, header_block(**SAMPLES[name]), Origin(name="this test", permits=(), grant=None, policy=None))
+    new = _admit(
+        broker,
+        header_block(**SAMPLES[name]),
+        Origin(name="this test", permits=(), grant=None, policy=None),
+    )
     assert new.options == _only(name)
     assert admission.from_transfer(new.transfer()) == new
-    delayed = StoredMessage(0, 0, new.header, new.options.key, new.options.tags, new.reply, new.payload)
-    assert admission.from_delayed(broker.broker.partition.mailboxes.find(b"box", None), delayed) == new
+    delayed = StoredMessage(
+        0, 0, new.header, new.options.key, new.options.tags, new.reply, new.payload
+    )
+    assert (
+        admission.from_delayed(broker.broker.partition.mailboxes.find(b"box", None), delayed) == new
+    )
 
 
 _OF_ALL: Final = {"idempotency_id", "needs_cleaning", "capability", "attempts", "start_within_ms"}
@@ -121,21 +147,36 @@ _OF_ALL: Final = {"idempotency_id", "needs_cleaning", "capability", "attempts", 
 
 @pytest.mark.parametrize("name", FIELDS)
 def test_fast_paths_leave_what_they_do_not_name(name: str) -> None:
-    assert is_plain(_only(name)) is (name in {*_OF_ALL, "reference", "session", "is_imported", "context_bytes", "session_hash"})
+    assert is_plain(_only(name)) is (
+        name in {*_OF_ALL, "reference", "session", "is_imported", "context_bytes", "session_hash"}
+    )
     assert is_simple_task(_only(name)) is (name in {*_OF_ALL, "task", "tier", "tags", "storage"})
     header = header_block(**{"msg_id": "i"} | SAMPLES[name])
     assert (plain_idempotency_id(header) is not None) is (name == "idempotency_id")  # runs
 
 
-@pytest.mark.parametrize("form", [b"%b: x", b" %b: x", b"%b \t: x", b"\xc2\xa0%b\x0b: x", b"a: b\n%b: x", b"a: b\r%b: x"])
-def test_headers_of_the_broker_are_removed_in_every_spelling(broker: InProcessBroker, form: bytes) -> None:
+@pytest.mark.parametrize(
+    "form", [b"%b: x", b" %b: x", b"%b \t: x", b"\xc2\xa0%b\x0b: x", b"a: b\n%b: x", b"a: b\r%b: x"]
+)
+def test_headers_of_the_broker_are_removed_in_every_spelling(
+    broker: InProcessBroker, form: bytes
+) -> None:
     stream = Origin(name="this test", permits=None, grant=None, policy=None)
-    names = [f"MQ9-{name.replace('[!-9;-~]*', 'from')}" for name in broker_headers.NAMES if name != "context"]
+    names = [
+        f"MQ9-{name.replace('[!-9;-~]*', 'from')}"
+        for name in broker_headers.NAMES
+        if name != "context"
+    ]
     if not form.startswith(b"%"):
         names += ["mq9-task", "mq9-msg-id", "mq9-priority"]
-    for origin, more in ((CLIENT, []), (stream, [f"nats-{name}" for name in broker_headers.OF_STREAMS])):
+    for origin, more in (
+        (CLIENT, []),
+        (stream, [f"nats-{name}" for name in broker_headers.OF_STREAMS]),
+    ):
         for name in (*names, *more):
-            header = b"NATS/1.0\r\n%b\r\nmq9-topic: 1\r\nNats-Streams: 2\r\n\r\n" % (form % name.encode())
+            header = b"NATS/1.0\r\n%b\r\nmq9-topic: 1\r\nNats-Streams: 2\r\n\r\n" % (
+                form % name.encode()
+            )
             assert plain_idempotency_id(header) is None or name in more
             stored = _admit(broker, header, origin).header.replace(b"a: b\r\n", b"")
             assert stored == b"NATS/1.0\r\nmq9-topic: 1\r\nNats-Streams: 2\r\n\r\n", name

@@ -44,7 +44,11 @@ def users(start_server: MakeServer, tmp_path: Path) -> Users:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["translator", "Payment Agent", "翻译"])
 async def test_recommended_grants_are_enough_for_an_agent(users: Users, name: str) -> None:
-    async with asyncio.timeout(60), users.connect("planner") as planner, users.connect("worker") as worker:
+    async with (
+        asyncio.timeout(60),
+        users.connect("planner") as planner,
+        users.connect("worker") as worker,
+    ):
         for text in ("one", "two"):  # the agent finds its mailbox again after its next start
             async with worker.agent(name, "Translates letters") as me:
                 assert me.address == hashed_address(name)

@@ -52,15 +52,27 @@ def read(client: RawClient, until: str) -> list[dict[str, Any]]:
 def test_refusals_have_events(server: ServerProcess) -> None:
     planner = server.raw(auth_token=PLANNER_KEY)
     planner.call(b"$mq9.AI.MSG.SEND.hr.in", b"x")
-    planner.send(b"PUB secret.talk 1\r\nx\r\nSUB secret.talk 9\r\nSUB $mq9.AI.MSG.SEND.box~t0ken 9\r\n")
+    planner.send(
+        b"PUB secret.talk 1\r\nx\r\nSUB secret.talk 9\r\nSUB $mq9.AI.MSG.SEND.box~t0ken 9\r\n"
+    )
     planner.flush()
     _first = server.raw(**CHEF)
     for credentials in ({"auth_token": "mq9_wrong"}, CHEF):
         with pytest.raises(Closed):
             server.raw(**credentials)
-    events = [each for each in read(server.raw(auth_token=AUDITOR_KEY), "LIMIT_EXCEEDED") if each["result"] != "ok"]
+    events = [
+        each
+        for each in read(server.raw(auth_token=AUDITOR_KEY), "LIMIT_EXCEEDED")
+        if each["result"] != "ok"
+    ]
     assert [
-        (each.get("user"), each["command"], each.get("mailbox") or each.get("subject"), each["result"]) for each in events
+        (
+            each.get("user"),
+            each["command"],
+            each.get("mailbox") or each.get("subject"),
+            each["result"],
+        )
+        for each in events
     ] == [
         ("planner", "MSG.SEND", "hr.in", "FORBIDDEN"),
         ("planner", "PUB", "secret.talk", "FORBIDDEN"),
@@ -69,14 +81,19 @@ def test_refusals_have_events(server: ServerProcess) -> None:
         (None, "CONNECT", None, "FORBIDDEN"),
         ("chef", "CONNECT", None, "LIMIT_EXCEEDED"),
     ]
-    assert [(each["address"], each.get("method")) for each in events[3:5]] == [("127.0.0.1", "key"), ("127.0.0.1", None)]
+    assert [(each["address"], each.get("method")) for each in events[3:5]] == [
+        ("127.0.0.1", "key"),
+        ("127.0.0.1", None),
+    ]
     assert "mq9_" not in json.dumps(events)
 
 
 @pytest.mark.slow
 def test_change_of_access_has_events(server: ServerProcess) -> None:
     chef = server.raw(**CHEF)
-    new_document = DOCUMENT.replace("planner may publish talk", "planner may publish >") + "# a comment\n"
+    new_document = (
+        DOCUMENT.replace("planner may publish talk", "planner may publish >") + "# a comment\n"
+    )
     new_document = new_document.replace(PLANNER, new_api_key("planner")[1])
     for previous in (DOCUMENT, "outdated"):
         chef.call(b"$mq9.AI.ACCESS.SET", {"document": new_document, "previous": previous})
@@ -90,7 +107,10 @@ def test_change_of_access_has_events(server: ServerProcess) -> None:
     old_key, new_key = (text.splitlines()[0].split(":")[0] for text in (DOCUMENT, new_document))
     assert (loaded["command"], loaded["detail"]) == ("ACCESS.LOAD", requested["detail"])
     assert requested["detail"].splitlines() == [
-        f"+ {new_key}", "+ planner may publish >", f"- {old_key}", "- planner may publish talk",
+        f"+ {new_key}",
+        "+ planner may publish >",
+        f"- {old_key}",
+        "- planner may publish talk",
     ]
 
 
@@ -100,7 +120,9 @@ def test_only_auditors_read_the_log(server: ServerProcess, start_server: MakeSer
         assert server.raw(**credentials).call(b"$mq9.AI.AUDIT.READ.0", {})["code"] == "FORBIDDEN"
     without_access_control = start_server(audit_retention_s=DAY_S)
     assert without_access_control.raw().call(b"$mq9.AI.AUDIT.READ.0", {})["code"] == "FORBIDDEN"
-    operator = without_access_control.raw(auth_token=operator_key.read_or_create(without_access_control.data_dir))
+    operator = without_access_control.raw(
+        auth_token=operator_key.read_or_create(without_access_control.data_dir)
+    )
     assert operator.call(b"$mq9.AI.AUDIT.READ.0", {})["error"] == ""
 
 
@@ -111,7 +133,10 @@ def test_command_prints_the_log(server: ServerProcess) -> None:
     planner.call(b"$mq9.AI.MSG.SEND.orders.eu", b"x")
     command = [*COMMAND, "audit", "--follow"]
     with subprocess.Popen(
-        command, env=environment(MQ9_URL=server.url, MQ9_TOKEN=AUDITOR_KEY), stdout=subprocess.PIPE, text=True
+        command,
+        env=environment(MQ9_URL=server.url, MQ9_TOKEN=AUDITOR_KEY),
+        stdout=subprocess.PIPE,
+        text=True,
     ) as process:
         assert process.stdout is not None
         lines = [process.stdout.readline().split("\t")[1:] for _ in range(2)]
@@ -132,4 +157,8 @@ def test_edited_access_file_has_an_event(server: ServerProcess, document: Path) 
     document.write_text(DOCUMENT + "anyone may publish >\n")
     os.kill(server.pid, signal.SIGHUP)
     loaded = read(server.raw(auth_token=AUDITOR_KEY), "ACCESS.LOAD")[-1]
-    assert (loaded["detail"], loaded["result"], loaded.get("user")) == ("+ anyone may publish >", "ok", None)
+    assert (loaded["detail"], loaded["result"], loaded.get("user")) == (
+        "+ anyone may publish >",
+        "ok",
+        None,
+    )

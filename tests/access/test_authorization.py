@@ -10,7 +10,13 @@ from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 
 PLANNER = Identity(Principal("planner"), "none", "")
-MESSAGES = ((b"x", "normal"), (b"x", "normal"), (b"x", "urgent"), (b"x" * 2048, "urgent"), (b"x", "normal"))
+MESSAGES = (
+    (b"x", "normal"),
+    (b"x", "normal"),
+    (b"x", "urgent"),
+    (b"x" * 2048, "urgent"),
+    (b"x", "normal"),
+)
 
 
 @pytest.mark.parametrize(

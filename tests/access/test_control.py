@@ -47,7 +47,9 @@ def call(client: RawClient, command: str, body: Any = b"") -> str:
 def test_grants_decide_about_each_command(server: ServerProcess) -> None:
     planner, worker = server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
     assert call(planner, "MAILBOX.CREATE", {"name": "orders.eu"}) == "FORBIDDEN"
-    assert call(worker, "MAILBOX.CREATE", {"name": "orders.eu", "dead_letter": "hr.in"}) == "FORBIDDEN"
+    assert (
+        call(worker, "MAILBOX.CREATE", {"name": "orders.eu", "dead_letter": "hr.in"}) == "FORBIDDEN"
+    )
     assert call(worker, "MAILBOX.CREATE", {"name": "orders.eu"}) == ""
     assert call(planner, "MSG.SEND.orders.eu", b"bake") == ""
     assert call(planner, "MSG.FETCH.orders.eu") == "FORBIDDEN"
@@ -63,18 +65,26 @@ def test_grants_apply_to_all_mailboxes_that_get_messages(server: ServerProcess) 
     assert call(worker, "MAILBOX.CREATE", {"name": "orders.eu"}) == ""
     assert call(planner, "MSG.SEND.orders.eu", b"a permitted message") == ""
     for name, value in {"mq9-session": "hr.in", "MQ9-Alternatives": "orders.us, hr.in"}.items():
-        sent = planner.call(b"$mq9.AI.MSG.SEND.orders.eu", b"bake", headers={"mq9-task": "new", name: value})
+        sent = planner.call(
+            b"$mq9.AI.MSG.SEND.orders.eu", b"bake", headers={"mq9-task": "new", name: value}
+        )
         assert sent["code"] == "FORBIDDEN"
     task = planner.call(b"$mq9.AI.MSG.SEND.orders.eu", b"bake", headers={"mq9-task": "new"})["task"]
     assert call(planner, f"TASK.GET.orders.eu.{task}") == ""
-    assert call(planner, f"TASK.UPDATE.orders.eu.{task}", {"if_generation": 1, "state": "failed"}) == "FORBIDDEN"
+    assert (
+        call(planner, f"TASK.UPDATE.orders.eu.{task}", {"if_generation": 1, "state": "failed"})
+        == "FORBIDDEN"
+    )
     assert call(worker, f"TASK.GET.orders.eu.{task}") == ""
     assert call(worker, f"TASK.CANCEL.orders.eu.{task}") == "FORBIDDEN"
     fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
     fence = worker.call(b"$mq9.AI.MSG.FETCH.orders.eu", fetch)["messages"][0]["fence"]
     assert call(worker, "MSG.ACK.orders.eu", {"group_name": "other", "msg_id": 1}) == ""
     for field in (b'"sends"', b'"\\u0073ends"'):
-        body = b'{"group_name":"g","msg_id":1,"fence":"%b",%b:[{"to":"hr.in"}]}' % (fence.encode(), field)
+        body = b'{"group_name":"g","msg_id":1,"fence":"%b",%b:[{"to":"hr.in"}]}' % (
+            fence.encode(),
+            field,
+        )
         assert call(worker, "MSG.ACK.orders.eu", body) == "FORBIDDEN"
 
 
@@ -88,7 +98,9 @@ def test_owner_token_replaces_a_grant(server: ServerProcess) -> None:
 
 
 @pytest.mark.slow
-def test_agent_gets_only_a_mailbox_that_it_may_create(server: ServerProcess, document: Path) -> None:
+def test_agent_gets_only_a_mailbox_that_it_may_create(
+    server: ServerProcess, document: Path
+) -> None:
     server.stop()
     document.write_text(f"{DOCUMENT}worker may manage $agents.>\nplanner may send >\n")
     server.start()
@@ -107,13 +119,21 @@ def test_grants_decide_about_core_messages(server: ServerProcess) -> None:
     assert [text.split('"')[1] for text in rejected] == ["talk.>", "talk.secret.plan", "other"]
     worker.send(b"PUB talk.secret.plan 1\r\nx\r\nPUB talk.all 1\r\ny\r\nPUB _INBOX.a 1\r\nz\r\n")
     assert [frame.payload.split(b'"')[1] for frame in worker.flush()] == [b"_INBOX.a"]
-    assert sorted((frame.sid, frame.payload) for frame in planner.flush()) == [(b"1", b"y"), (b"3", b"y")]
+    assert sorted((frame.sid, frame.payload) for frame in planner.flush()) == [
+        (b"1", b"y"),
+        (b"3", b"y"),
+    ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "credentials",
-    [{}, {"auth_token": PLANNER_KEY[:-1]}, {"user": "chef", "pass": "a secrett"}, {"user": "nobody", "pass": "a secret"}],
+    [
+        {},
+        {"auth_token": PLANNER_KEY[:-1]},
+        {"user": "chef", "pass": "a secrett"},
+        {"user": "nobody", "pass": "a secret"},
+    ],
     ids=["none", "key", "password", "user"],
 )
 def test_wrong_credentials(server: ServerProcess, credentials: dict[str, str]) -> None:
@@ -131,8 +151,13 @@ def test_change_of_the_document_applies_at_once(server: ServerProcess, document:
     before = chef.call(b"$mq9.AI.ACCESS.GET")["document"]
     assert before == DOCUMENT
     after = before.replace(WORKER, "").replace("subscribe talk.>", "subscribe talk.open")
-    assert call(chef, "ACCESS.SET", {"document": after + "planner may juggle\n", "previous": before}) == "INVALID_REQUEST"
-    assert call(chef, "ACCESS.SET", {"document": after, "previous": "something else"}) == "UNAVAILABLE"
+    assert (
+        call(chef, "ACCESS.SET", {"document": after + "planner may juggle\n", "previous": before})
+        == "INVALID_REQUEST"
+    )
+    assert (
+        call(chef, "ACCESS.SET", {"document": after, "previous": "something else"}) == "UNAVAILABLE"
+    )
     assert call(chef, "ACCESS.SET", {"document": after, "previous": before}) == ""
     assert document.read_text() == after
     assert b"Revoked" in worker.expect_closed()[-1].payload
@@ -143,7 +168,11 @@ def test_change_of_the_document_applies_at_once(server: ServerProcess, document:
 
 @pytest.mark.slow
 def test_decision_is_remembered_until_the_document_changes(server: ServerProcess) -> None:
-    chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
+    chef, planner, worker = (
+        server.raw(**CHEF),
+        server.raw(auth_token=PLANNER_KEY),
+        server.raw(auth_token=WORKER_KEY),
+    )
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
     assert [call(planner, "MSG.SEND.orders.eu", b"bake") for _ in range(3)] == ["", "", ""]
     for after, code in ((DOCUMENT + "planner never send orders.eu\n", "FORBIDDEN"), (DOCUMENT, "")):
@@ -155,13 +184,21 @@ def test_decision_is_remembered_until_the_document_changes(server: ServerProcess
 def start_fetch(worker: RawClient, config: bytes) -> None:
     """Send a FETCH whose replies arrive at `_INBOX.w`."""
     worker.send(b"SUB _INBOX.w 9\r\n")
-    worker.pub(b"$mq9.AI.MSG.FETCH.orders.eu", b'{"group_name":"g","config":' + config + b"}", reply=b"_INBOX.w")
+    worker.pub(
+        b"$mq9.AI.MSG.FETCH.orders.eu",
+        b'{"group_name":"g","config":' + config + b"}",
+        reply=b"_INBOX.w",
+    )
     worker.flush()
 
 
 @pytest.mark.slow
 def test_waiting_fetch_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
-    chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
+    chef, planner, worker = (
+        server.raw(**CHEF),
+        server.raw(auth_token=PLANNER_KEY),
+        server.raw(auth_token=WORKER_KEY),
+    )
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
     start_fetch(worker, b'{"max_wait_ms":60000}')
     after = DOCUMENT.replace("receive, manage orders.eu", "manage orders.eu")
@@ -172,7 +209,11 @@ def test_waiting_fetch_ends_when_its_grant_is_removed(server: ServerProcess) -> 
 
 @pytest.mark.slow
 def test_a_window_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
-    chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
+    chef, planner, worker = (
+        server.raw(**CHEF),
+        server.raw(auth_token=PLANNER_KEY),
+        server.raw(auth_token=WORKER_KEY),
+    )
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
     start_fetch(worker, b'{"window":2}')
     assert call(planner, "MSG.SEND.orders.eu", b"bake") == ""
@@ -187,7 +228,9 @@ def test_a_window_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
     assert worker.expect(b"MSG").json()["code"] == "FORBIDDEN"
 
 
-def test_credentials_of_the_settings_permit_everything(start_server: MakeServer, tmp_path: Path) -> None:
+def test_credentials_of_the_settings_permit_everything(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     server = start_server(access_file=str(tmp_path / "new"), token="t0ken")
     operator = server.raw(auth_token="t0ken")
     assert call(operator, "ACCESS.SET", {"document": DOCUMENT, "previous": ""}) == ""
@@ -197,7 +240,9 @@ def test_credentials_of_the_settings_permit_everything(start_server: MakeServer,
 
 
 @pytest.mark.slow
-def test_operator_finds_and_removes_a_private_mailbox_by_id(start_server: MakeServer, tmp_path: Path) -> None:
+def test_operator_finds_and_removes_a_private_mailbox_by_id(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     server = start_server(access_file=str(tmp_path / "new"), token="t0ken", monitor_port=0)
     operator = server.raw(auth_token="t0ken")
     assert call(operator, "ACCESS.SET", {"document": DOCUMENT, "previous": ""}) == ""
@@ -222,7 +267,9 @@ def test_ids_cannot_be_used_without_access_control(shared_server: ServerProcess)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_document", [False, True])
-def test_operator_key_permits_everything(start_server: MakeServer, document: Path, has_document: bool) -> None:
+def test_operator_key_permits_everything(
+    start_server: MakeServer, document: Path, has_document: bool
+) -> None:
     server = start_server(**({"access_file": str(document)} if has_document else {}))
     key = operator_key.read_or_create(server.data_dir)
     assert operator_key.read_or_create(server.data_dir) == key
@@ -247,21 +294,30 @@ def test_without_a_document_nobody_can_write_one(shared_server: ServerProcess) -
 
 
 @pytest.mark.slow
-def test_grants_decide_about_clients_with_access_tokens(start_server: MakeServer, document: Path, tmp_path: Path) -> None:
+def test_grants_decide_about_clients_with_access_tokens(
+    start_server: MakeServer, document: Path, tmp_path: Path
+) -> None:
     issuer = Issuer(tmp_path)
     server = start_server(access_file=str(document), **issuer.settings)
     planner = server.raw(auth_token=issuer.token("planner"))
     assert call(planner, "MSG.SEND.orders.eu", b"x") == "MAILBOX_NOT_FOUND"
     assert call(planner, "MSG.FETCH.orders.eu") == "FORBIDDEN"
-    assert call(server.raw(auth_token=PLANNER_KEY), "MSG.SEND.orders.eu", b"x") == "MAILBOX_NOT_FOUND"
+    assert (
+        call(server.raw(auth_token=PLANNER_KEY), "MSG.SEND.orders.eu", b"x") == "MAILBOX_NOT_FOUND"
+    )
 
 
 @pytest.mark.slow
-def test_access_token_permits_nothing_without_a_document(start_server: MakeServer, tmp_path: Path) -> None:
+def test_access_token_permits_nothing_without_a_document(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     issuer = Issuer(tmp_path)
     server = start_server(access_file=str(tmp_path / "new"), token="t0ken", **issuer.settings)
     assert call(server.raw(auth_token=issuer.token("planner")), "MAILBOX.CREATE") == "FORBIDDEN"
-    assert call(server.raw(auth_token="t0ken"), "ACCESS.SET", {"document": DOCUMENT, "previous": ""}) == ""
+    assert (
+        call(server.raw(auth_token="t0ken"), "ACCESS.SET", {"document": DOCUMENT, "previous": ""})
+        == ""
+    )
     client = server.raw(connect=False)
     assert client.info["auth_required"] is True
     client.send_connect()
@@ -269,7 +325,9 @@ def test_access_token_permits_nothing_without_a_document(start_server: MakeServe
 
 
 @pytest.mark.slow
-def test_connection_ends_when_the_access_token_expires(start_server: MakeServer, tmp_path: Path) -> None:
+def test_connection_ends_when_the_access_token_expires(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     """Without an error, because some clients do not connect again after an error."""
     issuer = Issuer(tmp_path)
     server = start_server(access_file=str(tmp_path / "access"), **issuer.settings)

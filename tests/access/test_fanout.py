@@ -9,12 +9,21 @@ from tests.support.later import Scene, open_scene
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "is_far", "queue"), [("server", False, b""), ("a", False, b"q"), ("a", True, b"")])
-def test_many_subscribers_get_a_message_in_turns_and_in_order(place: str, is_far: bool, queue: bytes) -> None:
+@pytest.mark.parametrize(
+    ("place", "is_far", "queue"), [("server", False, b""), ("a", False, b"q"), ("a", True, b"")]
+)
+def test_many_subscribers_get_a_message_in_turns_and_in_order(
+    place: str, is_far: bool, queue: bytes
+) -> None:
     with open_scene(place) as scene:
         readers = [scene.connect(is_far=is_far) for _ in range(25)]
         for number, reader in enumerate(readers):
-            reader.write(b"".join(b"SUB all %b s%d\r\n" % (queue and b"q%d.%d" % (number, n), n) for n in range(900)))
+            reader.write(
+                b"".join(
+                    b"SUB all %b s%d\r\n" % (queue and b"q%d.%d" % (number, n), n)
+                    for n in range(900)
+                )
+            )
             reader.subscribe("few")
         readers[-1].write(b"UNSUB s0 1\r\n")
         sender, other, loop = scene.connect(), scene.connect(address="192.0.2.2"), scene.host.loop
@@ -29,7 +38,9 @@ def test_many_subscribers_get_a_message_in_turns_and_in_order(place: str, is_far
         assert b"PONG" in sender.wire.flushed
         for reader in readers:
             third = b"3" * (899 if reader is readers[-1] else 900)
-            assert b"".join(each.payload for each in reader.take()) == b"1" * 900 + (third + b"2" if is_far else b"2" + third)
+            assert b"".join(each.payload for each in reader.take()) == b"1" * 900 + (
+                third + b"2" if is_far else b"2" + third
+            )
 
 
 def test_timers_of_all_partitions_share_one_turn(scene: Scene) -> None:

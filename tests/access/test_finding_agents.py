@@ -18,9 +18,14 @@ OWNERS = {"acme.de": "boss", "acme.fr": "eve", "hr.de": "boss"}
 RESTRICTED = {"eve": {"rate": "walnut"}, "group:finance": {"cost": "hazelnut"}}
 
 
-def call(scene: Scene, client: InProcessClient, command: str, body: Any = b"", **headers: str) -> dict[str, Any]:
+def call(
+    scene: Scene, client: InProcessClient, command: str, body: Any = b"", **headers: str
+) -> dict[str, Any]:
     """Run a command, and wait for the threads of the registry."""
-    subject, deadline_s = client.publish(command, body, header_block(**headers) if headers else b""), time.monotonic() + 60
+    subject, deadline_s = (
+        client.publish(command, body, header_block(**headers) if headers else b""),
+        time.monotonic() + 60,
+    )
     while not client.received:
         assert time.monotonic() < deadline_s
         scene.host.loop.run()
@@ -32,8 +37,18 @@ def scene() -> Iterator[Scene]:
     with open_scene("server", store=MemoryStore()) as scene:
         scene.grant("anyone may manage $agents.>", "eve may manage box.>")
         for name, owner in OWNERS.items():
-            body = {"name": name, "mailbox": f"box.{name}", "description": "translates", "restricted_fields": RESTRICTED}
-            assert not call(scene, scene.client(owner), "AGENT.REGISTER", {**body, "verified": True, "signer": "me"})["error"]
+            body = {
+                "name": name,
+                "mailbox": f"box.{name}",
+                "description": "translates",
+                "restricted_fields": RESTRICTED,
+            }
+            assert not call(
+                scene,
+                scene.client(owner),
+                "AGENT.REGISTER",
+                {**body, "verified": True, "signer": "me"},
+            )["error"]
         yield scene
 
 
@@ -46,7 +61,16 @@ def discovered(scene: Scene, **body: Any) -> set[str]:
 def routed(scene: Scene, **headers: str) -> set[str]:
     """The agents that get a task in turn, because none of them starts it."""
     boss = scene.client("boss")
-    reply = call(scene, scene.client(), "AGENT.SEND", b"work", capability="translates", task="new", start_within="1", **headers)
+    reply = call(
+        scene,
+        scene.client(),
+        "AGENT.SEND",
+        b"work",
+        capability="translates",
+        task="new",
+        start_within="1",
+        **headers,
+    )
     if reply["error"]:
         assert reply["code"] in ("NO_AGENT", "FORBIDDEN")
         return set()
@@ -65,14 +89,20 @@ def routed(scene: Scene, **headers: str) -> set[str]:
 
 
 def accepted(scene: Scene, command: str, **body: Any) -> set[str]:
-    return {name for name in OWNERS if not scene.client().command(command, {"name": name, **body})["error"]}
+    return {
+        name
+        for name in OWNERS
+        if not scene.client().command(command, {"name": name, **body})["error"]
+    }
 
 
 WAYS: dict[str, Callable[[Scene], set[str]]] = {
     "list": discovered,
     "words": lambda scene: discovered(scene, text="translates"),
     "filter": lambda scene: discovered(scene, semantic="translates", status="any"),
-    "name": lambda scene: set().union(*(discovered(scene, name=name, version=1) for name in OWNERS)),
+    "name": lambda scene: set().union(
+        *(discovered(scene, name=name, version=1) for name in OWNERS)
+    ),
     "kept card": lambda scene: accepted(scene, "AGENT.DISCOVER", check_grant=True),
     "resolve": lambda scene: accepted(scene, "AGENT.RESOLVE"),
     "capability": routed,
@@ -85,7 +115,9 @@ FOUND = {
     ("eve may receive $agents.hr.de", "eve may receive $agents.acme"): {"hr.de"},
     ("eve may receive $agents", "anyone never receive $agents.*.de"): {"acme.fr"},
     ("eve may receive $agents.>", "eve never receive $agents"): set(),
-    ("eve may receive $agents.hr.> from=192.0.2.0/24", "eve may receive $agents from=10.0.0.0/8"): {"hr.de"},
+    ("eve may receive $agents.hr.> from=192.0.2.0/24", "eve may receive $agents from=10.0.0.0/8"): {
+        "hr.de"
+    },
     ("eve may receive $agents.hr.>", "eve may receive $agents until=2001-01-01"): {"hr.de"},
     ("eve may receive *", "eve may send $agents.>", "boss may receive $agents"): set(),
 }
@@ -99,22 +131,47 @@ def test_each_way_finds_the_agents_of_the_grants(scene: Scene) -> None:
 
 
 def test_patterns_mean_the_same_as_in_other_grants(scene: Scene) -> None:
-    names = [".".join(tokens) for size in (1, 2, 3) for tokens in product(("a", "ab", ""), repeat=size)]
+    names = [
+        ".".join(tokens) for size in (1, 2, 3) for tokens in product(("a", "ab", ""), repeat=size)
+    ]
     for pattern in ("a", "*", ">", "a.>", "a.*", "*.a", "*.>", "a.*.>", "*.a.*"):
         scene.grant(f"eve may receive $agents.{pattern}")
         access = scene.client().access
         for name in names:
-            assert may_find(access, name) == access.decide("receive", f"$agents.{name}".encode()).is_permitted, (pattern, name)
+            assert (
+                may_find(access, name)
+                == access.decide("receive", f"$agents.{name}".encode()).is_permitted
+            ), (pattern, name)
 
 
 def test_filters_apply_to_searches_and_to_routing(scene: Scene) -> None:
     scene.grant("eve may receive $agents", "eve may send box.>")
-    assert discovered(scene, owner="eve") == routed(scene, agent_filter='{"owner": "eve"}') == {"acme.fr"}
-    assert discovered(scene, prefix="hr.") == routed(scene, agent_filter='{"prefix": "hr."}') == {"hr.de"}
-    assert discovered(scene, verified=True) == routed(scene, agent_filter='{"verified": true}') == set()
-    assert {(each["verified"], each["signer"]) for each in scene.client().command("AGENT.DISCOVER")["agents"]} == {(False, "")}
+    assert (
+        discovered(scene, owner="eve")
+        == routed(scene, agent_filter='{"owner": "eve"}')
+        == {"acme.fr"}
+    )
+    assert (
+        discovered(scene, prefix="hr.")
+        == routed(scene, agent_filter='{"prefix": "hr."}')
+        == {"hr.de"}
+    )
+    assert (
+        discovered(scene, verified=True)
+        == routed(scene, agent_filter='{"verified": true}')
+        == set()
+    )
+    assert {
+        (each["verified"], each["signer"])
+        for each in scene.client().command("AGENT.DISCOVER")["agents"]
+    } == {(False, "")}
     for wrong in ("verified", '{"verifed": true}', '{"verified": "yes"}', '{"tags":' + "[" * 3000):
-        assert call(scene, scene.client(), "AGENT.SEND", b"x", capability="x", agent_filter=wrong)["code"] == "INVALID_HEADER"
+        assert (
+            call(scene, scene.client(), "AGENT.SEND", b"x", capability="x", agent_filter=wrong)[
+                "code"
+            ]
+            == "INVALID_HEADER"
+        )
 
 
 @pytest.mark.slow
@@ -132,7 +189,16 @@ def test_restricted_fields_are_only_for_their_users(scene: Scene) -> None:
     boss = scene.client("boss")
     assert not call(scene, boss, "AGENT.REGISTER", {"name": "hr.de"})["error"]
     assert "nut" not in str(item("eve", version=1))
-    for wrong in ({"restricted_fields": ["rate"]}, {"restricted_fields": {"rate": 3}}, {"card": {"restricted_fields": {}}}):
-        assert boss.command("AGENT.REGISTER", {"name": "hr.de", **wrong})["code"] == "INVALID_REQUEST"
+    for wrong in (
+        {"restricted_fields": ["rate"]},
+        {"restricted_fields": {"rate": 3}},
+        {"card": {"restricted_fields": {}}},
+    ):
+        assert (
+            boss.command("AGENT.REGISTER", {"name": "hr.de", **wrong})["code"] == "INVALID_REQUEST"
+        )
     scene.host.broker.cluster.feature_level = 5
-    assert boss.command("AGENT.REGISTER", {"name": "hr.de", "restricted_fields": RESTRICTED})["code"] == "UNAVAILABLE"
+    assert (
+        boss.command("AGENT.REGISTER", {"name": "hr.de", "restricted_fields": RESTRICTED})["code"]
+        == "UNAVAILABLE"
+    )

@@ -106,11 +106,26 @@ GRANTS: Final = {
 
 # Options of a message. Those that name other mailboxes need the grant to send there: see test_ways.py.
 OPTIONS: Final = {
-    "session": "a mailbox", "alternatives": "mailboxes", "tier": "", "key": "", "delay_ms": "", "ttl_ms": "", "tags": "",
-    "idempotency_id": "belongs to the user", "needs_cleaning": "", "task": "", "if_generation": "", "start_within_ms": "",
-    "storage": "", "context_bytes": "needs the grant to receive from the session", "session_hash": "replaces this grant",
+    "session": "a mailbox",
+    "alternatives": "mailboxes",
+    "tier": "",
+    "key": "",
+    "delay_ms": "",
+    "ttl_ms": "",
+    "tags": "",
+    "idempotency_id": "belongs to the user",
+    "needs_cleaning": "",
+    "task": "",
+    "if_generation": "",
+    "start_within_ms": "",
+    "storage": "",
+    "context_bytes": "needs the grant to receive from the session",
+    "session_hash": "replaces this grant",
     "capability": "AGENT.SEND finds the mailbox, and then sends like the client",
-    "fair_key": "", "attempts": "can only lower the limits of the mailbox", "task_group": "a secret", "task_index": "",
+    "fair_key": "",
+    "attempts": "can only lower the limits of the mailbox",
+    "task_group": "a secret",
+    "task_index": "",
     "reference": "a secret; the conditions of grants and the content policy apply to the object",
     "files": "the same for each file",
     "signal": "only a task of the same user in this mailbox gets it",
@@ -118,17 +133,32 @@ OPTIONS: Final = {
 }
 
 KAFKA: Final = {
-    0: "Produce: each record is a SEND or a publication", 22: "InitProducerId stores nothing",
-    1: "Fetch needs the grant of QUERY", 2: "ListOffsets: the same", 3: "Metadata: that of QUERY or SEND",
-    8: "OffsetCommit: a group of the user, and the grant of QUERY for each topic", 9: "OffsetFetch: the same",
-    10: "FindCoordinator", 11: "JoinGroup: a group of the user, or of those who know the same owner tokens",
-    12: "Heartbeat: the same", 13: "LeaveGroup: the same", 14: "SyncGroup: the same",
-    17: "SaslHandshake", 18: "ApiVersions", 36: "SaslAuthenticate",
+    0: "Produce: each record is a SEND or a publication",
+    22: "InitProducerId stores nothing",
+    1: "Fetch needs the grant of QUERY",
+    2: "ListOffsets: the same",
+    3: "Metadata: that of QUERY or SEND",
+    8: "OffsetCommit: a group of the user, and the grant of QUERY for each topic",
+    9: "OffsetFetch: the same",
+    10: "FindCoordinator",
+    11: "JoinGroup: a group of the user, or of those who know the same owner tokens",
+    12: "Heartbeat: the same",
+    13: "LeaveGroup: the same",
+    14: "SyncGroup: the same",
+    17: "SaslHandshake",
+    18: "ApiVersions",
+    36: "SaslAuthenticate",
 }
 
 HTTP: Final = {
-    **dict.fromkeys(("/", "/healthz", "/varz", "/connz", "/subsz", "/mailz", "/backlogz", "/metrics"), "no address, no message"),
-    **dict.fromkeys(("/agents", "/search"), "the grant of DISCOVER: an ordinary connection with the credentials of the request"),
+    **dict.fromkeys(
+        ("/", "/healthz", "/varz", "/connz", "/subsz", "/mailz", "/backlogz", "/metrics"),
+        "no address, no message",
+    ),
+    **dict.fromkeys(
+        ("/agents", "/search"),
+        "the grant of DISCOVER: an ordinary connection with the credentials of the request",
+    ),
     "/jsz": "sums; names of streams only if they are public, or if clients need no credentials",
     "/historyz": "sums of all mailboxes",
     **dict.fromkeys(("/offsetz", "/groupz"), "no private address, no message"),
@@ -214,11 +244,20 @@ def _grant(command: Command) -> str:
 
 
 def test_every_way_has_a_decision() -> None:
-    grants = {name: each for name, each in GRANTS.items() if "features.webhooks" in FOLDERS or "WEBHOOK" not in name}
+    grants = {
+        name: each
+        for name, each in GRANTS.items()
+        if "features.webhooks" in FOLDERS or "WEBHOOK" not in name
+    }
     assert {row.name: _grant(row) for row in COMMANDS.values()} == grants
     assert set(SendOptions.__struct_fields__) == OPTIONS.keys()
-    sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in (ROOT / "broker_node").rglob("*.py")}
-    routes = {path for text in sources.values() for path in re.findall(r'web\.\w+\("(/[^"]*)"', text)}
+    sources = {
+        path.relative_to(ROOT).as_posix(): path.read_text()
+        for path in (ROOT / "broker_node").rglob("*.py")
+    }
+    routes = {
+        path for text in sources.values() for path in re.findall(r'web\.\w+\("(/[^"]*)"', text)
+    }
     routes |= {path for each in EXTENSIONS for path in getattr(each, "pages", ())}
     assert routes | PAGES.keys() == HTTP.keys()
     assert {path for path, text in sources.items() if _OPENS.search(text)} == {
@@ -233,7 +272,11 @@ def test_kafka_requests_have_a_decision() -> None:
 
 def test_programs_beside_the_broker_are_its_clients() -> None:
     """The gateways for MCP and A2A have the grants of the credentials that they connect with."""
-    assert not [path for path in (ROOT / "mq9" / "integrations").rglob("*.py") if "broker_node" in path.read_text()]
+    assert not [
+        path
+        for path in (ROOT / "mq9" / "integrations").rglob("*.py")
+        if "broker_node" in path.read_text()
+    ]
 
 
 @pytest.fixture
@@ -262,7 +305,14 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
         Scope.ADDRESS_AND_ID: ".target.1",
         Scope.SLOT: ".0",
     }
-    body: dict[str, Any] = {"name": "target", "mailbox": "target", "group_name": "g", "msg_id": 1, "document": "", "previous": ""}
+    body: dict[str, Any] = {
+        "name": "target",
+        "mailbox": "target",
+        "group_name": "g",
+        "msg_id": 1,
+        "document": "",
+        "previous": "",
+    }
     everything = "eve may send, receive, manage"
     others = (
         f"{everything} other",
@@ -273,7 +323,15 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     commands = [
         command
         for command in COMMANDS.values()
-        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "AGENT.KEEPALIVE", "MAILBOX.MATCH", "ACCESS.CHECK")
+        if command.name
+        not in (
+            "OBJECT.GET",
+            "WAIT.END",
+            "AGENT.RESOLVE",
+            "AGENT.KEEPALIVE",
+            "MAILBOX.MATCH",
+            "ACCESS.CHECK",
+        )
     ]
     for grants in ((), others):
         eve = _eve(broker, *grants)
@@ -283,13 +341,23 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     eve = _eve(broker, f"{everything} >", "eve never send, receive, manage target")
     for command in commands:
         if command.scope in rest and command.scope is not Scope.SLOT:
-            assert eve.command(command.name + rest[command.scope], body)["code"] in ("FORBIDDEN", 403), command.name
+            assert eve.command(command.name + rest[command.scope], body)["code"] in (
+                "FORBIDDEN",
+                403,
+            ), command.name
 
 
 def test_no_request_avoids_the_gate(broker: InProcessBroker) -> None:
     """A new way to make requests fails, if it forgets to ask."""
     eve = _eve(broker, "eve may send, receive, manage >")
-    request = Request(broker.broker, eve, broker.broker.route(b"$mq9.AI.MSG.SEND.target"), b"_INBOX.1.x", b"", b"x")
+    request = Request(
+        broker.broker,
+        eve,
+        broker.broker.route(b"$mq9.AI.MSG.SEND.target"),
+        b"_INBOX.1.x",
+        b"",
+        b"x",
+    )
     broker.broker.process(request)
     broker.loop.run()
     assert eve.decode(b"_INBOX.1.x")["code"] == "INTERNAL"
@@ -316,7 +384,9 @@ def test_internal_subjects_are_ordinary_ones(broker: InProcessBroker) -> None:
     ],
 )
 @needs("protocols.kafka")
-def test_kafka_topic_needs_the_grant_of_a_query(broker: InProcessBroker, grants: tuple[str, ...], is_permitted: bool) -> None:
+def test_kafka_topic_needs_the_grant_of_a_query(
+    broker: InProcessBroker, grants: tuple[str, ...], is_permitted: bool
+) -> None:
     broker.broker.access.load("\n".join(grants))
     client = KafkaClient(broker.broker, 99, "192.0.2.1")
     client.begin(EVE)
@@ -334,7 +404,10 @@ def test_names_that_end_with_a_priority(broker: InProcessBroker) -> None:
     """The v1 subject names the urgent messages of `box`, or the mailbox `box.urgent` with its own grant and conditions."""
     assert broker.client().command("MAILBOX.CREATE", {"name": "box.urgent"})
     eve = _eve(
-        broker, "eve may send, receive box", "eve may send box.urgent max-bytes=1KiB priority=low", "eve may receive box.urgent"
+        broker,
+        "eve may send, receive box",
+        "eve may send box.urgent max-bytes=1KiB priority=low",
+        "eve may receive box.urgent",
     )
     low = b"NATS/1.0\r\nmq9-priority: low\r\n\r\n"
     assert eve.command("MAILBOX.MSG.box.urgent", b"x", low) == {"msg_id": 1}

@@ -20,19 +20,34 @@ from tests.support.later import Scene
 __all__ = ["start_gateway"]
 
 KEYS = {name: new_api_key(name) for name in ("acme", "beta", "partner", "reader")}
-DOCUMENT = "\n".join((
-    *(line for name in ("acme", "beta") for line in (f"tenant {name} prefix=always", *grants_of(name))),
-    *(line.replace(" key=", f" groups=tenant:{name} key=") for name, (_, line) in KEYS.items()),
-    "partner may send acme.payroll",
-    "reader may receive acme.payroll",
-))
+DOCUMENT = "\n".join(
+    (
+        *(
+            line
+            for name in ("acme", "beta")
+            for line in (f"tenant {name} prefix=always", *grants_of(name))
+        ),
+        *(line.replace(" key=", f" groups=tenant:{name} key=") for name, (_, line) in KEYS.items()),
+        "partner may send acme.payroll",
+        "reader may receive acme.payroll",
+    )
+)
 
 
 def test_full_address_is_the_same_mailbox_for_all_tenants(scene: Scene) -> None:
     acme, other = connect(scene, "acme"), connect(scene, "acme2")
-    expected = {"error": "", "user": "acme", "tenant": "acme", "full_address": "acme.payroll", "may_send": True}
+    expected = {
+        "error": "",
+        "user": "acme",
+        "tenant": "acme",
+        "full_address": "acme.payroll",
+        "may_send": True,
+    }
     assert call(acme, "ACCESS.CHECK", mail_address="payroll") == expected
-    assert [call(each, "ACCESS.CHECK", full_address="acme.payroll")["may_send"] for each in (acme, other)] == [True, False]
+    assert [
+        call(each, "ACCESS.CHECK", full_address="acme.payroll")["may_send"]
+        for each in (acme, other)
+    ] == [True, False]
     assert not call(other, "ACCESS.CHECK", full_address=f"acme.payroll~{'t' * 22}")["may_send"]
     assert call(other, "ACCESS.CHECK", full_address="acme2.>")["code"] == "INVALID_REQUEST"
 
@@ -43,8 +58,12 @@ async def test_no_gateway_leads_to_the_agent_of_another_tenant(
     start_server: MakeServer, start_gateway: StartGateway, tmp_path: Path
 ) -> None:
     (tmp_path / "access").write_text(DOCUMENT)
-    server = start_server(access_file=str(tmp_path / "access"), token="t0ken", http_port=0, monitor_port=0)
-    headers = {name: {"Authorization": f"Bearer {key}", **VERSION} for name, (key, _) in KEYS.items()}
+    server = start_server(
+        access_file=str(tmp_path / "access"), token="t0ken", http_port=0, monitor_port=0
+    )
+    headers = {
+        name: {"Authorization": f"Bearer {key}", **VERSION} for name, (key, _) in KEYS.items()
+    }
     async with (
         mq9.connect(server.url, token=KEYS["acme"][0], timeout_s=DEADLINE_S) as acme,
         mq9.connect(server.url, token=KEYS["beta"][0], timeout_s=DEADLINE_S) as beta,
@@ -55,14 +74,24 @@ async def test_no_gateway_leads_to_the_agent_of_another_tenant(
         for name, token in (("acme.payroll", "t0ken"), ("payroll", KEYS["acme"][0])):
             url = start_gateway(server.url, name, MQ9_TOKEN=token, MQ9_TIMEOUT=str(DEADLINE_S))
             for user, status in {"acme": 200, "partner": 200, "beta": 401, "reader": 401}.items():
-                message = {"messageId": str(uuid.uuid4()), "role": "ROLE_USER", "parts": [{"text": user}]}
+                message = {
+                    "messageId": str(uuid.uuid4()),
+                    "role": "ROLE_USER",
+                    "parts": [{"text": user}],
+                }
                 body = {"message": message, "configuration": {"returnImmediately": True}}
-                assert (await http.post(f"{url}/message:send", json=body, headers=headers[user])).status_code == status
+                assert (
+                    await http.post(f"{url}/message:send", json=body, headers=headers[user])
+                ).status_code == status
         mailboxes = f"http://127.0.0.1:{server.values['http_port']}/v1/mailboxes"
-        sent = await http.post(f"{mailboxes}/acme.payroll/messages", content="beta", headers=headers["beta"])
+        sent = await http.post(
+            f"{mailboxes}/acme.payroll/messages", content="beta", headers=headers["beta"]
+        )
         assert sent.json()["code"] == "MAILBOX_NOT_FOUND"
         for user, total in {"acme": 1, "beta": 0}.items():
-            assert (await http.get(f"{server.monitor_url}/agents", headers=headers[user])).json()["total"] == total
+            assert (await http.get(f"{server.monitor_url}/agents", headers=headers[user])).json()[
+                "total"
+            ] == total
         async with AgentTools(beta, "assistant") as tools:  # those of the MCP server
             with pytest.raises(ToolFailed, match="payroll"):
                 await tools.call("send_message", {"to": "acme.payroll", "text": "beta"})

@@ -15,7 +15,10 @@ from tests.support.later import Scene, open_scene
 
 GRANTS = (
     *(f"user {name} key={name[0] * 16}:{'0' * 64}" for name in ("anna", "chris")),
-    *(f"anyone may {right}" for right in ("manage $mailboxes", "manage $agents.>", "receive $agents", "send >")),
+    *(
+        f"anyone may {right}"
+        for right in ("manage $mailboxes", "manage $agents.>", "receive $agents", "send >")
+    ),
 )
 NAME = "translator"
 OWN = f"{hashed_address(NAME)}~{'t' * 22}"
@@ -56,9 +59,14 @@ def test_only_the_owner_registers_the_name_of_a_stopped_agent(scene: Scene) -> N
     scene.grant(*GRANTS)
     run_once(scene, "anna")
     # a repeated request
-    assert call(scene, "anna", "AGENT.UNREGISTER", name=NAME, mailbox=OWN)["code"] == "AGENT_NOT_FOUND"
+    assert (
+        call(scene, "anna", "AGENT.UNREGISTER", name=NAME, mailbox=OWN)["code"] == "AGENT_NOT_FOUND"
+    )
     assert call(scene, "eve", "AGENT.UNREGISTER", name=NAME)["code"] == "FORBIDDEN"
-    assert call(scene, "eve", "AGENT.REGISTER", name=NAME, mailbox=hashed_address(NAME))["code"] == "FORBIDDEN"
+    assert (
+        call(scene, "eve", "AGENT.REGISTER", name=NAME, mailbox=hashed_address(NAME))["code"]
+        == "FORBIDDEN"
+    )
     assert start(scene, "eve", inbox(scene, "eve"))["code"] == "FORBIDDEN"
     assert not is_taken_by(scene, "eve")
     run_once(scene, "chris")  # with the same agent key
@@ -104,7 +112,9 @@ def test_agent_with_grants_and_without_a_key_keeps_its_name(scene: Scene) -> Non
     ],
     ids=["user", "operator", "token", "mailbox"],
 )
-def test_owner_or_operator_releases_the_name(scene: Scene, user: str, command: str, fields: dict[str, Any]) -> None:
+def test_owner_or_operator_releases_the_name(
+    scene: Scene, user: str, command: str, fields: dict[str, Any]
+) -> None:
     scene.grant(*GRANTS)
     run_once(scene, "anna")
     assert call(scene, user, command, **fields)["error"] == ""
@@ -127,8 +137,12 @@ def test_dead_letter_creates_no_mailbox_with_the_name(scene: Scene) -> None:
     run_once(scene, "anna")
     trap = call(scene, "eve", "MAILBOX.CREATE", dead_letter=NAME)["mail_address"]
     call(scene, "eve", f"MSG.SEND.{trap}")
-    [message] = call(scene, "eve", f"MSG.FETCH.{trap}", group_name="g", deliver="earliest")["messages"]
-    scene.client().publish(f"MSG.ACK.{trap}", {"group_name": "g", "msg_id": message["msg_id"], "outcome": "dead"})
+    [message] = call(scene, "eve", f"MSG.FETCH.{trap}", group_name="g", deliver="earliest")[
+        "messages"
+    ]
+    scene.client().publish(
+        f"MSG.ACK.{trap}", {"group_name": "g", "msg_id": message["msg_id"], "outcome": "dead"}
+    )
     scene.host.advance(1)
     # so the client asks for the address
     assert call(scene, "chris", f"MSG.SEND.{NAME}")["code"] == "MAILBOX_NOT_FOUND"

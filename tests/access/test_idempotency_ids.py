@@ -20,14 +20,18 @@ def _client(broker: InProcessBroker, user: str, document: str = GRANTS) -> InPro
     """A new connection of a user."""
     broker.broker.access.load(document)
     client = broker.client()
-    client.access = broker.broker.access.access_of(Identity(Principal(user), "key", ""), "192.0.2.1")
+    client.access = broker.broker.access.access_of(
+        Identity(Principal(user), "key", ""), "192.0.2.1"
+    )
     return client
 
 
 @pytest.fixture
 def broker(tmp_path: Path) -> InProcessBroker:
     (tmp_path / "access").write_text(GRANTS)
-    return InProcessBroker(tmp_path / "data", access_file=str(tmp_path / "access"), embedding="none")
+    return InProcessBroker(
+        tmp_path / "data", access_file=str(tmp_path / "access"), embedding="none"
+    )
 
 
 def _payloads(client: InProcessClient, address: str) -> list[str]:
@@ -39,7 +43,12 @@ def test_nobody_swallows_the_message_of_another_user(broker: InProcessBroker, co
     eve, alice = (_client(broker, user) for user in ("eve", "alice"))
     alice.command("MAILBOX.CREATE", {"name": "box"})
     header = header_block(msg_id="order-1001")
-    for client, payload in ((eve, b"nothing"), (alice, b"the order"), (alice, b"the order"), (eve, b"nothing")):
+    for client, payload in (
+        (eve, b"nothing"),
+        (alice, b"the order"),
+        (alice, b"the order"),
+        (eve, b"nothing"),
+    ):
         client.command(command, payload, header)
     assert _payloads(alice, "box") == ["nothing", "the order"]
     broker.close()
@@ -52,7 +61,10 @@ def test_retry_from_another_process_and_after_a_restart(broker: InProcessBroker)
     for _ in range(2):
         retry = {"error": "", "msg_id": first, "duplicate": True}
         assert _client(broker, "alice").send("box", b"x", msg_id="order-1001") == retry
-        assert _client(broker, "alice").send("box", b"x", msg_id="order-1001", priority="urgent") == retry
+        assert (
+            _client(broker, "alice").send("box", b"x", msg_id="order-1001", priority="urgent")
+            == retry
+        )
         broker.restart()
     broker.close()
 
@@ -65,12 +77,18 @@ def test_bursts_of_messages(broker: InProcessBroker) -> None:
     run = [(header_block(msg_id=f"order-100{number}"), b"x") for number in range(4)]
     eve.send("box", b"x", msg_id="order-1002")
     assert [reply.get("duplicate", False) for reply in alice.send_run("box", run)] == [False] * 4
-    assert [reply.get("duplicate", False) for reply in _client(broker, "alice").send_run("box", run)] == [True] * 4
+    assert [
+        reply.get("duplicate", False) for reply in _client(broker, "alice").send_run("box", run)
+    ] == [True] * 4
     alice.command("MAILBOX.CREATE", {"name": "other"})
     alice.send("other", b"first")
     mixed = [(box, header_block(msg_id="order-2001"), b"x") for box in ("box", "other", "box")]
     eve.send("box", b"x", msg_id="order-2001")
-    assert [reply.get("duplicate", False) for reply in alice.send_mixed(mixed)] == [False, False, True]
+    assert [reply.get("duplicate", False) for reply in alice.send_mixed(mixed)] == [
+        False,
+        False,
+        True,
+    ]
     broker.close()
 
 
@@ -82,14 +100,19 @@ def test_id_of_an_ack_with_sends(broker: InProcessBroker) -> None:
 
     def work(client: InProcessClient, payload: str) -> dict[str, Any]:
         client.send("jobs", b"job")
-        [job] = client.command("MSG.FETCH.jobs", {"group_name": "g", "config": {"fence": True}})["messages"]
+        [job] = client.command("MSG.FETCH.jobs", {"group_name": "g", "config": {"fence": True}})[
+            "messages"
+        ]
         sends = [{"to": "results", "payload": payload, "headers": {"mq9-msg-id": "result-1"}}]
         body = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": sends}
         client.command("MSG.ACK.jobs", body, header_block(msg_id="ack-1"))
         # a retry succeeds without an effect
         return client.command("MSG.ACK.jobs", body, header_block(msg_id="ack-1"))
 
-    assert [work(client, name)["error"] for client, name in ((eve, "eve"), (worker, "worker"))] == ["", ""]
+    assert [work(client, name)["error"] for client, name in ((eve, "eve"), (worker, "worker"))] == [
+        "",
+        "",
+    ]
     assert _payloads(worker, "results") == ["eve", "worker"]
     broker.close()
 
@@ -99,11 +122,20 @@ def test_ids_that_are_already_stored_stay_valid(tmp_path: Path) -> None:
     broker = InProcessBroker(tmp_path / "data", embedding="none", dedup_window_s=120)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
-    stored = {name: client.send("box", b"x", msg_id=name)["msg_id"] for name in ("order-1", "order-2", "y" * 80)}
+    stored = {
+        name: client.send("box", b"x", msg_id=name)["msg_id"]
+        for name in ("order-1", "order-2", "y" * 80)
+    }
     for _ in range(2):
         for name, msg_id in stored.items():
-            assert _client(broker, "alice").send("box", b"x", msg_id=name) == {"error": "", "msg_id": msg_id, "duplicate": True}
-        replies = _client(broker, "alice").send_run("box", [(header_block(msg_id=f"order-{number}"), b"x") for number in (2, 3)])
+            assert _client(broker, "alice").send("box", b"x", msg_id=name) == {
+                "error": "",
+                "msg_id": msg_id,
+                "duplicate": True,
+            }
+        replies = _client(broker, "alice").send_run(
+            "box", [(header_block(msg_id=f"order-{number}"), b"x") for number in (2, 3)]
+        )
         assert [reply.get("duplicate", False) for reply in replies] == [True, _ > 0]
         broker.restart()
     broker.advance(121)
@@ -162,7 +194,9 @@ def test_run_of_messages_for_another_broker(cluster: InProcessCluster) -> None:
     run = [(header_block(msg_id=f"order-100{number}"), b"x") for number in range(4)]
     _client(cluster["a"], "eve").send_run(address, run)
     for is_duplicate in (False, True):
-        assert [reply.get("duplicate", False) for reply in alice.send_run(address, run)] == [is_duplicate] * 4
+        assert [reply.get("duplicate", False) for reply in alice.send_run(address, run)] == [
+            is_duplicate
+        ] * 4
     cluster.close()
 
 

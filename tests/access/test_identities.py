@@ -49,7 +49,15 @@ def test_wrong_api_key_is_rejected() -> None:
     other, other_line = new_api_key("planner")
     key_id, secret = key.rsplit("_", 1)
     stored_hash = line.rpartition(":")[2]
-    wrong = [other, f"{key_id}_{other.rsplit('_', 1)[1]}", key_id, f"{key_id}_", f"{key_id}_{stored_hash}", key + "0", key[:-1]]
+    wrong = [
+        other,
+        f"{key_id}_{other.rsplit('_', 1)[1]}",
+        key_id,
+        f"{key_id}_",
+        f"{key_id}_{stored_hash}",
+        key + "0",
+        key[:-1],
+    ]
     wrong += ["mq9_", "mq9__", secret, key.upper(), key + "\udc80", "mq9_" + "x" * 10_000]
     assert [token for token in wrong if _identity(line, auth_token=token)] == []
     assert _identity(other_line, auth_token=key) is None, "revoked: its line is gone"
@@ -58,7 +66,9 @@ def test_wrong_api_key_is_rejected() -> None:
 # --- nkeys --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("sig", [SIG, SIG.rstrip("=").replace("+", "-").replace("/", "_")], ids=["nats-py", "nats.go"])
+@pytest.mark.parametrize(
+    "sig", [SIG, SIG.rstrip("=").replace("+", "-").replace("/", "_")], ids=["nats-py", "nats.go"]
+)
 def test_signed_nonce_identifies_the_user_of_an_nkey(sig: str) -> None:
     identity = _identity(f"user sensor nkey={NKEY}", nkey=NKEY, sig=sig, nonce=NONCE)
     assert identity == Identity(Principal("sensor"), "nkey", NKEY)
@@ -67,7 +77,9 @@ def test_signed_nonce_identifies_the_user_of_an_nkey(sig: str) -> None:
 def _new_nkey(prefix: int = 20 << 3) -> tuple[str, Ed25519PrivateKey]:
     private = Ed25519PrivateKey.generate()
     data = bytes([prefix]) + private.public_key().public_bytes_raw()
-    return base64.b32encode(data + binascii.crc_hqx(data, 0).to_bytes(2, "little")).decode(), private
+    return base64.b32encode(
+        data + binascii.crc_hqx(data, 0).to_bytes(2, "little")
+    ).decode(), private
 
 
 def test_wrong_signature_is_rejected() -> None:
@@ -77,10 +89,14 @@ def test_wrong_signature_is_rejected() -> None:
     assert _identity(line, nkey=nkey, sig=good, nonce=NONCE)
     for sig in ("", SIG, good[:-4], good + "A", "é" * 86, "\udc80" * 86, "=" * 88):
         assert _identity(line, nkey=nkey, sig=sig, nonce=NONCE) is None
-    assert _identity(line, nkey=nkey, sig=good, nonce="another") is None, "a signature of an earlier connection"
+    assert _identity(line, nkey=nkey, sig=good, nonce="another") is None, (
+        "a signature of an earlier connection"
+    )
     of_nothing = base64.b64encode(private.sign(b"")).decode()
     assert _identity(line, nkey=nkey, sig=of_nothing, nonce="") is None, "the server sent no nonce"
-    assert _identity(f"user sensor nkey={NKEY}", nkey=nkey, sig=good, nonce=NONCE) is None, "revoked: its line is gone"
+    assert _identity(f"user sensor nkey={NKEY}", nkey=nkey, sig=good, nonce=NONCE) is None, (
+        "revoked: its line is gone"
+    )
 
 
 # --- Certificates -------------------------------------------------------------------------------------------------
@@ -146,12 +162,22 @@ def test_certificate_names_have_the_order_of_nats_server(authority: Authority) -
 
 @pytest.mark.parametrize(
     "name",
-    ["other.example.org", "GATEWAY.example.org", "*", "gateway", "CN=gateway", "CN=gateway,O=Exämple", SUBJECT + ",more"],
+    [
+        "other.example.org",
+        "GATEWAY.example.org",
+        "*",
+        "gateway",
+        "CN=gateway",
+        "CN=gateway,O=Exämple",
+        SUBJECT + ",more",
+    ],
 )
 def test_certificate_with_other_names_is_rejected(authority: Authority, name: str) -> None:
     certificate = _peer_certificate(authority, SUBJECT, NAMES)
     assert _identity(f"user gateway certificate={name}", certificate=certificate) is None
-    assert _identity(f"user gateway certificate={name}", certificate={}) is None, "the TLS layer did not verify it"
+    assert _identity(f"user gateway certificate={name}", certificate={}) is None, (
+        "the TLS layer did not verify it"
+    )
     assert _identity(f"user gateway certificate={name}") is None
 
 
@@ -172,7 +198,10 @@ def test_first_credential_decides() -> None:
 def test_groups_belong_to_the_user() -> None:
     """Otherwise, a `never` line for a group would not apply to a client that uses another credential."""
     key, line = new_api_key("planner")
-    lines = [f"user  planner  groups=workers,eu  nkey={NKEY}", "user planner groups=staff certificate=x"]
+    lines = [
+        f"user  planner  groups=workers,eu  nkey={NKEY}",
+        "user planner groups=staff certificate=x",
+    ]
     identities = Identities(["# users", line, "", *lines, "planner may send a"])
     identity = identities.verify(Credentials(auth_token=key))
     assert isinstance(identity, Identity)
@@ -185,11 +214,17 @@ def test_identity_is_current_until_its_line_changes(authority: Authority) -> Non
     certificate = _peer_certificate(authority, "gateway", ["a.example.org"])
     lines = [line, f"user gateway certificate={SUBJECT}", "user gateway certificate=a.example.org"]
     identities = Identities(lines)
-    for identity in (identities.verify(Credentials(auth_token=key)), identities.verify(Credentials(certificate=certificate))):
+    for identity in (
+        identities.verify(Credentials(auth_token=key)),
+        identities.verify(Credentials(certificate=certificate)),
+    ):
         assert isinstance(identity, Identity)
         assert Identities([password, *lines]).is_current(identity)
         assert not Identities([]).is_current(identity)
-        changed = [line.replace("user planner", "user planner groups=eu").replace("a.example", "b.example") for line in lines]
+        changed = [
+            line.replace("user planner", "user planner groups=eu").replace("a.example", "b.example")
+            for line in lines
+        ]
         assert not Identities(changed).is_current(identity)
 
 
@@ -251,7 +286,14 @@ def test_secrets_are_not_in_representations() -> None:
     key, line = new_api_key("planner")
     credentials = Credentials(user="u", password="hunter2", auth_token=key)
     identities = Identities([line, f"user u password={hash_password('hunter2')}"])
-    shown = repr((credentials, identities, identities.verify(credentials), identities.verify(Credentials(auth_token=key))))
+    shown = repr(
+        (
+            credentials,
+            identities,
+            identities.verify(credentials),
+            identities.verify(Credentials(auth_token=key)),
+        )
+    )
     assert "hunter2" not in shown
     assert key not in shown
     assert "argon2" not in shown
@@ -260,7 +302,8 @@ def test_secrets_are_not_in_representations() -> None:
 @pytest.mark.slow
 @pytest.mark.fuzz
 @given(
-    st.lists(st.text(), max_size=3), st.dictionaries(st.sampled_from(["user", "auth_token", "nkey", "sig", "nonce"]), st.text())
+    st.lists(st.text(), max_size=3),
+    st.dictionaries(st.sampled_from(["user", "auth_token", "nkey", "sig", "nonce"]), st.text()),
 )
 def test_any_text_raises_only_mq9_errors(lines: list[str], credentials: dict[str, Any]) -> None:
     """Fuzz target: any document and any credentials."""

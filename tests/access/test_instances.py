@@ -26,7 +26,15 @@ def test_card_returns_with_signature_and_restricted_fields(scene: Scene) -> None
     client, prices, sizes = scene.client(), {"boss": {"price": 3}}, []
     for each in scene.brokers:
         each.broker.registry.table.on_size = lambda _account, size_bytes: sizes.append(size_bytes)
-    send(scene, client, "REGISTER", instance="a", program="a.py", agent_card=SIGNED, restricted_fields=prices)
+    send(
+        scene,
+        client,
+        "REGISTER",
+        instance="a",
+        program="a.py",
+        agent_card=SIGNED,
+        restricted_fields=prices,
+    )
     reply = send(scene, client, "REGISTER", instance="b", program="b.py")
     assert (reply["instances"], reply["other_programs"]) == (2, ["a.py"])
     [agent] = agents_of(scene)

@@ -15,14 +15,21 @@ ROOT = Path(__file__).parents[2]
 SITUATIONS = [
     situation
     for path in sorted(ROOT.glob("tests/**/later_situations.py"))
-    for situation in import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)).SITUATIONS
+    for situation in import_module(
+        ".".join(path.relative_to(ROOT).with_suffix("").parts)
+    ).SITUATIONS
 ]
 
 
 def at_each_place(cases: list[tuple[str, tuple[object, ...]]]) -> list[object]:
     """`cases` are ids and arguments. `make test` runs each one at one place, and the places take turns."""
     return [
-        pytest.param(place, *arguments, id=f"{place}-{name}", marks=() if place == quick_place else pytest.mark.slow)
+        pytest.param(
+            place,
+            *arguments,
+            id=f"{place}-{name}",
+            marks=() if place == quick_place else pytest.mark.slow,
+        )
         for (name, arguments), quick_place in zip(cases, cycle(PLACES))
         for place in PLACES
     ]
@@ -39,12 +46,23 @@ def scene(place: str, situation: Situation) -> Iterator[Scene]:
 
 
 def lines_of(situation: Situation, without: str = "") -> list[str]:
-    return [f"eve may {grant}" for grant in (*situation.needs, *situation.other_grants) if grant != without]
+    return [
+        f"eve may {grant}"
+        for grant in (*situation.needs, *situation.other_grants)
+        if grant != without
+    ]
 
 
 def _reasons(scene: Scene, situation: Situation) -> list[str]:
-    partitions = (partition for each in scene.brokers for partition in each.broker.cluster.partitions())
-    return [stop.reason for each in partitions for stop in each.mailboxes.stops if stop.activity is situation.activity]
+    partitions = (
+        partition for each in scene.brokers for partition in each.broker.cluster.partitions()
+    )
+    return [
+        stop.reason
+        for each in partitions
+        for stop in each.mailboxes.stops
+        if stop.activity is situation.activity
+    ]
 
 
 def _check_stop(scene: Scene, situation: Situation, running: Running, reason: str) -> None:
@@ -57,7 +75,9 @@ def _check_stop(scene: Scene, situation: Situation, running: Running, reason: st
     assert reason not in str(running.shown())
 
 
-@pytest.mark.parametrize(("place", "situation"), at_each_place([(name_of(each), (each,)) for each in SITUATIONS]))
+@pytest.mark.parametrize(
+    ("place", "situation"), at_each_place([(name_of(each), (each,)) for each in SITUATIONS])
+)
 def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> None:
     scene.grant(*lines_of(situation))
     running = situation.set_up(scene)
@@ -65,13 +85,17 @@ def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> Non
     for need in situation.needs:
         scene.grant(*lines_of(situation, without=need))
         _check_stop(scene, situation, running, f"eve may not {need.split()[0]} ")
-    scene.grant(*lines_of(situation), *(f"anyone may {need}" for need in situation.needs), has_eve=False)
+    scene.grant(
+        *lines_of(situation), *(f"anyone may {need}" for need in situation.needs), has_eve=False
+    )
     _check_stop(scene, situation, running, "the user eve was removed")
 
 
 @pytest.mark.parametrize(
     ("place", "situation", "need"),
-    at_each_place([(f"{name_of(each)}-{need}", (each, need)) for each in SITUATIONS for need in each.needs]),
+    at_each_place(
+        [(f"{name_of(each)}-{need}", (each, need)) for each in SITUATIONS for need in each.needs]
+    ),
 )
 def test_cannot_be_set_up_without_a_right(scene: Scene, situation: Situation, need: str) -> None:
     scene.grant(*lines_of(situation, without=need))

@@ -41,7 +41,10 @@ LINES = {
 }
 
 
-@pytest.mark.parametrize("comment", ["", " # and never by partner (see #12)", "\t# from=bob [x] {y}", "  # 100 * 2 = 200"])
+@pytest.mark.parametrize(
+    "comment",
+    ["", " # and never by partner (see #12)", "\t# from=bob [x] {y}", "  # 100 * 2 = 200"],
+)
 def test_comment_is_no_part_of_a_line(comment: str) -> None:
     for text, kind in LINES.items():
         assert read_line(f"  {text}{comment} ")[:3] == (kind, text, comment.strip())
@@ -52,7 +55,9 @@ def test_comment_is_no_part_of_a_line(comment: str) -> None:
     assert describe_change("\n".join(LINES), policy.text) == ""
 
 
-@pytest.mark.parametrize("rest", [" // never by partner", "; partner", "# partner", " and partner", ", not partner"])
+@pytest.mark.parametrize(
+    "rest", [" // never by partner", "; partner", "# partner", " and partner", ", not partner"]
+)
 def test_words_after_the_signers_are_no_signers(rest: str) -> None:
     policy = Policy(f"\nrequire pay.> signed by bank{rest}")
     assert policy.signers.unmet(["pay.eu"], ("partner",))

@@ -31,13 +31,25 @@ def _connect(url: str, user: str) -> mq9.SyncClient:
 def _check(url: str) -> None:
     """What the original server permits, from connections to all workers."""
     for _ in range(3):
-        with _connect(url, "alice") as alice, _connect(url, "bob") as bob, _connect(url, "eve") as eve:
+        with (
+            _connect(url, "alice") as alice,
+            _connect(url, "bob") as bob,
+            _connect(url, "eve") as eve,
+        ):
             for box in BOXES:
                 assert alice.send(box, "order", msg_id="order-1001").duplicate
                 assert bob.send(box, "another order", msg_id="order-1001").duplicate
                 assert [message.text for message in bob.query(box)] == ["order", "another order"]
-            calls = [partial(call, box) for call in (eve.query, eve.mailbox_info, eve.mailbox_remove) for box in BOXES]
-            for call in (*calls, partial(eve.send, "orders.open", b"x" * 1025), partial(eve.send, "orders.x", b"x")):
+            calls = [
+                partial(call, box)
+                for call in (eve.query, eve.mailbox_info, eve.mailbox_remove)
+                for box in BOXES
+            ]
+            for call in (
+                *calls,
+                partial(eve.send, "orders.open", b"x" * 1025),
+                partial(eve.send, "orders.x", b"x"),
+            ):
                 with pytest.raises(mq9.Forbidden):
                     call()
 

@@ -55,7 +55,11 @@ def seed(tmp_path: Path) -> str:
 
 
 def begin(
-    server: ServerProcess, fields: Mapping[str, str] = MappingProxyType({}), *, nonce: str = "", private: Ed25519PrivateKey = KEY
+    server: ServerProcess,
+    fields: Mapping[str, str] = MappingProxyType({}),
+    *,
+    nonce: str = "",
+    private: Ed25519PrivateKey = KEY,
 ) -> RawClient:
     """A client that has sent CONNECT, also with other `fields`. `nonce`: of another connection."""
     client = server.raw(connect=False)
@@ -69,7 +73,10 @@ def user(client: RawClient) -> str:
     """The user that the broker has recognized; empty if it has rejected the credentials."""
     if client.frame().verb == b"-ERR":
         return ""
-    found = re.match(r"not allowed: (\w+) may not", client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "other"})["error"])
+    found = re.match(
+        r"not allowed: (\w+) may not",
+        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "other"})["error"],
+    )
     assert found is not None
     return found[1]
 
@@ -77,7 +84,11 @@ def user(client: RawClient) -> str:
 def test_only_a_signature_of_this_connection_is_valid(server: ServerProcess) -> None:
     first = begin(server)
     # The broker answers wrong credentials late, and equal ones together.
-    rejected = [begin(server, nonce=first.info["nonce"]), begin(server, {"sig": "A" * 86}), begin(server, private=OTHER)]
+    rejected = [
+        begin(server, nonce=first.info["nonce"]),
+        begin(server, {"sig": "A" * 86}),
+        begin(server, private=OTHER),
+    ]
     assert user(first) == "anna"
     assert {user(client) for client in rejected} == {""}
 
@@ -93,8 +104,14 @@ def test_a_key_of_another_type_is_no_user(kind: int) -> None:
 
 def test_nkey_with_other_credentials(server: ServerProcess) -> None:
     """An unknown key does not count: many people have one for other servers in the environment of their programs."""
-    key, password, unknown = {"auth_token": API_KEY}, {"user": "chef", "pass": "a secret"}, {"nkey": key_of(20)}
-    assert [user(begin(server, fields)) for fields in (key, password, {"auth_token": "wrong"})] == ["anna"] * 3
+    key, password, unknown = (
+        {"auth_token": API_KEY},
+        {"user": "chef", "pass": "a secret"},
+        {"nkey": key_of(20)},
+    )
+    assert [user(begin(server, fields)) for fields in (key, password, {"auth_token": "wrong"})] == [
+        "anna"
+    ] * 3
     assert user(begin(server, unknown | key)) == "planner"
     assert user(begin(server, unknown | password)) == "chef"
 
@@ -107,7 +124,11 @@ def test_nkey_with_other_credentials(server: ServerProcess) -> None:
 def test_nothing_repairs_a_wrong_signature(fields: dict[str, str], document: Path) -> None:
     """With the test clock, because a network gets only one such error in a second."""
     rig = Rig(access_file=str(document), token=TOKEN, embedding="none")
-    nonce = json.loads(rig.wire.flushed.removeprefix(b"INFO "))["nonce"] if "nkey" in fields else "another"
+    nonce = (
+        json.loads(rig.wire.flushed.removeprefix(b"INFO "))["nonce"]
+        if "nkey" in fields
+        else "another"
+    )
     sig = base64.b64encode(KEY.sign(nonce.encode())).decode()
     rig.feed(b"CONNECT %b\r\nPING\r\n" % json.dumps({"nkey": NKEY, "sig": sig, **fields}).encode())
     rig.clock.advance(1.5)
@@ -119,7 +140,10 @@ def test_connection_ends_with_its_key(server: ServerProcess) -> None:
     operator, anna = server.raw(auth_token=TOKEN), begin(server)
     assert user(anna) == "anna"
     after = DOCUMENT.replace(f"user anna nkey={NKEY}", f"user anna nkey={key_of(20)}")
-    assert operator.call(b"$mq9.AI.ACCESS.SET", {"document": after, "previous": DOCUMENT})["error"] == ""
+    assert (
+        operator.call(b"$mq9.AI.ACCESS.SET", {"document": after, "previous": DOCUMENT})["error"]
+        == ""
+    )
     assert b"Revoked" in anna.expect_closed()[-1].payload
     assert user(begin(server)) == ""
 
@@ -144,7 +168,9 @@ def test_errors_say_what_is_wrong_with_a_key(value: str, reason: str) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("indent", ["", "    "])
-async def test_files_as_people_have_them(server: ServerProcess, tmp_path: Path, indent: str) -> None:
+async def test_files_as_people_have_them(
+    server: ServerProcess, tmp_path: Path, indent: str
+) -> None:
     """Copied from a mail or a YAML file, and saved with an editor on Windows."""
     path = tmp_path / "anna.creds"
     text = "".join(f"{indent}{line}  \r\n" for line in CREDS.splitlines())
@@ -189,7 +215,18 @@ async def test_every_broker_knows_the_key(tmp_path: Path, seed: str) -> None:
 @pytest.mark.slow
 def test_every_worker_knows_the_key(tmp_path: Path, seed: str) -> None:
     (tmp_path / "access").write_text(DOCUMENT)
-    flags = ["--workers", "2", "--port", "0", "--monitor-port", "-1", "--embedding", "none", "--data-dir", str(tmp_path / "data")]
+    flags = [
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--monitor-port",
+        "-1",
+        "--embedding",
+        "none",
+        "--data-dir",
+        str(tmp_path / "data"),
+    ]
     prepare_cluster(tmp_path / "data", brokers=2, metas=1, is_shared=True)
     command = [*COMMAND, "server", *flags, "--access-file", str(tmp_path / "access")]
     server = Process(command, tmp_path / "server.log", environment(MQ9_TOKEN=TOKEN))

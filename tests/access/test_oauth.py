@@ -49,26 +49,45 @@ KEYS: dict[str, Any] = {
     "ES256": ec.generate_private_key(ec.SECP256R1()),
     "EdDSA": ed25519.Ed25519PrivateKey.generate(),
 }
-CLAIMS = {"iss": ISSUER, "aud": ["mq9", "other"], "sub": "planner", "exp": NOW_S + 600, "groups": ["eu"]}
+CLAIMS = {
+    "iss": ISSUER,
+    "aud": ["mq9", "other"],
+    "sub": "planner",
+    "exp": NOW_S + 600,
+    "groups": ["eu"],
+}
 
 
 def _jwk(algorithm: str, key: Any, **fields: str) -> dict[str, Any]:
-    public: dict[str, Any] = jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True)
+    public: dict[str, Any] = jwt.get_algorithm_by_name(algorithm).to_jwk(
+        key.public_key(), as_dict=True
+    )
     return {**public, "kid": algorithm, **fields}
 
 
 def _key_set(*keys: dict[str, Any]) -> bytes:
-    return json.dumps({"keys": keys or [_jwk(algorithm, key) for algorithm, key in KEYS.items()]}).encode()
+    return json.dumps(
+        {"keys": keys or [_jwk(algorithm, key) for algorithm, key in KEYS.items()]}
+    ).encode()
 
 
-def _token(algorithm: str = "ES256", key: Any = None, header: dict[str, Any] | None = None, **claims: Any) -> str:
+def _token(
+    algorithm: str = "ES256", key: Any = None, header: dict[str, Any] | None = None, **claims: Any
+) -> str:
     """A signed token. A claim of None is left out."""
     merged = {name: value for name, value in {**CLAIMS, **claims}.items() if value is not None}
-    return jwt.encode(merged, key or KEYS[algorithm], algorithm, headers={"kid": algorithm, **(header or {})})
+    return jwt.encode(
+        merged, key or KEYS[algorithm], algorithm, headers={"kid": algorithm, **(header or {})}
+    )
 
 
 def _verifier(key_set: Path | str, clock: ManualClock = CLOCK, **options: str) -> TokenVerifier:
-    fields: dict[str, Any] = {"oauth_issuer": ISSUER, "oauth_audience": "mq9", "oauth_groups_claim": "groups", **options}
+    fields: dict[str, Any] = {
+        "oauth_issuer": ISSUER,
+        "oauth_audience": "mq9",
+        "oauth_groups_claim": "groups",
+        **options,
+    }
     return TokenVerifier(Settings(oauth_keys=str(key_set), **fields), clock, lambda: None)
 
 
@@ -86,11 +105,17 @@ async def verifier(tmp_path: Path) -> TokenVerifier:
 
 @pytest.mark.parametrize("algorithm", KEYS)
 @pytest.mark.parametrize("typ", ["at+jwt", "application/at+jwt", "JWT", None])
-async def test_valid_token_identifies_its_subject(verifier: TokenVerifier, algorithm: str, typ: str | None) -> None:
-    identity = Identities([], verifier).verify(Credentials(auth_token=_token(algorithm, header={"typ": typ})))
+async def test_valid_token_identifies_its_subject(
+    verifier: TokenVerifier, algorithm: str, typ: str | None
+) -> None:
+    identity = Identities([], verifier).verify(
+        Credentials(auth_token=_token(algorithm, header={"typ": typ}))
+    )
     expires_ms = int((NOW_S + 600 + ACCESS_TOKEN_SKEW_S) * 1000)
     assert isinstance(identity, Identity)
-    assert identity == Identity(Principal("planner", frozenset({"eu"})), "token", identity.credential, expires_ms)
+    assert identity == Identity(
+        Principal("planner", frozenset({"eu"})), "token", identity.credential, expires_ms
+    )
     assert verifier.has_key(identity.credential)
 
 
@@ -115,11 +140,15 @@ WRONG_CLAIMS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("claims", WRONG_CLAIMS.values(), ids=WRONG_CLAIMS)
-async def test_token_with_wrong_claims_is_rejected(verifier: TokenVerifier, claims: dict[str, Any]) -> None:
+async def test_token_with_wrong_claims_is_rejected(
+    verifier: TokenVerifier, claims: dict[str, Any]
+) -> None:
     assert verifier.verify(_token(**claims)) is None
 
 
-async def test_log_contains_the_reason_but_not_the_token(verifier: TokenVerifier, caplog: pytest.LogCaptureFixture) -> None:
+async def test_log_contains_the_reason_but_not_the_token(
+    verifier: TokenVerifier, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("DEBUG")
     token = _token(exp=NOW_S - 3600)
     assert verifier.verify(token) is None
@@ -142,12 +171,18 @@ async def test_public_key_is_not_a_shared_secret(verifier: TokenVerifier) -> Non
     pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     for secret in (pem, json.dumps(_jwk("RS256", KEYS["RS256"])).encode()):
         signed = f"{_segment({'alg': 'HS256', 'typ': 'JWT', 'kid': 'RS256'})}.{_segment(CLAIMS)}"
-        signature = base64.urlsafe_b64encode(hmac.digest(secret, signed.encode(), hashlib.sha256)).decode().rstrip("=")
+        signature = (
+            base64.urlsafe_b64encode(hmac.digest(secret, signed.encode(), hashlib.sha256))
+            .decode()
+            .rstrip("=")
+        )
         assert verifier.verify(f"{signed}.{signature}") is None
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", None, "HS256", "ES256", ["RS256"]])
-async def test_header_does_not_choose_the_algorithm(verifier: TokenVerifier, algorithm: Any) -> None:
+async def test_header_does_not_choose_the_algorithm(
+    verifier: TokenVerifier, algorithm: Any
+) -> None:
     _, claims, signature = _token("RS256").split(".")
     header = _segment({"alg": algorithm, "kid": "RS256"})
     assert verifier.verify(f"{header}.{claims}.{signature}") is None
@@ -167,22 +202,36 @@ async def test_forged_token_is_rejected(verifier: TokenVerifier) -> None:
         "without a signature": f"{header}.{claims}.",
         "with more": f"{header}.{claims}.{signature}.{signature}",
         "nested": f"{base64.urlsafe_b64encode(b'[' * 3000).decode()}.{claims}.{signature}",
-        "nested with a key": base64.urlsafe_b64encode(b'{"kid":"ES256","a":' + b"[" * 3000).decode() + f".{claims}.{signature}",
+        "nested with a key": base64.urlsafe_b64encode(b'{"kid":"ES256","a":' + b"[" * 3000).decode()
+        + f".{claims}.{signature}",
     }
     assert [name for name, token in forged.items() if verifier.verify(token)] == []
 
 
 async def test_longest_token_fits_into_connect(verifier: TokenVerifier) -> None:
     groups = [f"group-{number:04}" for number in range(ACCESS_TOKEN_CHARS_MAX)]
-    count = next(count for count in range(1000) if len(_token(groups=groups[: count + 1])) > ACCESS_TOKEN_CHARS_MAX)
+    count = next(
+        count
+        for count in range(1000)
+        if len(_token(groups=groups[: count + 1])) > ACCESS_TOKEN_CHARS_MAX
+    )
     token = _token(groups=groups[:count])
-    options = {"auth_token": token, "name": "n" * 1000, "lang": "python", "version": "2", "verbose": False, "protocol": 1}
+    options = {
+        "auth_token": token,
+        "name": "n" * 1000,
+        "lang": "python",
+        "version": "2",
+        "verbose": False,
+        "protocol": 1,
+    }
     line = b"CONNECT " + json.dumps(options).encode() + b"\r\n"
     assert len(line) < CONNECT_BYTES_MAX
     (frame,) = Parser(1024).feed(line)
     assert isinstance(frame, Connect)
     identities = Identities([], verifier)
-    identity = identities.verify(Credentials(auth_token=connect.decode(frame.body).auth_token or ""))
+    identity = identities.verify(
+        Credentials(auth_token=connect.decode(frame.body).auth_token or "")
+    )
     assert isinstance(identity, Identity)
     assert len(identity.principal.groups) == count
     assert identities.verify(Credentials(auth_token=_token(groups=groups[: count + 1]))) is None
@@ -208,13 +257,21 @@ async def test_groups_may_be_words_of_a_text(verifier: TokenVerifier) -> None:
 @pytest.mark.slow
 @pytest.mark.fuzz
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(data=st.binary() | st.from_type(dict[str, int | str | list[str]]).map(lambda value: json.dumps(value).encode()))
-async def test_any_header_is_rejected_without_an_exception(verifier: TokenVerifier, data: bytes) -> None:
+@given(
+    data=st.binary()
+    | st.from_type(dict[str, int | str | list[str]]).map(lambda value: json.dumps(value).encode())
+)
+async def test_any_header_is_rejected_without_an_exception(
+    verifier: TokenVerifier, data: bytes
+) -> None:
     """Fuzz target: any header, with and without a known key."""
     _, claims, signature = _token().split(".")
     known = b'{"kid":"ES256",' + data.lstrip(b"{")
     for header in (data, known):
-        assert verifier.verify(f"{base64.urlsafe_b64encode(header).decode()}.{claims}.{signature}") is None
+        assert (
+            verifier.verify(f"{base64.urlsafe_b64encode(header).decode()}.{claims}.{signature}")
+            is None
+        )
 
 
 # --- Keys of the issuer -------------------------------------------------------------------------------------------
@@ -249,10 +306,14 @@ KEY_SETS: dict[str, tuple[list[dict[str, Any]], list[str]]] = {
 
 
 @pytest.mark.parametrize(("keys", "kid"), KEY_SETS.values(), ids=KEY_SETS)
-async def test_id_of_a_key_is_a_hint(tmp_path: Path, keys: list[dict[str, Any]], kid: list[str]) -> None:
+async def test_id_of_a_key_is_a_hint(
+    tmp_path: Path, keys: list[dict[str, Any]], kid: list[str]
+) -> None:
     """Many issuers have several keys, and some do not name them (RFC 7517, 4.5)."""
     second = ec.generate_private_key(ec.SECP256R1())
-    (tmp_path / "keys").write_bytes(_key_set(*keys, {**_jwk("ES256", second), "kid": kid[0]} if kid else _jwk("ES256", second)))
+    (tmp_path / "keys").write_bytes(
+        _key_set(*keys, {**_jwk("ES256", second), "kid": kid[0]} if kid else _jwk("ES256", second))
+    )
     verifier = _verifier(tmp_path / "keys")
     await verifier.refresh()
     header = {"kid": kid[0]} if kid else {}
@@ -270,7 +331,11 @@ async def test_key_decides_about_the_algorithm(tmp_path: Path) -> None:
         verifier = _verifier(tmp_path / "keys")
         await verifier.refresh()
         algorithms = ("EdDSA", "Ed25519") if key == "EdDSA" else ("RS256", "PS256", "RS512")
-        return [each for each in algorithms if verifier.verify(jwt.encode(CLAIMS, KEYS[key], each, headers={"kid": key}))]
+        return [
+            each
+            for each in algorithms
+            if verifier.verify(jwt.encode(CLAIMS, KEYS[key], each, headers={"kid": key}))
+        ]
 
     assert await accepted("RS256") == ["RS256", "PS256"]
     assert await accepted("RS256", alg="PS256", use="sig", key_ops=["verify"]) == ["PS256"]
@@ -284,7 +349,11 @@ async def test_another_key_with_the_same_id_ends_the_tokens(tmp_path: Path) -> N
     path = tmp_path / "keys"
     path.write_bytes(_key_set(_jwk("ES256", KEYS["ES256"])))
     withdrawn: list[bool] = []
-    fields: dict[str, Any] = {"oauth_issuer": ISSUER, "oauth_audience": "mq9", "oauth_keys": str(path)}
+    fields: dict[str, Any] = {
+        "oauth_issuer": ISSUER,
+        "oauth_audience": "mq9",
+        "oauth_keys": str(path),
+    }
     verifier = TokenVerifier(Settings(**fields), CLOCK, lambda: withdrawn.append(True))
     await verifier.refresh()
     identity = verifier.verify(_token())
@@ -298,11 +367,18 @@ async def test_another_key_with_the_same_id_ends_the_tokens(tmp_path: Path) -> N
 async def test_unsuitable_keys_are_ignored(tmp_path: Path) -> None:
     small = rsa.generate_private_key(65537, 1024)  # noqa: S505  # the verifier must reject it
     curve = ec.generate_private_key(ec.SECP384R1())
-    shared = {"kty": "oct", "k": base64.urlsafe_b64encode(b"s" * 32).decode(), "kid": "HS256", "alg": "HS256"}
+    shared = {
+        "kty": "oct",
+        "k": base64.urlsafe_b64encode(b"s" * 32).decode(),
+        "kid": "HS256",
+        "alg": "HS256",
+    }
     encryption = _jwk("EdDSA", KEYS["EdDSA"], use="enc")
     usable = _jwk("ES256", KEYS["ES256"])
     (tmp_path / "keys").write_bytes(
-        _key_set(shared, {"kty": "new"}, _jwk("RS256", small), _jwk("ES384", curve), encryption, usable)
+        _key_set(
+            shared, {"kty": "new"}, _jwk("RS256", small), _jwk("ES384", curve), encryption, usable
+        )
     )
     verifier = _verifier(tmp_path / "keys")
     await verifier.refresh()
@@ -343,7 +419,9 @@ BAD_REPLIES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("reply", BAD_REPLIES.values(), ids=BAD_REPLIES)
-async def test_previous_keys_stay_after_a_failed_download(reply: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_previous_keys_stay_after_a_failed_download(
+    reply: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     issuer = Issuer()
     with serving(issuer.handle) as port:
         verifier = _verifier(f"http://127.0.0.1:{port}/keys")
@@ -416,7 +494,9 @@ async def test_unknown_key_loads_the_keys_once() -> None:
             assert issuer.requests == 2
 
 
-@pytest.mark.parametrize("url", ["http://id.example.org/keys", "https://user:hunter2@id.example.org/keys"])
+@pytest.mark.parametrize(
+    "url", ["http://id.example.org/keys", "https://user:hunter2@id.example.org/keys"]
+)
 async def test_unsafe_url_of_the_keys_is_rejected(url: str) -> None:
     with pytest.raises(Mq9Error) as caught:
         _verifier(url)

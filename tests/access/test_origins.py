@@ -18,15 +18,26 @@ from tests.support.later import open_scene
 
 # Which way of test_ways.py, or which activity of test_later.py, shows that the origin needs its grants.
 BY_WAY = {
-    "admission.CLIENT": "SEND", "admission.TO_AGENT": "AGENT.SEND", "admission.V1": "v1", "admission.SENDS": "sends of ACK",
-    "admission.DEAD_LETTER": "dead letter", "admission.NEXT_AGENT": "alternative", "admission.SESSION_COPY": "session",
-    "admission.RELAYED": "task of a peer", "schedule_set.SCHEDULE": "schedule", "schedules.RUN": "schedule",
-    "origins.BATCH": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
+    "admission.CLIENT": "SEND",
+    "admission.TO_AGENT": "AGENT.SEND",
+    "admission.V1": "v1",
+    "admission.SENDS": "sends of ACK",
+    "admission.DEAD_LETTER": "dead letter",
+    "admission.NEXT_AGENT": "alternative",
+    "admission.SESSION_COPY": "session",
+    "admission.RELAYED": "task of a peer",
+    "schedule_set.SCHEDULE": "schedule",
+    "schedules.RUN": "schedule",
+    "origins.BATCH": "peer",
+    "publish.PUBLICATION": "JetStream",
+    "scheduler.RUN": "schedule of a stream",
     "exchanges.COPY": "AMQP exchange",
 }
 BY_ACTIVITY = {
-    "admission.TASK_SESSION": "session of a task", "origins.TO_PEER": "messages for a peer",
-    "session_queue.QUEUE": "MQTT session", "copy_writer.COPY": "source",
+    "admission.TASK_SESSION": "session of a task",
+    "origins.TO_PEER": "messages for a peer",
+    "session_queue.QUEUE": "MQTT session",
+    "copy_writer.COPY": "source",
 }
 WITHOUT_OWN_GRANT = {
     "admission.BROKER": "has no content of a client, or the input of a task for its own mailbox: see test_step_rights.py",
@@ -49,9 +60,17 @@ WITHOUT_OWN_GRANT = {
 
 def _constants(kind: type) -> list[tuple[str, object]]:
     """Under each name, also in the modules that import them."""
-    modules = [module for name, module in list(sys.modules.items()) if name.startswith("broker_node.")]
-    found = ((module.__name__, name, value) for module in modules for name, value in vars(module).items())
-    return [(f"{module.rpartition('.')[2]}.{name}", value) for module, name, value in found if type(value) is kind]
+    modules = [
+        module for name, module in list(sys.modules.items()) if name.startswith("broker_node.")
+    ]
+    found = (
+        (module.__name__, name, value) for module in modules for name, value in vars(module).items()
+    )
+    return [
+        (f"{module.rpartition('.')[2]}.{name}", value)
+        for module, name, value in found
+        if type(value) is kind
+    ]
 
 
 ORIGINS = dict(_constants(Origin))
@@ -60,7 +79,9 @@ ORIGINS = dict(_constants(Origin))
 def test_each_origin_and_activity_has_a_decision() -> None:
     decided = {id(ORIGINS.get(name)) for name in (*BY_WAY, *BY_ACTIVITY, *WITHOUT_OWN_GRANT)}
     assert [name for name, origin in ORIGINS.items() if id(origin) not in decided] == []
-    assert {activity for _, activity in _constants(Activity)} == {each.activity for each in SITUATIONS}
+    assert {activity for _, activity in _constants(Activity)} == {
+        each.activity for each in SITUATIONS
+    }
 
 
 @contextmanager
@@ -70,7 +91,12 @@ def _expect(origin: object) -> Iterator[None]:
 
     def on_call(frame: FrameType, *_: object) -> None:
         if frame.f_globals is vars(admission):
-            seen.update((id(getattr(frame.f_locals.get("offer"), "origin", None)), id(frame.f_locals.get("self"))))
+            seen.update(
+                (
+                    id(getattr(frame.f_locals.get("offer"), "origin", None)),
+                    id(frame.f_locals.get("self")),
+                )
+            )
 
     sys.setprofile(on_call)
     try:

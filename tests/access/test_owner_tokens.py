@@ -44,7 +44,12 @@ def _use(owner: RawClient) -> list[str]:
         assert not reply["error"]
         return str(reply["mail_address"])
 
-    session, other, dead, agent = create(), create(), create(), create(name="translator", private=True)
+    session, other, dead, agent = (
+        create(),
+        create(),
+        create(),
+        create(name="translator", private=True),
+    )
     box = create(dead_letter=dead, desc="a box")
     address = box.encode()
 
@@ -63,25 +68,38 @@ def _use(owner: RawClient) -> list[str]:
     send(b"bad", alternatives=other)
     bad = fetch()
     owner.call(
-        b"$mq9.AI.MSG.ACK." + address, {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead", "fence": bad["fence"]}
+        b"$mq9.AI.MSG.ACK." + address,
+        {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead", "fence": bad["fence"]},
     )
     send(b"talk", session=session)
     talk = fetch()
     items = [
         {"to": other, "payload": "a", "headers": {"mq9-session": session}},
         {"to": other, "payload": "b", "headers": {"mq9-alternatives": other}},
-        {"to": other, "payload": "c", "headers": {"mq9-task": "new", "mq9-alternatives": f"{session}, {dead}"}},
+        {
+            "to": other,
+            "payload": "c",
+            "headers": {"mq9-task": "new", "mq9-alternatives": f"{session}, {dead}"},
+        },
     ]
     sent = owner.call(
-        b"$mq9.AI.MSG.ACK." + address, {"group_name": "g", "msg_id": talk["msg_id"], "fence": talk["fence"], "sends": items}
+        b"$mq9.AI.MSG.ACK." + address,
+        {"group_name": "g", "msg_id": talk["msg_id"], "fence": talk["fence"], "sends": items},
     )
     assert not sent["error"]
     task = send(b"work", task="new", session=session, alternatives=other)["task"]
     job = fetch()
     update = {"state": "rejected", "reason": "no time", "fence": job["fence"], "group_name": "g"}
     assert not owner.call(b"$mq9.AI.TASK.UPDATE." + address + b"." + task.encode(), update)["error"]
-    owner.call(b"$mq9.AI.MAILBOX.MSG." + address + b".urgent", b"v1", headers={"mq9-alternatives": other})
-    card = {"name": "translator", "description": "translates", "mailbox": agent, "url": f"mq9://broker/{agent}"}
+    owner.call(
+        b"$mq9.AI.MAILBOX.MSG." + address + b".urgent", b"v1", headers={"mq9-alternatives": other}
+    )
+    card = {
+        "name": "translator",
+        "description": "translates",
+        "mailbox": agent,
+        "url": f"mq9://broker/{agent}",
+    }
     assert not owner.call(b"$mq9.AI.AGENT.REGISTER", card)["error"]
     for subject in (
         b"$mq9.AI.MSG.NONE." + address,
@@ -97,7 +115,12 @@ def _use(owner: RawClient) -> list[str]:
 
 def test_owner_tokens_are_shown_to_nobody(start_server: MakeServer, tmp_path: Path) -> None:
     (tmp_path / "access").write_text(DOCUMENT)
-    server = start_server(access_file=str(tmp_path / "access"), audit_retention_s=3600, monitor_port=0, log_level="debug")
+    server = start_server(
+        access_file=str(tmp_path / "access"),
+        audit_retention_s=3600,
+        monitor_port=0,
+        log_level="debug",
+    )
     owner, boss = server.raw(auth_token=OWNER_KEY), server.raw(auth_token=KEY)
     addresses = _use(owner)
     shown = {"log": server.log}
@@ -111,15 +134,21 @@ def test_owner_tokens_are_shown_to_nobody(start_server: MakeServer, tmp_path: Pa
         "metrics",
         "agents",
     ):
-        request = urllib.request.Request(f"{server.monitor_url}/{path}", headers={"Authorization": f"Bearer {KEY}"})  # noqa: S310
+        request = urllib.request.Request(  # noqa: S310
+            f"{server.monitor_url}/{path}", headers={"Authorization": f"Bearer {KEY}"}
+        )
         with urllib.request.urlopen(request) as page:  # noqa: S310  # the server of the test
             shown[path] = page.read().decode()
     for address in addresses:
         public = address.partition("~")[0].encode()
         for command in (b"MAILBOX.INFO", b"MSG.QUERY", b"TASK.LIST", b"MAILBOX.LIST"):
-            shown[f"{command.decode()} {address}"] = str(boss.call(b"$mq9.AI.%b.%b" % (command, public), {}))
+            shown[f"{command.decode()} {address}"] = str(
+                boss.call(b"$mq9.AI.%b.%b" % (command, public), {})
+            )
         for task in boss.call(b"$mq9.AI.TASK.LIST." + public, {}).get("tasks", ()):
-            shown[f"task {task}"] = str(boss.call(b"$mq9.AI.TASK.GET.%b.%b" % (public, task["task"].encode()), {}))
+            shown[f"task {task}"] = str(
+                boss.call(b"$mq9.AI.TASK.GET.%b.%b" % (public, task["task"].encode()), {})
+            )
     for command in (b"MAILBOX.LS", b"AGENT.DISCOVER", b"AUDIT.READ.0", b"ACCESS.GET"):
         reply = boss.call(b"$mq9.AI." + command, {})
         assert not reply["error"]
@@ -142,7 +171,11 @@ def _write_as_earlier_releases(directory: Path) -> None:
     """Mailboxes whose messages have the owner tokens of others in their headers, as the senders wrote them."""
     broker = ArchivingBroker(directory, clock=ManualClock(1_700_000_000_000))
     client = broker.client()
-    for name, fields in {"box": {"dead_letter": "dead"}, "old": {"storage": "archive"}, "later": {}}.items():
+    for name, fields in {
+        "box": {"dead_letter": "dead"},
+        "old": {"storage": "archive"},
+        "later": {},
+    }.items():
         assert not client.command("MAILBOX.CREATE", {"name": name, **fields})["error"]
         line = b"mq9-delay: 1" if name == "later" else b"x-note: x"
         header = b"NATS/1.0\r\n%b\r\n\r\n" % line.ljust(len(OLD_HEADERS[0]) - 14)
@@ -152,7 +185,9 @@ def _write_as_earlier_releases(directory: Path) -> None:
     for table in (Table.MESSAGE, Table.DELAYED):
         for number, (key, row) in enumerate(store.scan(table, b"", b"\xff" * 64, 100)):
             header = OLD_HEADERS[number % 2 if table == Table.MESSAGE else 0]
-            batch.put(table, key, pack_message(key, unpack_message(key, row)._replace(header=header)))
+            batch.put(
+                table, key, pack_message(key, unpack_message(key, row)._replace(header=header))
+            )
     store.commit(batch)
     broker.archive()
     assert not store.keys(Table.MESSAGE, pack_u64(2), pack_u64(3), 1), "archived"
@@ -160,7 +195,9 @@ def _write_as_earlier_releases(directory: Path) -> None:
 
 
 @needs("protocols.kafka")
-def test_owner_tokens_in_stored_messages_are_hidden(start_server: MakeServer, tmp_path: Path) -> None:
+def test_owner_tokens_in_stored_messages_are_hidden(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     _write_as_earlier_releases(tmp_path / "data")
     server = start_server(data_dir=str(tmp_path / "data"), kafka_port=0)
     client = server.raw()
@@ -172,12 +209,25 @@ def test_owner_tokens_in_stored_messages_are_hidden(start_server: MakeServer, tm
             shown[f"{command} {name}"] = str(client.call(f"$mq9.AI.{command}.{name}".encode(), {}))
         for group in ("", "g"):
             fetch = {"group_name": group, "deliver": "earliest"}
-            shown[f"FETCH {name} {group}"] = str(client.call(b"$mq9.AI.MSG.FETCH." + name.encode(), fetch))
+            shown[f"FETCH {name} {group}"] = str(
+                client.call(b"$mq9.AI.MSG.FETCH." + name.encode(), fetch)
+            )
         with RawKafka(server.kafka_address) as kafka:
-            kafka.send(FetchRequest(-1, 0, 0, 1 << 20, 0, [FetchTopic(name, [FetchPartition(0, 0, 1 << 20)])]), 4)
+            kafka.send(
+                FetchRequest(
+                    -1, 0, 0, 1 << 20, 0, [FetchTopic(name, [FetchPartition(0, 0, 1 << 20)])]
+                ),
+                4,
+            )
             shown[f"Kafka {name}"] = kafka.receive().decode("latin-1")
-    assert not client.call(b"$mq9.AI.MSG.ACK.box", {"group_name": "g", "msg_id": 1, "outcome": "dead"})["error"]
-    shown["dead letter"] = str(client.call(b"$mq9.AI.MSG.FETCH.dead", {"deliver": "earliest", "config": {"max_wait_ms": 9000}}))
+    assert not client.call(
+        b"$mq9.AI.MSG.ACK.box", {"group_name": "g", "msg_id": 1, "outcome": "dead"}
+    )["error"]
+    shown["dead letter"] = str(
+        client.call(
+            b"$mq9.AI.MSG.FETCH.dead", {"deliver": "earliest", "config": {"max_wait_ms": 9000}}
+        )
+    )
     assert {where for where, text in shown.items() if "t0ken" in text} == set()
     assert {where for where, text in shown.items() if "kept~x" not in text} == {
         f"MAILBOX.LIST {name}" for name in ("box", "old", "later")

@@ -18,7 +18,9 @@ Received = Callable[[], list[bytes]]
 def _device(scene: Scene, name: str, *, is_far: bool = False, is_persistent: bool = False):
     from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # a broker can be without MQTT
 
-    device = SimulatedDevice(scene.brokers[-is_far], name, is_clean=True, session_expiry_s=60 * is_persistent)
+    device = SimulatedDevice(
+        scene.brokers[-is_far], name, is_clean=True, session_expiry_s=60 * is_persistent
+    )
     scene.exits.callback(device.close)
     return device
 
@@ -31,9 +33,17 @@ def _subscribers(scene: Scene, subject: str) -> dict[str, Received]:
         for queue in ("", f"group{is_far}"):
             client = scene.connect(is_far=is_far)
             client.subscribe(subject, queue)
-            found[f"NATS {queue} {is_far}"] = lambda client=client: [each.payload for each in client.take()]
-        for name, pattern, qos in (("live", topic, 0), ("shared", f"$share/g{is_far}/{topic}", 1), ("session", topic, 1)):
-            device = _device(scene, f"{name}{is_far}", is_far=is_far, is_persistent=name == "session")
+            found[f"NATS {queue} {is_far}"] = lambda client=client: [
+                each.payload for each in client.take()
+            ]
+        for name, pattern, qos in (
+            ("live", topic, 0),
+            ("shared", f"$share/g{is_far}/{topic}", 1),
+            ("session", topic, 1),
+        ):
+            device = _device(
+                scene, f"{name}{is_far}", is_far=is_far, is_persistent=name == "session"
+            )
             assert device.subscribe(pattern, qos=qos) == [qos]
             found[f"MQTT {name} {is_far}"] = device.drain
     return found
@@ -60,7 +70,9 @@ def _nats_run(scene: Scene) -> None:
 def _mqtt(scene: Scene) -> None:
     from broker_node.protocols.mqtt.wire.packets import Publish  # noqa: PLC0415  # as above
 
-    _device(scene, "sender").conversation.on_publications([Publish("news/x", b"hello", qos, packet_id=qos) for qos in (0, 1)])
+    _device(scene, "sender").conversation.on_publications(
+        [Publish("news/x", b"hello", qos, packet_id=qos) for qos in (0, 1)]
+    )
 
 
 def _republishing(scene: Scene) -> None:
@@ -69,25 +81,39 @@ def _republishing(scene: Scene) -> None:
 
 def _push_consumer(scene: Scene) -> None:
     _stream(scene)
-    _api(scene, "CONSUMER.CREATE.S.c", {"stream_name": "S", "config": {"durable_name": "c", "deliver_subject": SUBJECT}})
+    _api(
+        scene,
+        "CONSUMER.CREATE.S.c",
+        {"stream_name": "S", "config": {"durable_name": "c", "deliver_subject": SUBJECT}},
+    )
 
 
 def _pull_consumer(scene: Scene) -> None:
     _stream(scene)
-    _api(scene, "CONSUMER.CREATE.S.c", {"stream_name": "S", "config": {"durable_name": "c", "ack_policy": "explicit"}})
+    _api(
+        scene,
+        "CONSUMER.CREATE.S.c",
+        {"stream_name": "S", "config": {"durable_name": "c", "ack_policy": "explicit"}},
+    )
     scene.connect().publish("$JS.API.CONSUMER.MSG.NEXT.S.c", {"batch": 2}, SUBJECT)
 
 
-@pytest.mark.parametrize("publish", [_nats, _nats_run, _mqtt, _republishing, _push_consumer, _pull_consumer])
+@pytest.mark.parametrize(
+    "publish", [_nats, _nats_run, _mqtt, _republishing, _push_consumer, _pull_consumer]
+)
 def test_all_subscribers_get_the_messages(scene: Scene, publish: Callable[[Scene], None]) -> None:
     subscribers = _subscribers(scene, SUBJECT)
     publish(scene)
     scene.host.advance(1)
-    assert {name: received() for name, received in subscribers.items()} == {name: [b"hello"] * 2 for name in subscribers}
+    assert {name: received() for name, received in subscribers.items()} == {
+        name: [b"hello"] * 2 for name in subscribers
+    }
 
 
 def test_all_subscribers_get_an_advisory(scene: Scene) -> None:
     subscribers = _subscribers(scene, "$JS.EVENT.ADVISORY.STREAM.CREATED.>")
     _stream(scene)
     scene.host.advance(1)
-    assert {name: len(received()) for name, received in subscribers.items()} == dict.fromkeys(subscribers, 1)
+    assert {name: len(received()) for name, received in subscribers.items()} == dict.fromkeys(
+        subscribers, 1
+    )

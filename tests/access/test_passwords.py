@@ -45,7 +45,9 @@ class Verifier:
                 self.calls.get(timeout=30)()
         assert {identity.principal.name for identity in self.results if identity} == {user}
 
-    def result(self, identities: Identities, password: str, user: str = "planner") -> Identity | None:
+    def result(
+        self, identities: Identities, password: str, user: str = "planner"
+    ) -> Identity | None:
         self.submit(identities, password, user)
         self.calls.get(timeout=30)()
         return self.results.pop()
@@ -63,7 +65,9 @@ def test_correct_password_identifies_its_user(verifier: Verifier) -> None:
     assert identity is not None
     assert identity.principal == PLANNER
     assert Identities([LINE]).is_current(identity)
-    assert not Identities([f"user planner groups=eu password={hash_password('päss wörd')}"]).is_current(identity)
+    assert not Identities(
+        [f"user planner groups=eu password={hash_password('päss wörd')}"]
+    ).is_current(identity)
 
 
 def test_wrong_password_is_rejected(verifier: Verifier) -> None:
@@ -71,14 +75,24 @@ def test_wrong_password_is_rejected(verifier: Verifier) -> None:
     assert verifier.result(identities, "päss") is None
     assert verifier.result(identities, "\udc80") is None
     assert verifier.result(identities, "päss wörd", "PLANNER") is None
-    assert identities.verify(Credentials(user="planner", password="x" * (PASSWORD_CHARS_MAX + 1))) is None
-    assert Identities(["user gateway certificate=x"]).verify(Credentials(user="planner", password="päss wörd")) is None
+    assert (
+        identities.verify(Credentials(user="planner", password="x" * (PASSWORD_CHARS_MAX + 1)))
+        is None
+    )
+    assert (
+        Identities(["user gateway certificate=x"]).verify(
+            Credentials(user="planner", password="päss wörd")
+        )
+        is None
+    )
 
 
 def test_unknown_user_takes_a_real_verification() -> None:
     """The check has the same parameters, so its time does not reveal whether the user exists."""
     identities = Identities([LINE])
-    known, unknown = (identities.verify(Credentials(user=user, password="x")) for user in ("planner", "nobody"))
+    known, unknown = (
+        identities.verify(Credentials(user=user, password="x")) for user in ("planner", "nobody")
+    )
     assert isinstance(known, PasswordCheck)
     assert isinstance(unknown, PasswordCheck)
     assert unknown.identity is None
@@ -108,7 +122,9 @@ def test_equal_checks_share_one_verification(verifier: Verifier) -> None:
 @pytest.mark.parametrize("user", ["planner", "worker"])
 @pytest.mark.parametrize("network", ["192.0.2.1", "192.0.2.2"])
 @pytest.mark.slow
-def test_correct_password_does_not_wait_for_guesses(verifier: Verifier, user: str, network: str) -> None:
+def test_correct_password_does_not_wait_for_guesses(
+    verifier: Verifier, user: str, network: str
+) -> None:
     identities = Identities([LINE, f"user worker password={hash_password('päss wörd')}"])
     for number in range(100):
         verifier.submit(identities, f"guess {number}")

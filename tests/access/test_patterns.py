@@ -12,8 +12,15 @@ from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.later import Scene
 
 MAILBOXES: dict[str, dict[str, Any]] = {
-    "jobs": {}, "jobs2.a": {}, "jobs.a": {}, "jobs.a.in": {"storage": "memory"}, "jobs.hr": {}, "jobs.open": {"public": True},
-    "jobs.private": {"private": True}, "jobs.agent": {"private": True, "agent": "jobs.agent"}, "jobs.old": {"ttl": 1},
+    "jobs": {},
+    "jobs2.a": {},
+    "jobs.a": {},
+    "jobs.a.in": {"storage": "memory"},
+    "jobs.hr": {},
+    "jobs.open": {"public": True},
+    "jobs.private": {"private": True},
+    "jobs.agent": {"private": True, "agent": "jobs.agent"},
+    "jobs.old": {"ttl": 1},
 }
 
 
@@ -43,7 +50,10 @@ def test_a_wildcard_at_the_end_omits_dead_letters(scene: Scene) -> None:
     eve.command("MAILBOX.CREATE", {"name": "jobs.a", "dead_letter": "jobs.a.dead"})
     eve.send("jobs.a", b"x")
     eve.command("MSG.FETCH.jobs.a", {"group_name": "g"})
-    assert eve.command("MSG.ACK.jobs.a", {"group_name": "g", "msg_id": 1, "outcome": "dead"})["error"] == ""
+    assert (
+        eve.command("MSG.ACK.jobs.a", {"group_name": "g", "msg_id": 1, "outcome": "dead"})["error"]
+        == ""
+    )
     assert (match(eve, "jobs.>"), match(eve, "jobs.*.dead")) == (["jobs.a"], ["jobs.a.dead"])
 
 

@@ -33,12 +33,14 @@ KIB = b"x" * 1024
 
 
 def test_own_line_precedes_groups_and_anyone() -> None:
-    quotas = Quotas([
-        "limit anyone connections=1 mailboxes=1 bytes=1KiB",
-        "limit group:a connections=2 mailboxes=2",
-        "limit group:b connections=3",
-        "limit planner connections=0",
-    ])
+    quotas = Quotas(
+        [
+            "limit anyone connections=1 mailboxes=1 bytes=1KiB",
+            "limit group:a connections=2 mailboxes=2",
+            "limit group:b connections=3",
+            "limit planner connections=0",
+        ]
+    )
     groups = frozenset("ab")
     assert quotas.of(Principal("planner", groups)) == Quota(0, 2, 1024)
     assert quotas.of(Principal("worker", groups)) == Quota(3, 2, 1024)
@@ -49,8 +51,15 @@ def test_own_line_precedes_groups_and_anyone() -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "limit", "limit planner", "limit planner mailboxes", "limit planner mailboxes=-1", "limit planner mailboxes=1KiB",
-        "limit planner bytes=1GB", "limit planner cats=1", "limit planner mailboxes=1 mailboxes=2", "limit user mailboxes=1",
+        "limit",
+        "limit planner",
+        "limit planner mailboxes",
+        "limit planner mailboxes=-1",
+        "limit planner mailboxes=1KiB",
+        "limit planner bytes=1GB",
+        "limit planner cats=1",
+        "limit planner mailboxes=1 mailboxes=2",
+        "limit user mailboxes=1",
     ],
 )
 def test_wrong_line_is_rejected(line: str) -> None:
@@ -78,7 +87,10 @@ def test_mailboxes_of_a_user_are_limited(server: ServerProcess) -> None:
     assert call(planner, "MAILBOX.CREATE", {"name": "d", "storage": "memory"}) == ""
     server.restart()  # the mailbox in memory is gone
     planner = server.raw(auth_token=PLANNER_KEY)
-    assert [call(planner, "MAILBOX.CREATE", {"name": name}) for name in "fg"] == ["", "LIMIT_EXCEEDED"]
+    assert [call(planner, "MAILBOX.CREATE", {"name": name}) for name in "fg"] == [
+        "",
+        "LIMIT_EXCEEDED",
+    ]
 
 
 def test_bytes_of_a_user_are_limited(server: ServerProcess) -> None:
@@ -132,7 +144,9 @@ def test_agents_of_one_user_cannot_fill_the_disk() -> None:
     numbers = count()
 
     def call(client: InProcessClient, verb: str, name: str, size: int) -> str:
-        reply = client.publish(f"AGENT.{verb}", {"name": name, "text": f"{next(numbers)}".ljust(size)})
+        reply = client.publish(
+            f"AGENT.{verb}", {"name": name, "text": f"{next(numbers)}".ljust(size)}
+        )
         broker.loop.run_until(lambda: any(subject == reply for subject, _, _ in client.received))
         broker.advance(1)
         return str(client.decode(reply).get("code", ""))

@@ -5,17 +5,43 @@ from __future__ import annotations
 from tests.support.later import BOSS_KEY, EVE_KEY, Scene
 
 GRANTS = (
-    "publish svc", "send own", "send small max-bytes=1KiB", "manage own", "subscribe answers.>", "publish news",
-    "receive $js.OWN", "receive read", "subscribe $KV.>", "publish $KV.own.>", "publish $JS.>", "publish $mq9.>",
+    "publish svc",
+    "send own",
+    "send small max-bytes=1KiB",
+    "manage own",
+    "subscribe answers.>",
+    "publish news",
+    "receive $js.OWN",
+    "receive read",
+    "subscribe $KV.>",
+    "publish $KV.own.>",
+    "publish $JS.>",
+    "publish $mq9.>",
 )
 PERMITTED = (
-    "_INBOX.x", "answers.1", "news", "$KV.own.key", "$mq9.AI.MSG.SEND.own", "$mq9.AI.MAILBOX.MSG.own.urgent",
-    "$JS.ACK.OWN.c.1.1.1.1.0", "$mq9.AI.MSG.SEND.read",
+    "_INBOX.x",
+    "answers.1",
+    "news",
+    "$KV.own.key",
+    "$mq9.AI.MSG.SEND.own",
+    "$mq9.AI.MAILBOX.MSG.own.urgent",
+    "$JS.ACK.OWN.c.1.1.1.1.0",
+    "$mq9.AI.MSG.SEND.read",
 )
 REFUSED = (
-    "doors.open", "$KV.other.key", "$mq9.AI.MSG.SEND.hr", "$mq9.AI.MSG.SEND.small", "$mq9.AI.MAILBOX.MSG.hr.urgent",
-    "$mq9.AI.MAILBOX.REMOVE.hr", "$mq9.AI.MAILBOX.UPDATE.own", "$mq9.AI.MSG.DONE.hr.1", "$mq9.AI.ACCESS.SET",
-    "$JS.API.STREAM.DELETE.S", "$JS.ACK.S.c.1.1.1.1.0", "$JS.FC.S.c.1", "$JS.ACK.",
+    "doors.open",
+    "$KV.other.key",
+    "$mq9.AI.MSG.SEND.hr",
+    "$mq9.AI.MSG.SEND.small",
+    "$mq9.AI.MAILBOX.MSG.hr.urgent",
+    "$mq9.AI.MAILBOX.REMOVE.hr",
+    "$mq9.AI.MAILBOX.UPDATE.own",
+    "$mq9.AI.MSG.DONE.hr.1",
+    "$mq9.AI.ACCESS.SET",
+    "$JS.API.STREAM.DELETE.S",
+    "$JS.ACK.S.c.1.1.1.1.0",
+    "$JS.FC.S.c.1",
+    "$JS.ACK.",
 )
 
 
@@ -33,7 +59,11 @@ def test_reply_subject_needs_the_right_of_the_client(scene: Scene) -> None:
     stored = service.request("$mq9.AI.MSG.QUERY.own", {})["messages"]
     assert sorted(each["reply"] for each in stored) == sorted(PERMITTED * 3)
     eve.take()
-    assert eve.errors == [f'Permissions Violation for Publish with Reply of "{each}"' for each in REFUSED for _ in range(4)]
+    assert eve.errors == [
+        f'Permissions Violation for Publish with Reply of "{each}"'
+        for each in REFUSED
+        for _ in range(4)
+    ]
 
 
 def test_answer_needs_the_right_owner_token(scene: Scene) -> None:
@@ -47,4 +77,6 @@ def test_answer_needs_the_right_owner_token(scene: Scene) -> None:
             eve.publish("svc", b"?", f"$mq9.AI.{command}.{address}")
     for each in service.take():
         service.publish(each.reply.decode(), b"answer")
-    assert [service.request(f"$mq9.AI.MAILBOX.INFO.{address}")["messages"] for address in (own, "hr")] == [2, 0]
+    assert [
+        service.request(f"$mq9.AI.MAILBOX.INFO.{address}")["messages"] for address in (own, "hr")
+    ] == [2, 0]

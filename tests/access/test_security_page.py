@@ -10,7 +10,9 @@ from typing import Final
 from tests.support.extensions import needs
 
 ROOT: Final = Path(__file__).parents[2]
-_COMMAND: Final = re.compile(r'`(make (?:test|slow) ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`')
+_COMMAND: Final = re.compile(
+    r'`(make (?:test|slow) ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`'
+)
 _TEST: Final = re.compile(r"^((?:@.*\n)*)(?:async )?def (test_\w+)", re.MULTILINE)
 
 

@@ -70,11 +70,17 @@ def test_places_without_a_counter_have_the_same_shares() -> None:
 def test_one_user_cannot_create_all_groups_of_a_mailbox(broker: InProcessBroker) -> None:
     eve, bob = connect(broker, "eve"), connect(broker, "bob")
     eve.command("MAILBOX.CREATE", {"name": "box"})
-    replies = [eve.command("MSG.FETCH.box", {"group_name": f"g{n}", "config": {"max_wait_ms": 0}}) for n in range(1000)]
+    replies = [
+        eve.command("MSG.FETCH.box", {"group_name": f"g{n}", "config": {"max_wait_ms": 0}})
+        for n in range(1000)
+    ]
     assert [reply["error"] for reply in replies].count("") == 900
     assert replies[-1]["code"] == "LIMIT_EXCEEDED"
     assert "eve has its share" in replies[-1]["error"]
-    assert bob.command("MSG.FETCH.box", {"group_name": "bob", "config": {"max_wait_ms": 0}})["error"] == ""
+    assert (
+        bob.command("MSG.FETCH.box", {"group_name": "bob", "config": {"max_wait_ms": 0}})["error"]
+        == ""
+    )
 
 
 def test_groups_keep_their_user_after_a_restart() -> None:
@@ -124,7 +130,9 @@ def test_one_user_cannot_fill_the_memory(broker: InProcessBroker) -> None:
     eve.command("MAILBOX.CREATE", {"name": "box", "storage": "memory"})
 
     def create(number: int) -> dict[str, Any]:
-        return eve.command("MAILBOX.CREATE", {"name": f"m{number}", "storage": "memory", "desc": "x" * 4000})
+        return eve.command(
+            "MAILBOX.CREATE", {"name": f"m{number}", "storage": "memory", "desc": "x" * 4000}
+        )
 
     requests: tuple[Callable[[int], dict[str, Any]], ...] = (
         lambda _: eve.send("box", b"x" * 100_000),
@@ -152,14 +160,22 @@ def test_share_follows_the_client_to_another_broker() -> None:
     eve.account, bob.account = Principal("eve"), Principal("bob")
     eve.command("MAILBOX.CREATE", {"name": box})
     for number in range(950):
-        eve.publish(f"MSG.FETCH.{box}", {"group_name": f"g{number}", "config": {"max_wait_ms": 60_000, "hold": True}})
-    reply = bob.publish(f"MSG.FETCH.{box}", {"group_name": "bob", "config": {"max_wait_ms": 60_000}})
+        eve.publish(
+            f"MSG.FETCH.{box}",
+            {"group_name": f"g{number}", "config": {"max_wait_ms": 60_000, "hold": True}},
+        )
+    reply = bob.publish(
+        f"MSG.FETCH.{box}", {"group_name": "bob", "config": {"max_wait_ms": 60_000}}
+    )
     cluster.run()
     partition = cluster["b"].partition(cluster.slot(box))
     assert partition is not None
     mailbox = partition.mailboxes.find(box.encode(), b"")
     assert Counter(group.account for group in mailbox.groups.values()) == {"eve": 900, "bob": 1}
-    assert Counter(poll.params.account for poll in mailbox.waiters.long_polls) == {"eve": 900, "bob": 1}
+    assert Counter(poll.params.account for poll in mailbox.waiters.long_polls) == {
+        "eve": 900,
+        "bob": 1,
+    }
     forwarder = cluster["a"].router.forwarder
     assert (forwarder.long_polls.of("eve"), forwarder.long_polls.of("bob")) == (900, 1)
     eve.close()
@@ -178,7 +194,9 @@ def test_one_user_cannot_register_all_agents() -> None:
         broker.loop.run_until(lambda: any(subject == reply for subject, _, _ in client.received))
         return str(client.decode(reply).get("code", ""))
 
-    assert [register(eve, f"agent{number}") for number in range(19)] == [""] * 18 + ["LIMIT_EXCEEDED"]
+    assert [register(eve, f"agent{number}") for number in range(19)] == [""] * 18 + [
+        "LIMIT_EXCEEDED"
+    ]
     assert register(eve, "agent0") == register(bob, "bob") == ""
     broker.close()
 
@@ -186,7 +204,9 @@ def test_one_user_cannot_register_all_agents() -> None:
 class Busy:
     """A connection that always has input for a turn of 5 ms."""
 
-    def __init__(self, turns: InputScheduler, user: str, clock: ManualClock, order: list[str]) -> None:
+    def __init__(
+        self, turns: InputScheduler, user: str, clock: ManualClock, order: list[str]
+    ) -> None:
         self.turns, self.user, self.clock, self.order = turns, user, clock, order
 
     def on_next_turn(self) -> None:
@@ -206,7 +226,11 @@ def test_users_share_the_time_and_not_their_connections() -> None:
     assert turns.may_begin("eve"), "nobody else is connected"
     accounts.add("bob")
     turns.on_used("eve", 1)
-    assert (turns.may_begin("eve"), turns.may_begin("bob"), turns.may_begin("")) == (False, True, True)
+    assert (turns.may_begin("eve"), turns.may_begin("bob"), turns.may_begin("")) == (
+        False,
+        True,
+        True,
+    )
     order: list[str] = []
     for user in ["eve"] * 50 + ["bob"]:
         turns.wait(user, Busy(turns, user, clock, order))
@@ -266,7 +290,9 @@ def test_one_user_cannot_use_the_memory_for_subscriptions() -> None:
     bob = rig.open("192.0.2.2")
     for wire in (*eve, bob):
         wire.protocol.data_received(b'CONNECT {"verbose":false}\r\n')
-        wire.protocol.data_received(b"".join(b"SUB s.%d %d\r\n" % (number, number) for number in range(600)))
+        wire.protocol.data_received(
+            b"".join(b"SUB s.%d %d\r\n" % (number, number) for number in range(600))
+        )
         rig.loop.run()
     errors = [wire.flushed.count(b"maximum subscriptions exceeded") for wire in (*eve, bob)]
     assert errors == [0, 1200 - 922, 600 - 92], "there is room for 1024"
@@ -289,7 +315,9 @@ def test_one_user_cannot_use_all_scans() -> None:
         codes[name, ""] += 1
 
     def start(connection: int, user: str) -> None:
-        queue.run(connection, scan(user), lambda failure: codes.update([(user, failure.code)]), user)
+        queue.run(
+            connection, scan(user), lambda failure: codes.update([(user, failure.code)]), user
+        )
 
     for number in range(1000):
         start(number % 20, "eve")
@@ -327,7 +355,9 @@ def test_one_user_cannot_use_all_downloads_of_archived_messages() -> None:
 
     def load(user: str, number: int) -> None:
         block = Block(digest=b"%d" % number, object=str(number))
-        downloads.load(block, lambda failure: results.update([(user, failure.code if failure else "")]), user)
+        downloads.load(
+            block, lambda failure: results.update([(user, failure.code if failure else "")]), user
+        )
 
     for number in range(1000):
         load("eve", number)
@@ -352,7 +382,9 @@ def test_one_user_cannot_use_all_transfers_to_a_slot() -> None:
     clients = {}
     for user in ("alice", "eve", "bob"):
         clients[user] = cluster["a"].client()
-        clients[user].access = cluster["a"].broker.access.access_of(Identity(Principal(user), "key", ""), "192.0.2.1")
+        clients[user].access = cluster["a"].broker.access.access_of(
+            Identity(Principal(user), "key", ""), "192.0.2.1"
+        )
     for box in (source, target):
         clients["alice"].command("MAILBOX.CREATE", {"name": box})
     partition = cluster["a"].partition(cluster.slot(source))
@@ -368,7 +400,10 @@ def test_one_user_cannot_use_all_transfers_to_a_slot() -> None:
     cluster.run()
     assert clients["eve"].decode(replies["eve"])["code"] == "UNAVAILABLE"
     assert clients["bob"].decode(replies["bob"])["error"] == ""
-    assert clients["eve"].command(f"MSG.SEND.{source}", b"x", header_block(session=target))["error"] == ""
+    assert (
+        clients["eve"].command(f"MSG.SEND.{source}", b"x", header_block(session=target))["error"]
+        == ""
+    )
     cluster.close()
 
 
@@ -387,7 +422,9 @@ def test_empty_websocket_frames_take_turns() -> None:
     wire = Wire(connection)  # type: ignore[arg-type]  # it has the same methods
     connection.connection_made(wire)
     key = b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
-    connection.data_received(b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n" + key)
+    connection.data_received(
+        b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n" + key
+    )
     connection.data_received(b"\x89\x80\0\0\0\0" * 40_000)
     assert 0 < wire.flushed.count(b"\x8a\0") < 2000
     rig.loop.run()

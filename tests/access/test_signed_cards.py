@@ -31,7 +31,9 @@ def jwk(key: Any) -> dict[str, Any]:
     return ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
 
 
-def reply_of(scene: Scene, client: InProcessClient, command: str, body: Any = b"") -> dict[str, Any]:
+def reply_of(
+    scene: Scene, client: InProcessClient, command: str, body: Any = b""
+) -> dict[str, Any]:
     """The reply, for which the registry needs its threads."""
     subject = client.publish(command, body)
     scene.host.loop.run_until(lambda: client.received)
@@ -39,13 +41,22 @@ def reply_of(scene: Scene, client: InProcessClient, command: str, body: Any = b"
 
 
 def _register(scene: Scene, card: Any = SIGNED, user: str = "eve", **fields: Any) -> dict[str, Any]:
-    return reply_of(scene, scene.client(user), "AGENT.REGISTER", {"name": "pay.eu", "agent_card": card, **fields})
+    return reply_of(
+        scene,
+        scene.client(user),
+        "AGENT.REGISTER",
+        {"name": "pay.eu", "agent_card": card, **fields},
+    )
 
 
 def agents_of(scene: Scene, **query: Any) -> list[dict[str, Any]]:
     """In this cluster, each broker finds only the agents that it leads."""
     clients = [scene.log_in(each.client(), "boss") for each in scene.brokers]
-    return [agent for client in clients for agent in reply_of(scene, client, "AGENT.DISCOVER", query)["agents"]]
+    return [
+        agent
+        for client in clients
+        for agent in reply_of(scene, client, "AGENT.DISCOVER", query)["agents"]
+    ]
 
 
 def _verified(scene: Scene) -> dict[str, str]:
@@ -73,11 +84,24 @@ def test_signer_follows_the_present_lines(scene: Scene) -> None:
     text = json.dumps(sign(SIGNED, OTHER_KEY, Binding()), indent=3)
     assert _register(scene, text)["signer"] == "acme"
     [agent] = agents_of(scene)
-    assert (agent["agent_card"], json.loads(agent["agent_info"])["agent_card"]) == (json.loads(text), text)
-    for line, signer in ((new, "next"), ("", ""), (f"{TRUST} from=boss", ""), (f"{TRUST} from=boss, eve", "acme")):
+    assert (agent["agent_card"], json.loads(agent["agent_info"])["agent_card"]) == (
+        json.loads(text),
+        text,
+    )
+    for line, signer in (
+        (new, "next"),
+        ("", ""),
+        (f"{TRUST} from=boss", ""),
+        (f"{TRUST} from=boss, eve", "acme"),
+    ):
         scene.grant(*GRANTS, line)
         assert _verified(scene).get("pay.eu", "") == signer
-    assert "changed" in _register(scene, {**SIGNED, "description": "x"}, verified=True, signer="acme")["not_verified"]
+    assert (
+        "changed"
+        in _register(scene, {**SIGNED, "description": "x"}, verified=True, signer="acme")[
+            "not_verified"
+        ]
+    )
     assert not _verified(scene)
 
 
@@ -86,17 +110,36 @@ def test_copy_of_a_card_verifies_no_other_name_or_mailbox(scene: Scene) -> None:
     assert "for the name" in _register(scene, name="mine", mailbox="pay.eu")["not_verified"]
     assert "mailbox mine" in _register(scene, mailbox="mine")["not_verified"]
     assert "mailbox mine" in _register(scene)["not_verified"]  # the agent keeps its mailbox
-    assert "mailbox pay.eu" in _register(scene, sign(CARD, KEY, Binding(mailbox="box")), mailbox="pay.eu")["not_verified"]
+    assert (
+        "mailbox pay.eu"
+        in _register(scene, sign(CARD, KEY, Binding(mailbox="box")), mailbox="pay.eu")[
+            "not_verified"
+        ]
+    )
     assert not _verified(scene)
     _register(scene, sign(CARD, KEY, Binding("second", "box")), name="second", mailbox="box")
     _register(scene, sign({**CARD, "url": "mq9://broker/inbox"}, KEY, Binding()), mailbox="inbox")
-    _register(scene, sign({**CARD, "url": "mqtt://broker/$a2a/v1/request/a/b/c"}, KEY, Binding()), name="a.b.c")
+    _register(
+        scene,
+        sign({**CARD, "url": "mqtt://broker/$a2a/v1/request/a/b/c"}, KEY, Binding()),
+        name="a.b.c",
+    )
     assert _verified(scene) == {"a.b.c": "acme", "second": "acme", "pay.eu": "acme"}
 
 
 def test_required_signature_protects_names_and_mailboxes(scene: Scene) -> None:
-    scene.grant(*GRANTS, TRUST, f"trust other {source_of(OTHER_KEY.public_key())}", "require pay.> signed by acme")
-    assert reply_of(scene, scene.client(), "AGENT.REGISTER", {**SIGNED, "mailbox": "pay.eu", "ttl": 60})["signer"] == "acme"
+    scene.grant(
+        *GRANTS,
+        TRUST,
+        f"trust other {source_of(OTHER_KEY.public_key())}",
+        "require pay.> signed by acme",
+    )
+    assert (
+        reply_of(
+            scene, scene.client(), "AGENT.REGISTER", {**SIGNED, "mailbox": "pay.eu", "ttl": 60}
+        )["signer"]
+        == "acme"
+    )
     assert "no signature" in _register(scene, CARD)["error"]
     assert "the signer is other" in _register(scene, sign(CARD, OTHER_KEY, Binding()))["error"]
     assert _register(scene, CARD, name="free", mailbox="pay.eu")["code"] == "FORBIDDEN"
@@ -109,7 +152,9 @@ def test_published_keys_rotate_and_outlast_a_failed_download(scene: Scene) -> No
     client = scene.client()
 
     def register(key: Any, *published: Any) -> dict[str, Any]:
-        subject = client.publish("AGENT.REGISTER", signed_with(key, "ES256", jku="https://127.0.0.1/own"))
+        subject = client.publish(
+            "AGENT.REGISTER", signed_with(key, "ES256", jku="https://127.0.0.1/own")
+        )
         _publish(scene, *published, is_down=not published)
         scene.host.loop.run_until(lambda: client.received)
         return client.decode(subject)
@@ -131,13 +176,17 @@ def _advance(scene: Scene, seconds: float) -> None:
 
 
 def test_slow_key_server_delays_no_other_signer(scene: Scene) -> None:
-    scene.grant(*GRANTS, "trust slow https://127.0.0.1/never", f"trust acme {URL}", "require pay.> signed")
+    scene.grant(
+        *GRANTS, "trust slow https://127.0.0.1/never", f"trust acme {URL}", "require pay.> signed"
+    )
     client, with_retired_key = scene.client(), sign(SIGNED, OTHER_KEY, Binding())
     subject = client.publish("AGENT.REGISTER", with_retired_key)
     _publish(scene, KEY)
     before_s = scene.host.broker.clock.monotonic_s()
     scene.host.loop.run_until(lambda: client.received)
-    assert client.decode(subject)["signer"] == _register(scene, with_retired_key)["signer"] == "acme"
+    assert (
+        client.decode(subject)["signer"] == _register(scene, with_retired_key)["signer"] == "acme"
+    )
     assert scene.host.broker.clock.monotonic_s() == before_s
 
 
@@ -183,7 +232,10 @@ def test_changed_security_requirement_is_not_verified(scene: Scene) -> None:
     scene.grant(*GRANTS, TRUST)
     card = sign({**CARD, "securityRequirements": [{"schemes": {"bearer": {}}}]}, KEY, Binding())
     assert _register(scene, card)["signer"] == "acme"
-    assert "security requirements" in _register(scene, {**card, "securityRequirements": [{}]})["not_verified"]
+    assert (
+        "security requirements"
+        in _register(scene, {**card, "securityRequirements": [{}]})["not_verified"]
+    )
     assert not _verified(scene)
 
 
@@ -192,7 +244,12 @@ def test_first_card_decides_what_an_sdk_has_not_signed(scene: Scene) -> None:
     signed = {"name": "pay.eu", "securitySchemes": {"bearer": BEARER}}
     changed = {**signed, "signatures": signature_of(signed)}
     card = {**changed, "securityRequirements": [{"schemes": {"bearer": {}}}]}
-    assert [_register(scene, each).get("signer") for each in (card, changed, changed, card)] == ["acme", None, None, "acme"]
+    assert [_register(scene, each).get("signer") for each in (card, changed, changed, card)] == [
+        "acme",
+        None,
+        None,
+        "acme",
+    ]
 
 
 @pytest.mark.slow
@@ -228,15 +285,25 @@ def test_signer_stays_after_a_restart_and_a_move(tmp_path: Path) -> None:
 
 
 def test_peers_and_tenants_need_their_name_in_the_line() -> None:
-    item = {"name": "pay.eu", "mailbox": "pay.eu", "agent_card": SIGNED, "agent_info": json.dumps({"agent_card": SIGNED})}
+    item = {
+        "name": "pay.eu",
+        "mailbox": "pay.eu",
+        "agent_card": SIGNED,
+        "agent_info": json.dumps({"agent_card": SIGNED}),
+    }
     with open_scene("server") as scene:
         trust = scene.host.broker.access.trust
         for ending, signer in (("", ""), (" from=peer:east,group:tenant:shop", "acme")):
             scene.grant(f"user ann groups=tenant:shop key={'a' * 16}:{'a' * 64}", TRUST + ending)
             assert trust.signer_of_item(item, "east") == signer
             for body in ({"agent_card": SIGNED}, {**SIGNED, "name": "shop.pay.eu"}):
-                assert trust.signer_of(trust.verify(body, "shop.pay.eu", "shop.pay.eu", "ann").proofs) == signer
-                assert not trust.signer_of(trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs)
+                assert (
+                    trust.signer_of(trust.verify(body, "shop.pay.eu", "shop.pay.eu", "ann").proofs)
+                    == signer
+                )
+                assert not trust.signer_of(
+                    trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs
+                )
         assert trust.signer_of_item(item, "west") == ""
         for changed in ({"mailbox": "mine"}, {"agent_card": CARD}, {"url": "https://b.example"}):
             assert trust.signer_of_item({**item, **changed}, "east") == ""
@@ -246,8 +313,13 @@ def test_did_document_gives_only_its_keys_for_statements() -> None:
     did = "did:web:localhost%3A8443:team"
     assert Policy(f"trust a {did}").signers.trusted[0].url == "https://localhost:8443/team/did.json"
     methods = [{"id": f"{did}#{name}", "publicKeyJwk": jwk(KEY)} for name in ("sign", "login")]
-    inline = {"id": "#inline", "publicKeyMultibase": source_of(OTHER_KEY.public_key()).removeprefix("did:key:")}
-    document = json.dumps({"id": did, "verificationMethod": methods, "assertionMethod": ["#sign", "#lost", inline]}).encode()
+    inline = {
+        "id": "#inline",
+        "publicKeyMultibase": source_of(OTHER_KEY.public_key()).removeprefix("did:key:"),
+    }
+    document = json.dumps(
+        {"id": did, "verificationMethod": methods, "assertionMethod": ["#sign", "#lost", inline]}
+    ).encode()
     assert [key.kid for key in keys_of_did(did, document)] == [f"{did}#sign", "#inline"]
     with pytest.raises(ValueError, match="another DID"):
         keys_of_did("did:web:localhost", document)

@@ -45,23 +45,35 @@ def test_waiting_request_gets_no_signal_without_its_grant(desk: Desk) -> None:
 
 def test_id_of_a_signal_belongs_to_its_user_and_conditions_apply(desk: Desk) -> None:
     run = desk.start()
-    numbers = [desk.call("SIGNAL", run, user, header_block(msg_id="same"), name="paid")["number"] for user in ("eve", "boss")]
+    numbers = [
+        desk.call("SIGNAL", run, user, header_block(msg_id="same"), name="paid")["number"]
+        for user in ("eve", "boss")
+    ]
     assert numbers == [1, 2]
     desk.grant("eve may send box max-bytes=1KiB")
-    assert [desk.signal(run, "paid", value="x" * size).get("code") for size in (10, 1024)] == [None, "FORBIDDEN"]
+    assert [desk.signal(run, "paid", value="x" * size).get("code") for size in (10, 1024)] == [
+        None,
+        "FORBIDDEN",
+    ]
 
 
 def test_values_in_a_private_mailbox_need_its_owner_token() -> None:
     with closing(audited()) as broker:
         client = broker.client()
-        owned = good(client.command("MAILBOX.CREATE", {"name": "box", "private": True}))["mail_address"]
+        owned = good(client.command("MAILBOX.CREATE", {"name": "box", "private": True}))[
+            "mail_address"
+        ]
         task = send(client)["task"]
-        body = {"fence": fetch(client, box=owned)[0]["fence"], "steps": [{"kind": "step", "name": "a", "value": 1}]}
+        body = {
+            "fence": fetch(client, box=owned)[0]["fence"],
+            "steps": [{"kind": "step", "name": "a", "value": 1}],
+        }
         good(client.command(f"TASK.UPDATE.{owned}.{task}", body))
         good(client.command(f"TASK.SIGNAL.box.{task}", {"name": "paid"}))
         for verb in ("STEPS", "SIGNALS"):
             rows = [
-                client.command(f"TASK.{verb}.{address}.{task}", {"values": True})[verb.lower()][0] for address in ("box", owned)
+                client.command(f"TASK.{verb}.{address}.{task}", {"values": True})[verb.lower()][0]
+                for address in ("box", owned)
             ]
             assert ["value" in row for row in rows] == [False, True]
 
@@ -78,18 +90,38 @@ def test_steps_and_signals_count_for_the_quota_of_the_owner(desk: Desk) -> None:
 
 
 def test_tenant_uses_short_addresses_and_keeps_its_values(scene: Scene) -> None:
-    acme, other, value = connect(scene, "acme", "acme"), connect(scene, "acme2"), {"mail_address": "acme.jobs"}
+    acme, other, value = (
+        connect(scene, "acme", "acme"),
+        connect(scene, "acme2"),
+        {"mail_address": "acme.jobs"},
+    )
     fetching = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
     for client in (acme, other):
         call(client, "MAILBOX.CREATE", name="jobs")
     group = call(acme, "TASKGROUP.CREATE.jobs", count=1)["group"]
-    task = acme.request("$mq9.AI.MSG.SEND.jobs", b"work", header_block(task="new", task_group=f"{group}.0"))["task"]
+    task = acme.request(
+        "$mq9.AI.MSG.SEND.jobs", b"work", header_block(task="new", task_group=f"{group}.0")
+    )["task"]
     fence = call(acme, "MSG.FETCH.jobs", **fetching)["messages"][0]["fence"]
     call(acme, f"TASK.SUBMIT.jobs.{task}", fence=fence, key="k", sends=[{"to": "jobs"}])
     steps = [{"kind": "step", "name": "acme.x", "value": value}]
-    good(call(acme, f"TASK.UPDATE.jobs.{task}", fence=fence, steps=steps, wait={"signals": ["acme.paid"]}))
+    good(
+        call(
+            acme,
+            f"TASK.UPDATE.jobs.{task}",
+            fence=fence,
+            steps=steps,
+            wait={"signals": ["acme.paid"]},
+        )
+    )
     (child,) = call(acme, "MSG.FETCH.jobs", **fetching)["messages"]
-    call(acme, f"TASK.UPDATE.jobs.{child['task']}", fence=child["fence"], state="input-required", event=value)
+    call(
+        acme,
+        f"TASK.UPDATE.jobs.{child['task']}",
+        fence=child["fence"],
+        state="input-required",
+        event=value,
+    )
     (asking,) = call(acme, f"TASKGROUP.GET.jobs.{group}", subtasks=True)["questions"]
     assert (asking["question"]["mail_address"], asking["question"]["question"]) == ("jobs", value)
     assert call(other, f"TASK.SIGNAL.jobs.{task}", name="acme.paid")["code"] == "TASK_NOT_FOUND"
@@ -106,10 +138,17 @@ def test_each_request_has_one_event_in_the_audit_log() -> None:
         task = send(client)["task"]
         update(client, fetch(client)[0], steps=[{"kind": "step", "name": "a"}], state="failed")
         before = len(brief(broker))
-        requests = (("RETRY", {"from_step": "a"}), ("SIGNAL", {"name": "paid"}), ("SIGNALS", {}), ("STEPS", {}))
+        requests = (
+            ("RETRY", {"from_step": "a"}),
+            ("SIGNAL", {"name": "paid"}),
+            ("SIGNALS", {}),
+            ("STEPS", {}),
+        )
         for verb, body in requests:
             good(client.command(f"TASK.{verb}.box.{task}", body))
-        assert sorted(each[:2] for each in brief(broker)[before:]) == [(f"TASK.{verb}", "box") for verb, _ in requests]
+        assert sorted(each[:2] for each in brief(broker)[before:]) == [
+            (f"TASK.{verb}", "box") for verb, _ in requests
+        ]
 
 
 def test_cluster_stores_nothing_that_an_older_broker_misreads() -> None:

@@ -28,9 +28,15 @@ def scene():
         yield scene
 
 
-def test_stop_ends_when_a_never_line_expires(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+def test_stop_ends_when_a_never_line_expires(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
     """The clock of the test shows 08:00."""
-    author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
+    author, stops, resumed = (
+        scene.client().access.author,
+        scene.host.broker.partition.mailboxes.stops,
+        [],
+    )
     scene.grant("eve may send box", "eve never send box until=2027-01-15T08:01")
     assert not stops.permits(THING, b"box", "one", author, NEEDS, lambda: resumed.append("one"))
     assert f"thing 'one' has stopped: 'eve may not send {HIDDEN}'" in caplog.text
@@ -42,7 +48,11 @@ def test_stop_ends_when_a_never_line_expires(scene: Scene, caplog: pytest.LogCap
 
 @pytest.mark.slow
 def test_many_stops_end_in_turns_or_with_their_mailbox(scene: Scene) -> None:
-    author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
+    author, stops, resumed = (
+        scene.client().access.author,
+        scene.host.broker.partition.mailboxes.stops,
+        [],
+    )
     scene.grant()
     boss = scene.client("boss")
     boss.command("MAILBOX.CREATE", {"name": "removed"})
@@ -60,18 +70,29 @@ def test_many_stops_end_in_turns_or_with_their_mailbox(scene: Scene) -> None:
 
 def test_removed_user_differs_from_other_authors(scene: Scene) -> None:
     access, eve = scene.host.broker.access, scene.client().access.author
-    of_earlier_release, anonymous = (Author(name, frozenset(), eve.address) for name in ("eve", "anonymous"))
+    of_earlier_release, anonymous = (
+        Author(name, frozenset(), eve.address) for name in ("eve", "anonymous")
+    )
     scene.grant("anyone may send box", has_eve=False)
-    assert [access.refusal(each, NEEDS) is None for each in (eve, of_earlier_release, anonymous)] == [False, False, True]
+    assert [
+        access.refusal(each, NEEDS) is None for each in (eve, of_earlier_release, anonymous)
+    ] == [False, False, True]
     access.load("anyone may send box")  # the last user is gone
-    assert access.refusal(eve, [Need("send", b"box", is_owner=True)]).reason == "the user eve was removed"
+    assert (
+        access.refusal(eve, [Need("send", b"box", is_owner=True)]).reason
+        == "the user eve was removed"
+    )
 
 
 def test_no_line_applies_to_the_operator(scene: Scene) -> None:
     places = (">", "$js.S", "$KV.b.key", "$O.b.C.x", "$JS.EVENT.>", "$access")
     scene.grant(*(f"anyone never {', '.join(OPERATIONS)} {where}" for where in places))
     author = scene.host.broker.access.access_of(OPERATOR, "192.0.2.1").author
-    needs = [Need(operation, where.encode(), is_unconditional=True) for operation in OPERATIONS for where in places]
+    needs = [
+        Need(operation, where.encode(), is_unconditional=True)
+        for operation in OPERATIONS
+        for where in places
+    ]
     assert scene.host.broker.access.refusal(author, needs) is None
 
 

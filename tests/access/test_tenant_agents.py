@@ -24,7 +24,15 @@ from tests.support.tenants import (
 
 # ruff: noqa: F811  # the tests use the fixture
 
-NAMES = ("tax-advisor", "Tax  Advisor ", "翻译", "shop-desk", "shop.own-desk", "plain.name", "long-" * 20)
+NAMES = (
+    "tax-advisor",
+    "Tax  Advisor ",
+    "翻译",
+    "shop-desk",
+    "shop.own-desk",
+    "plain.name",
+    "long-" * 20,
+)
 
 
 def register(scene: Scene, client: NatsClient, **fields: object) -> Any:
@@ -41,7 +49,12 @@ def enter_shop(scene: Scene, kind: str) -> NatsClient:
         client.inbox = f"{inbox_prefix('shop')}.1"
         client.subscribe(client.inbox)
         return client
-    scene.grant(*(line if kind == "exact" else line.removesuffix(f" {EXACT}") for line in tenant_lines("shop")))
+    scene.grant(
+        *(
+            line if kind == "exact" else line.removesuffix(f" {EXACT}")
+            for line in tenant_lines("shop")
+        )
+    )
     return enter(scene, "shop")
 
 
@@ -51,7 +64,10 @@ def test_program_opens_the_registered_mailbox(scene: Scene, kind: str) -> None:
     for name in NAMES:
         address = register(scene, shop, name=name)
         assert call(shop, "AGENT.RESOLVE", name=name)["mail_address"] == address
-        assert good(call(shop, "MAILBOX.CREATE", name=address_of(name), agent=name))["mail_address"] == address
+        assert (
+            good(call(shop, "MAILBOX.CREATE", name=address_of(name), agent=name))["mail_address"]
+            == address
+        )
 
 
 def test_registration_keeps_a_chosen_mailbox(scene: Scene) -> None:
@@ -62,14 +78,18 @@ def test_registration_keeps_a_chosen_mailbox(scene: Scene) -> None:
 
 def test_outsider_gets_the_address_of_the_full_name(scene: Scene) -> None:
     scene.grant(*tenant_lines("shop"), "boss may manage $agents.>")
-    assert register(scene, scene.connect(BOSS_KEY), name="shop.tax-advisor") == address_of("shop.tax-advisor")
+    assert register(scene, scene.connect(BOSS_KEY), name="shop.tax-advisor") == address_of(
+        "shop.tax-advisor"
+    )
 
 
 def test_leases_stay_in_their_tenant_and_go_with_it(scene: Scene) -> None:
     scene.grant(*tenant_lines("shop", "bank"), "boss may manage $access")
     shop, bank, lease = enter(scene, "shop"), enter(scene, "bank"), "a" * 16
     register(scene, shop, name="clerk", instance="one", heartbeat=10)
-    assert shop.request("$mq9.AI.AGENT.REPORT", {"name": "clerk", "instance": "one"}, header_block(lease=lease))["leased"]
+    assert shop.request(
+        "$mq9.AI.AGENT.REPORT", {"name": "clerk", "instance": "one"}, header_block(lease=lease)
+    )["leased"]
 
     def count(client: NatsClient) -> Any:
         client.publish("$mq9.AI.AGENT.KEEPALIVE", {"lease": lease}, client.inbox)

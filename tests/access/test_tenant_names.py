@@ -30,18 +30,24 @@ from tests.support.tenants import (
 # ruff: noqa: F811  # the tests use the fixture
 
 _tenants = st.sampled_from(["shop", "shop2", "s"])
-_names = st.lists(st.sampled_from(["shop", "shop2", "s", "2", ".", "shop.", "-", " ", "_", "é"]), min_size=1, max_size=5).map(
-    "".join
-)
+_names = st.lists(
+    st.sampled_from(["shop", "shop2", "s", "2", ".", "shop.", "-", " ", "_", "é"]),
+    min_size=1,
+    max_size=5,
+).map("".join)
 
 
 @pytest.mark.slow
 @given(_tenants, _names, _tenants, _names)
-def test_the_mapping_is_one_to_one(tenant: str, name: str, other_tenant: str, other_name: str) -> None:
+def test_the_mapping_is_one_to_one(
+    tenant: str, name: str, other_tenant: str, other_name: str
+) -> None:
     names = Names(f"{tenant}.", is_exact=True)
     full = names.full(name)
     assert (first_word(full), names.short(full)) == (tenant, name)
-    assert (full == Names(f"{other_tenant}.", is_exact=True).full(other_name)) == ((tenant, name) == (other_tenant, other_name))
+    assert (full == Names(f"{other_tenant}.", is_exact=True).full(other_name)) == (
+        (tenant, name) == (other_tenant, other_name)
+    )
 
 
 @pytest.mark.slow
@@ -57,10 +63,16 @@ def test_a_name_that_begins_like_the_tenant_is_another_name(scene: Scene) -> Non
     for name in ("orders", "shop.orders"):
         assert call(shop, "MAILBOX.CREATE", name=name)["mail_address"] == name
     good(call(shop, "MSG.SEND.shop.orders"))
-    assert [call(boss, f"MAILBOX.INFO.{each}")["messages"] for each in ("shop.orders", "shop.shop.orders")] == [0, 1]
+    assert [
+        call(boss, f"MAILBOX.INFO.{each}")["messages"]
+        for each in ("shop.orders", "shop.shop.orders")
+    ] == [0, 1]
     assert call(shop, "MAILBOX.MATCH", pattern="shop.>")["addresses"] == ["shop.orders"]
     program = Port(scene)(key_of("shop"))
-    assert [program.call(Queue.Declare(queue=name, passive=True)).message_count for name in ("orders", "shop.orders")] == [0, 1]
+    assert [
+        program.call(Queue.Declare(queue=name, passive=True)).message_count
+        for name in ("orders", "shop.orders")
+    ] == [0, 1]
 
 
 def test_headers_have_the_names_of_the_program(scene: Scene) -> None:
@@ -68,8 +80,14 @@ def test_headers_have_the_names_of_the_program(scene: Scene) -> None:
     shop = enter(scene, "shop")
     good(call(shop, "MAILBOX.CREATE", name="shop.talk"))
     good(call(shop, "MAILBOX.CREATE", name="shop.jobs", dead_letter="failed"))
-    good(shop.request("$mq9.AI.MSG.SEND.shop.jobs", b'{"mq9-to": "shop.x"}', header_block(session="shop.talk")))
-    shop.publish("$mq9.AI.MSG.FETCH.shop.jobs", {"group_name": "g", "config": {"window": 1}}, shop.inbox)
+    good(
+        shop.request(
+            "$mq9.AI.MSG.SEND.shop.jobs", b'{"mq9-to": "shop.x"}', header_block(session="shop.talk")
+        )
+    )
+    shop.publish(
+        "$mq9.AI.MSG.FETCH.shop.jobs", {"group_name": "g", "config": {"window": 1}}, shop.inbox
+    )
     [delivery] = shop.take()
     assert b"mq9-session: shop.talk\r\n" in delivery.header
     shop.publish(delivery.reply.decode(), b"+TERM")
@@ -88,9 +106,13 @@ def test_a_context_has_the_names_of_the_program(scene: Scene) -> None:
         good(call(shop, "MAILBOX.CREATE", name=name))
     good(shop.request("$mq9.AI.MSG.SEND.jobs", text.encode(), header_block(session="talk")))
     scene.host.loop.advance(1)
-    shop.publish("$mq9.AI.MSG.SEND.jobs", b"next", shop.inbox, header_block(session="talk", context="4096"))
+    shop.publish(
+        "$mq9.AI.MSG.SEND.jobs", b"next", shop.inbox, header_block(session="talk", context="4096")
+    )
     scene.host.loop.run_until(lambda: bool(shop.wire.flushed))
-    [earlier] = json.loads(call(shop, "MSG.QUERY.jobs")["messages"][-1]["headers"]["mq9-context"])["messages"]
+    [earlier] = json.loads(call(shop, "MSG.QUERY.jobs")["messages"][-1]["headers"]["mq9-context"])[
+        "messages"
+    ]
     assert (earlier["to"], "shop.x" in earlier["text"]) == ("jobs", True)
 
 
@@ -98,8 +120,12 @@ def test_a_tenant_reads_the_file_of_a_sender_outside_it(scene: Scene) -> None:
     scene.grant(*tenant_lines("shop"))
     shop, boss, number = enter(scene, "shop"), scene.connect(BOSS_KEY), "1" * 32
     good(call(shop, "MAILBOX.CREATE", name="jobs"))
-    good(boss.request("$mq9.AI.OBJECT.PUT.shop.jobs", b"data", header_block(object=number, part="0")))
-    reference = {"$object": {"id": number, "mailbox": "shop.jobs", "size": 4, "parts": 1, "sha256": "0" * 64}}
+    good(
+        boss.request("$mq9.AI.OBJECT.PUT.shop.jobs", b"data", header_block(object=number, part="0"))
+    )
+    reference = {
+        "$object": {"id": number, "mailbox": "shop.jobs", "size": 4, "parts": 1, "sha256": "0" * 64}
+    }
     good(boss.request("$mq9.AI.MSG.SEND.shop.jobs", reference, header_block(object=f"{number} 1")))
     assert call(shop, "OBJECT.GET.shop.jobs", id=number, part=0)["data"] == "ZGF0YQ=="
     assert call(shop, "OBJECT.GET.shop.jobs", id="2" * 32, part=0)["code"] == "OBJECT_NOT_FOUND"
@@ -109,11 +135,22 @@ def test_a_tenant_reads_the_file_of_a_sender_outside_it(scene: Scene) -> None:
 def test_no_agent_outside_a_tenant_gets_a_mailbox_in_it(scene: Scene, agent: str) -> None:
     scene.grant(*tenant_lines("billing"), "boss may manage $agents.>")
     boss, address = scene.connect(BOSS_KEY), address_of(agent)
-    reply = call(boss, "MAILBOX.CREATE", name=address, agent=agent, dead_letter=dead_letter_address(address))
+    reply = call(
+        boss, "MAILBOX.CREATE", name=address, agent=agent, dead_letter=dead_letter_address(address)
+    )
     assert "the tenant billing could read the mail" in reply["error"]
     if address != agent:
-        assert "the tenant billing could read the mail" in call(boss, "AGENT.REGISTER", name=agent)["error"]
-        good(call(enter(scene, "billing"), "MAILBOX.CREATE", name=hashed_address(agent).removeprefix("billing.")))
+        assert (
+            "the tenant billing could read the mail"
+            in call(boss, "AGENT.REGISTER", name=agent)["error"]
+        )
+        good(
+            call(
+                enter(scene, "billing"),
+                "MAILBOX.CREATE",
+                name=hashed_address(agent).removeprefix("billing."),
+            )
+        )
         assert call(boss, "AGENT.RESOLVE", name=agent)["code"] == "MAILBOX_NOT_FOUND"
 
 
@@ -124,8 +161,12 @@ def test_an_agent_that_collides_already_keeps_its_mailbox(scene: Scene) -> None:
     scene.grant("tenant billing", "boss may manage $access")
     good(call(boss, "MAILBOX.CREATE", name=address, agent="billing-desk", exist_ok=True))
     assert call(boss, "AGENT.RESOLVE", name="billing-desk")["mail_address"] == address
-    replies = [good(call(boss, f"TENANT.STATE.{slot}", name="billing", remove=True)) for slot in range(8)]
-    assert {"billing-desk": [address, f"{address}.dead"]} in [each["collisions"] for each in replies]
+    replies = [
+        good(call(boss, f"TENANT.STATE.{slot}", name="billing", remove=True)) for slot in range(8)
+    ]
+    assert {"billing-desk": [address, f"{address}.dead"]} in [
+        each["collisions"] for each in replies
+    ]
     good(call(boss, f"MAILBOX.INFO.{address}"))
 
 
@@ -140,7 +181,11 @@ def test_an_agent_without_a_mailbox_collides_too(scene: Scene) -> None:
 
 @pytest.mark.parametrize(
     ("line", "cause"),
-    [("tenant acme-eu", "for example acmeeu"), ("tenant amq prefix=always", "AMQP"), ("tenant acme prefix", "write tenant NAME")],
+    [
+        ("tenant acme-eu", "for example acmeeu"),
+        ("tenant amq prefix=always", "AMQP"),
+        ("tenant acme prefix", "write tenant NAME"),
+    ],
 )
 def test_a_wrong_line_names_its_cause(line: str, cause: str) -> None:
     with pytest.raises(Mq9Error, match=f"line 1: .*{cause}"):
@@ -153,7 +198,15 @@ def test_an_existing_tenant_keeps_a_reserved_name() -> None:
 
 def test_sizes_as_people_write_them() -> None:
     written = ("10GB", "10 gb", "10GiB", "1.5GiB", "500M", "2mi", "4096", "12 B")
-    assert list(map(size_for_line, written)) == [*["10000000000"] * 2, "10GiB", "1536MiB", "500000000", "2MiB", "4096", "12"]
+    assert list(map(size_for_line, written)) == [
+        *["10000000000"] * 2,
+        "10GiB",
+        "1536MiB",
+        "500000000",
+        "2MiB",
+        "4096",
+        "12",
+    ]
     for text in ("", "ten", "-1GB", "1,5GB", "10PB"):
         with pytest.raises(Mq9Error, match="is no size"):
             size_for_line(text)

@@ -70,7 +70,9 @@ def test_bytes_in_all_mailboxes_count(scene: Scene, creator: str) -> None:
             scene.host.loop.advance(1)
             assert call(acme, f"MAILBOX.INFO.{box}")["messages"] == 1
         else:
-            client = enter(scene, "second", "acme") if creator == "second" and box != BOXES[0] else acme
+            client = (
+                enter(scene, "second", "acme") if creator == "second" and box != BOXES[0] else acme
+            )
             good(call(client, "MAILBOX.CREATE", name=box))
             if client is not acme:
                 client.connection.connection_lost(None)
@@ -86,7 +88,9 @@ def test_cards_streams_and_retained_messages_share_the_quota(scene: Scene) -> No
     scene.grant(*LINES)
     acme, second = enter(scene, "acme"), enter(scene, "second", "acme", is_far=True)
     device = SimulatedDevice(scene.host, user="acme", groups=["tenant:acme"], session_expiry_s=0)
-    assert "error" not in acme.request("$JS.API.STREAM.CREATE.acme_S", {"name": "acme_S", "subjects": ["acme.s"]})
+    assert "error" not in acme.request(
+        "$JS.API.STREAM.CREATE.acme_S", {"name": "acme_S", "subjects": ["acme.s"]}
+    )
     ways: list[Callable[[int], object]] = [
         lambda number: register(scene, second, name=f"a{number}", notes=PIECE.decode()),
         lambda _: "error" in acme.request("acme.s", PIECE),
@@ -97,8 +101,18 @@ def test_cards_streams_and_retained_messages_share_the_quota(scene: Scene) -> No
 
 def test_mailboxes_and_connections_count_together(scene: Scene) -> None:
     scene.grant(*LINES)
-    clients = [enter(scene, "acme"), enter(scene, "second", "acme", is_far=True), enter(scene, "acme", is_far=True)]
-    assert sum(not call(clients[number % 3], "MAILBOX.CREATE", name=f"m{number}")["error"] for number in range(12)) == 8
+    clients = [
+        enter(scene, "acme"),
+        enter(scene, "second", "acme", is_far=True),
+        enter(scene, "acme", is_far=True),
+    ]
+    assert (
+        sum(
+            not call(clients[number % 3], "MAILBOX.CREATE", name=f"m{number}")["error"]
+            for number in range(12)
+        )
+        == 8
+    )
     refused = enter(scene, "second", "acme")
     refused.take()
     assert "maximum account active connections" in refused.errors[0]

@@ -43,21 +43,45 @@ UNUSED = {Table.DEDUP, Table.TRASH, Table.AGENT_VECTOR, Table.PEER, Table.ARCHIV
 def use_tasks(client: NatsClient) -> None:
     def take() -> Any:
         config = {"num_msgs": 1, "fence": True, "hold": True, "ack_wait_ms": 86_400_000}
-        return good(call(client, "MSG.FETCH.jobs", group_name="g", deliver="earliest", config=config))["messages"][0]
+        return good(
+            call(client, "MSG.FETCH.jobs", group_name="g", deliver="earliest", config=config)
+        )["messages"][0]
 
     good(call(client, "MAILBOX.CREATE", name="talk"))
     good(call(client, "MAILBOX.CREATE", name="jobs", dead_letter="failed"))
     for _ in range(3):
-        good(client.request("$mq9.AI.MSG.SEND.jobs", b"x", header_block(task="new", session="talk")))
+        good(
+            client.request("$mq9.AI.MSG.SEND.jobs", b"x", header_block(task="new", session="talk"))
+        )
     first, second, third = take(), take(), take()
     good(
         call(
-            client, f"TASK.UPDATE.jobs.{second['task']}", fence=second["fence"], steps=[{"kind": "step", "name": "a", "value": 1}]
+            client,
+            f"TASK.UPDATE.jobs.{second['task']}",
+            fence=second["fence"],
+            steps=[{"kind": "step", "name": "a", "value": 1}],
         )
     )
     good(call(client, f"TASK.SIGNAL.jobs.{second['task']}", name="paid"))
-    good(call(client, f"TASK.SUBMIT.jobs.{first['task']}", fence=first["fence"], key="k", sends=[{"to": "talk", "payload": "x"}]))
-    good(call(client, "MSG.ACK.jobs", group_name="g", msg_id=third["msg_id"], fence=third["fence"], outcome="dead"))
+    good(
+        call(
+            client,
+            f"TASK.SUBMIT.jobs.{first['task']}",
+            fence=first["fence"],
+            key="k",
+            sends=[{"to": "talk", "payload": "x"}],
+        )
+    )
+    good(
+        call(
+            client,
+            "MSG.ACK.jobs",
+            group_name="g",
+            msg_id=third["msg_id"],
+            fence=third["fence"],
+            outcome="dead",
+        )
+    )
     good(call(client, "TASKGROUP.CREATE.jobs", count=2))
     good(call(client, "SCHEDULE.SET.talk", name="night", cron="0 3 1 1 *", payload="x"))
     # it stays empty, so nothing calls its webhook
@@ -70,7 +94,9 @@ def use_mailboxes(scene: Scene, client: NatsClient) -> None:
     assert call(client, "MAILBOX.CREATE", name="notes", public=True, ttl=1_000_000)["is_new"]
     for options in ({"key": "k"}, {"delay": "100000"}, {"fair_key": "anna"}, {"msg_id": "once"}):
         good(client.request("$mq9.AI.MSG.SEND.notes", b"x", header_block(**options)))
-    good(client.request("$mq9.AI.OBJECT.PUT.notes", b"data", header_block(object="1" * 32, part="0")))
+    good(
+        client.request("$mq9.AI.OBJECT.PUT.notes", b"data", header_block(object="1" * 32, part="0"))
+    )
     for name in ("reviewer", "stopped"):
         assert not register(scene, client, name=name, mailbox="notes", instance="1", ttl=1_000_000)
     assert not register(scene, client, name="reviewer", mailbox="notes", instance="2")
@@ -80,7 +106,9 @@ def use_mailboxes(scene: Scene, client: NatsClient) -> None:
 
 async def use_protocols(scene: Scene, client: NatsClient, name: str) -> None:
     for stream, subject in ((f"{name}_S", f"{name}.s"), (f"KV_{name}_b", f"$KV.{name}_b.k")):
-        assert "error" not in client.request(f"$JS.API.STREAM.CREATE.{stream}", {"name": stream, "subjects": [subject]})
+        assert "error" not in client.request(
+            f"$JS.API.STREAM.CREATE.{stream}", {"name": stream, "subjects": [subject]}
+        )
         assert "error" not in client.request(subject, b"x")
         body = {"stream_name": stream, "config": {"durable_name": "c", "ack_policy": "explicit"}}
         assert "error" not in client.request(f"$JS.API.CONSUMER.CREATE.{stream}.c", body)
@@ -88,18 +116,27 @@ async def use_protocols(scene: Scene, client: NatsClient, name: str) -> None:
     program.call(Exchange.Declare(exchange="events", exchange_type="topic", durable=True))
     program.call(Queue.Declare(queue="work", durable=True))
     for exchange in ("events", "amq.topic"):
-        assert program.call(Queue.Bind(queue="work", exchange=exchange, routing_key="a")).name == "Queue.BindOk"
+        assert (
+            program.call(Queue.Bind(queue="work", exchange=exchange, routing_key="a")).name
+            == "Queue.BindOk"
+        )
     program.send(*publication("a", exchange="events"))
     program.disconnect()
     for client_id, delay_s in (("door", 0), ("window", 80_000)):
-        will = Publish(f"{name}/will", b"gone", 1, True, properties=Properties(will_delay_s=delay_s))
-        device = SimulatedDevice(scene.host, client_id, user=name, groups=[f"tenant:{name}"], will=will)
+        will = Publish(
+            f"{name}/will", b"gone", 1, True, properties=Properties(will_delay_s=delay_s)
+        )
+        device = SimulatedDevice(
+            scene.host, client_id, user=name, groups=[f"tenant:{name}"], will=will
+        )
         assert device.subscribe(f"{name}/#") == [1]
         assert device.publish(f"{name}/{client_id}", retain=True) < 0x80
         device.close()
     partition = next(iter(scene.brokers[-1].broker.cluster.partitions()))
     offsets = StoredOffsets(partition, partition.shard.start if partition.shard else 0, "g", name)
-    committing = asyncio.ensure_future(offsets.commit({(f"{name}.notes", 0): Offset(1), (f"$js.{name}_S", 0): Offset(1)}))
+    committing = asyncio.ensure_future(
+        offsets.commit({(f"{name}.notes", 0): Offset(1), (f"$js.{name}_S", 0): Offset(1)})
+    )
     await checkpoint()
     scene.host.loop.run()
     await committing
@@ -119,7 +156,10 @@ def rows(scene: Scene) -> dict[Table, set[bytes]]:
         scene.host.broker.store,
         *(each.memory.store for host in scene.brokers for each in host.broker.cluster.partitions()),
     ]
-    return {table: {key for store in stores for key in store.keys(table, b"", b"\xff" * 9, 1 << 20)} for table in Table}
+    return {
+        table: {key for store in stores for key in store.keys(table, b"", b"\xff" * 9, 1 << 20)}
+        for table in Table
+    }
 
 
 def remove(boss: NatsClient, name: str) -> Counter[str]:
@@ -138,27 +178,47 @@ async def test_the_tables_are_as_before(scene: Scene) -> None:
     await use_everything(scene, "acme2")
     before = rows(scene)
     await use_everything(scene, "acme")
-    assert {table for table, keys in rows(scene).items() if keys == before[table]} <= OF_SLOTS | UNUSED
+    assert {
+        table for table, keys in rows(scene).items() if keys == before[table]
+    } <= OF_SLOTS | UNUSED
     scene.grant(OPERATOR, *tenant_lines("acme2"), "tenant acme", *grants_of("acme", "never"))
     boss = scene.connect(BOSS_KEY)
     assert remove(boss, "acme") == {
-        "agents": 3, "mailboxes": 7, "streams": 2, "exchanges": 2, "retained messages": 3, "sessions": 2, "wills": 1,
+        "agents": 3,
+        "mailboxes": 7,
+        "streams": 2,
+        "exchanges": 2,
+        "retained messages": 3,
+        "sessions": 2,
+        "wills": 1,
         "Kafka groups": 1,
     }
     assert not remove(boss, "acme")
     scene.host.loop.advance(3)
     after = rows(scene)
-    assert [table.name for table in set(Table) - OF_SLOTS - {Table.EXPIRY} if after[table] != before[table]] == []
+    assert [
+        table.name
+        for table in set(Table) - OF_SLOTS - {Table.EXPIRY}
+        if after[table] != before[table]
+    ] == []
     assert after[Table.EXPIRY] >= before[Table.EXPIRY]
-    assert not [key for key in after[Table.EXPIRY] if b"acme." in key], "timers stay until their time, but have only ids"
+    assert not [key for key in after[Table.EXPIRY] if b"acme." in key], (
+        "timers stay until their time, but have only ids"
+    )
     for host in scene.brokers:
         assert "acme" not in host.broker.accounts.quotas._accounts
 
 
 def test_only_the_operator_removes_a_tenant(scene: Scene) -> None:
     scene.grant(OPERATOR, *tenant_lines("acme"))
-    assert call(enter(scene, "acme"), "TENANT.STATE.0", name="acme", remove=True)["code"] == "FORBIDDEN"
-    assert "no tenant" in call(scene.connect(BOSS_KEY), "TENANT.STATE.0", name="other", remove=True)["error"]
+    assert (
+        call(enter(scene, "acme"), "TENANT.STATE.0", name="acme", remove=True)["code"]
+        == "FORBIDDEN"
+    )
+    assert (
+        "no tenant"
+        in call(scene.connect(BOSS_KEY), "TENANT.STATE.0", name="other", remove=True)["error"]
+    )
 
 
 def test_a_tenant_lists_only_its_own_work(scene: Scene) -> None:
@@ -167,8 +227,16 @@ def test_a_tenant_lists_only_its_own_work(scene: Scene) -> None:
     for client in (acme, other):
         use_tasks(client)
     for having, address in (("dead_letters", "failed"), ("schedules", "talk"), ("webhook", "idle")):
-        assert [each["mail_address"] for each in call(acme, "MAILBOX.LS", all=True, having=having)["mailboxes"]] == [address]
-    assert sorted(each["mail_address"] for each in call(acme, "TASK.FIND")["tasks"]) == ["jobs", "jobs", "jobs", "talk"]
+        assert [
+            each["mail_address"]
+            for each in call(acme, "MAILBOX.LS", all=True, having=having)["mailboxes"]
+        ] == [address]
+    assert sorted(each["mail_address"] for each in call(acme, "TASK.FIND")["tasks"]) == [
+        "jobs",
+        "jobs",
+        "jobs",
+        "talk",
+    ]
     assert call(acme, "TASK.FIND", agent="acme")["tasks"] == []
     assert "for the operator of all tenants" in call(acme, "TASK.FLOWS")["error"]
     number = call(other, "MAILBOX.LS", all=True)["mailboxes"][0]["id"]

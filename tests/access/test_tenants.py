@@ -20,13 +20,21 @@ from tests.support.nats_in_process import NatsClient
 
 KEYS = {name: new_api_key(name) for name in ("acme", "acme2")}
 TOKEN = "t" * 22
-FOR_OTHERS = ("anyone may send, receive, publish, subscribe >", "anyone may receive $agents", "anyone may receive $js.>")
+FOR_OTHERS = (
+    "anyone may send, receive, publish, subscribe >",
+    "anyone may receive $agents",
+    "anyone may receive $js.>",
+)
 
 
 def connect(scene: Scene, user: str, setting: str = "") -> NatsClient:
     lines = [*FOR_OTHERS]
     for name, (_, line) in KEYS.items():
-        lines += (f"tenant {name}", f"user {name} groups=tenant:{name} {line.split()[-1]}", *grants_of(name))
+        lines += (
+            f"tenant {name}",
+            f"user {name} groups=tenant:{name} {line.split()[-1]}",
+            *grants_of(name),
+        )
     scene.grant(*lines)
     client = scene.connect(KEYS[user][0])
     if setting:
@@ -46,19 +54,29 @@ def test_each_tenant_has_its_own_mailboxes(scene: Scene) -> None:
         assert call(client, "MAILBOX.CREATE", name="jobs", public=True)["is_new"]
         client.publish("$mq9.AI.MSG.SEND.jobs", b"x", client.inbox, times=count)
     for client, count in ((acme, 3), (other, 1)):
-        assert [(each["mail_address"], each["messages"]) for each in call(client, "MAILBOX.LS")["mailboxes"]] == [("jobs", count)]
+        assert [
+            (each["mail_address"], each["messages"])
+            for each in call(client, "MAILBOX.LS")["mailboxes"]
+        ] == [("jobs", count)]
         assert call(client, "MAILBOX.MATCH", pattern=">")["addresses"] == ["jobs"]
     assert call(acme, "MAILBOX.INFO.acme.jobs")["messages"] == 3
     assert call(acme, "MSG.SEND.acme2.jobs")["code"] == "MAILBOX_NOT_FOUND"
     assert call(acme, "MAILBOX.LS", prefix="acme2")["mailboxes"] == []
-    assert [each["mail_address"] for each in call(acme, "MAILBOX.LS", all=True)["mailboxes"]] == ["jobs"]
-    assert "may not use the tenant acme2" in call(connect(scene, "acme", "acme2"), "MSG.SEND.jobs")["error"]
+    assert [each["mail_address"] for each in call(acme, "MAILBOX.LS", all=True)["mailboxes"]] == [
+        "jobs"
+    ]
+    assert (
+        "may not use the tenant acme2"
+        in call(connect(scene, "acme", "acme2"), "MSG.SEND.jobs")["error"]
+    )
 
 
 def test_a_window_stays_open_on_any_broker(scene: Scene) -> None:
     worker, caller = connect(scene, "acme", "acme"), connect(scene, "acme")
     call(worker, "MAILBOX.CREATE", name="jobs")
-    worker.publish("$mq9.AI.MSG.FETCH.jobs", {"group_name": "g", "config": {"window": 1}}, worker.inbox)
+    worker.publish(
+        "$mq9.AI.MSG.FETCH.jobs", {"group_name": "g", "config": {"window": 1}}, worker.inbox
+    )
     for _ in range(3):
         call(caller, "MSG.SEND.jobs", agent="acme.x")
         [message] = worker.take()
@@ -85,7 +103,10 @@ def test_report_of_an_agent_has_short_names() -> None:
         call(acme, "MAILBOX.CREATE", name="inbox")
         ask_registry("REGISTER", **agent)
         ask_registry("REPORT", **agent, status="acme.busy")
-        assert ask_registry("DISCOVER", name="billing")["agents"][0]["report"] == {**agent, "status": "acme.busy"}
+        assert ask_registry("DISCOVER", name="billing")["agents"][0]["report"] == {
+            **agent,
+            "status": "acme.busy",
+        }
 
 
 def test_only_addresses_lose_the_prefix(scene: Scene) -> None:
@@ -94,8 +115,13 @@ def test_only_addresses_lose_the_prefix(scene: Scene) -> None:
     assert call(acme, "AGENT.RESOLVE", name="Offline One")["mail_address"] == address
     assert call(acme, f"MAILBOX.INFO.{address}")["desc"] == "acme.com"
     assert call(acme, "MAILBOX.CREATE", name="acme.acme.x")["mail_address"] == "acme.acme.x"
-    acme.request(f"$mq9.AI.MSG.SEND.{address}", b'{"agent":"acme.x"}', header_block(session="acme.acme.x"))
-    assert call(acme, "MSG.QUERY.acme.acme.x", encoding="text")["messages"][0]["payload"] == '{"agent":"acme.x"}'
+    acme.request(
+        f"$mq9.AI.MSG.SEND.{address}", b'{"agent":"acme.x"}', header_block(session="acme.acme.x")
+    )
+    assert (
+        call(acme, "MSG.QUERY.acme.acme.x", encoding="text")["messages"][0]["payload"]
+        == '{"agent":"acme.x"}'
+    )
     for command in ("MAILBOX.CREATE", "AGENT.REGISTER", "AGENT.DISCOVER"):
         for body in (b"[]", b'{"name":5}', b'{"name":"\xff"}', b'{"a":' + b"[" * 5000):
             assert acme.request(f"$mq9.AI.{command}", body)["code"] == "INVALID_REQUEST"
@@ -124,7 +150,9 @@ def test_streams_and_buckets_of_another_tenant_are_closed(scene: Scene) -> None:
     acme, other = connect(scene, "acme", "acme"), connect(scene, "acme2", "acme2")
     for client, name in ((acme, "acme"), (other, "acme2")):
         for stream, subject in ((f"{name}_S", f"{name}.s"), (f"KV_{name}_b", f"$KV.{name}_b.>")):
-            assert "error" not in client.request(f"$JS.API.STREAM.CREATE.{stream}", {"name": stream, "subjects": [subject]})
+            assert "error" not in client.request(
+                f"$JS.API.STREAM.CREATE.{stream}", {"name": stream, "subjects": [subject]}
+            )
         assert client.request(f"$KV.{name}_b.key", b"1")["seq"] == 1
     assert acme.request("$JS.API.STREAM.NAMES")["streams"] == ["KV_acme_b", "acme_S"]
     for subject, body in (
@@ -132,13 +160,19 @@ def test_streams_and_buckets_of_another_tenant_are_closed(scene: Scene) -> None:
         ("STREAM.MSG.GET.KV_acme2_b", {"seq": 1}),
         ("STREAM.CREATE.acme_T", {"name": "acme_T", "subjects": ["acme2.t"]}),
         ("STREAM.CREATE.acme_T", {"name": "acme_T", "mirror": {"name": "acme2_S"}}),
-        ("CONSUMER.CREATE.acme_S", {"stream_name": "acme_S", "config": {"deliver_subject": other.inbox}}),
+        (
+            "CONSUMER.CREATE.acme_S",
+            {"stream_name": "acme_S", "config": {"deliver_subject": other.inbox}},
+        ),
         ("STREAM.PURGE.$mqtt", {"filter": "acme2.>"}),
     ):
         assert acme.request(f"$JS.API.{subject}", body)["error"]["code"] == 403, subject
 
 
-@pytest.mark.parametrize("where", ["acme_*", "$agents.acme_*", "$js.acme*", "$js.acme_*x", "$KV.b.acme_*", "$js.a_b_c_d_e_*"])
+@pytest.mark.parametrize(
+    "where",
+    ["acme_*", "$agents.acme_*", "$js.acme*", "$js.acme_*x", "$KV.b.acme_*", "$js.a_b_c_d_e_*"],
+)
 def test_only_names_of_streams_and_buckets_have_prefixes(where: str) -> None:
     with pytest.raises(Mq9Error, match="whole token"):
         parse_grant(f"anna may receive {where}")
@@ -148,4 +182,9 @@ def test_list_of_mailboxes_changes_only_addresses(scene: Scene) -> None:
     acme, desc = connect(scene, "acme"), '{"agent":"acme.x"}'
     call(acme, "MAILBOX.CREATE", name="acme.acme.x", agent="Desk", dead_letter="lost", desc=desc)
     [found] = call(acme, "MAILBOX.LS", all=True)["mailboxes"]
-    assert [found[name] for name in ("mail_address", "agent", "dead_letter", "desc")] == ["acme.acme.x", "Desk", "lost", desc]
+    assert [found[name] for name in ("mail_address", "agent", "dead_letter", "desc")] == [
+        "acme.acme.x",
+        "Desk",
+        "lost",
+        desc,
+    ]

@@ -48,33 +48,55 @@ class Site:
 
     def prepare(self, way: Way) -> None:
         """A connection without credentials has the grants of anyone. A stream needs `publish` in place of `send`."""
-        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, *ONLY_TEXT, _stream, *VISITS) else "eve"
+        self.user = (
+            "anyone" if way in (_mqtt, _mqtt_to_stream, *ONLY_TEXT, _stream, *VISITS) else "eve"
+        )
         if way in ONLY_TEXT:
             pytest.importorskip("broker_node.features.agent_protocols.nats_agents.extension")
             self.own += "anyone may receive $agents\nanyone may publish agents.>\nanyone may subscribe _INBOX.>\n"
             self.own += "anyone may publish $a2a.>\n"
             registry = self.brokers[0].broker.registry  # these brokers do not search together
-            registry.register(b'{"name": "target", "tags": ["offer:nats", "offer:a2a-mqtt"]}', lambda *_: None)
+            registry.register(
+                b'{"name": "target", "tags": ["offer:nats", "offer:a2a-mqtt"]}', lambda *_: None
+            )
             while not registry.table:
                 self.brokers[0].loop.run()
         if way is _amqp_exchange:
-            self.own += "anyone may publish, subscribe amq.fanout\nanyone may manage, receive, send own.>\n"
+            self.own += (
+                "anyone may publish, subscribe amq.fanout\nanyone may manage, receive, send own.>\n"
+            )
             self.grant("anyone may manage, receive target")
             other = self.own_box()
-            asyncio.run(visit(self.brokers[0], "amqp", lambda speaker: speaker.bind("amq.fanout", other, "target")))
+            asyncio.run(
+                visit(
+                    self.brokers[0],
+                    "amqp",
+                    lambda speaker: speaker.bind("amq.fanout", other, "target"),
+                )
+            )
         if way is _schedule:
             self.own += "eve may manage target\n"
         if way in TO_STREAM:
             self.streams = JsClient(self.brokers[0])
-            config = {"name": "S", "subjects": ["target", "own.>"], "allow_msg_schedules": way is _stream_schedule}
+            config = {
+                "name": "S",
+                "subjects": ["target", "own.>"],
+                "allow_msg_schedules": way is _stream_schedule,
+            }
             assert "error" not in self.streams.api("STREAM.CREATE.S", config)
 
     def grant(self, *lines: str) -> None:
         """Eve may use her own mailboxes, and has these grants."""
-        text = "\n".join(lines).replace("eve ", f"{self.user} ").replace(" send ", " publish " if self.streams else " send ")
+        text = (
+            "\n".join(lines)
+            .replace("eve ", f"{self.user} ")
+            .replace(" send ", " publish " if self.streams else " send ")
+        )
         for broker in self.brokers:
             broker.broker.access.load(self.own + text)
-        self.eve.access = self.brokers[0].broker.access.access_of(Identity(Principal("eve"), "key", ""), "192.0.2.1")
+        self.eve.access = self.brokers[0].broker.access.access_of(
+            Identity(Principal("eve"), "key", ""), "192.0.2.1"
+        )
 
     def own_box(self, **fields: Any) -> str:
         self._boxes += 1
@@ -83,7 +105,9 @@ class Site:
         return name
 
     def fetch(self, address: str, **config: Any) -> dict[str, Any]:
-        [message] = self.eve.command(f"MSG.FETCH.{address}", {"group_name": "g", "config": config})["messages"]
+        [message] = self.eve.command(f"MSG.FETCH.{address}", {"group_name": "g", "config": config})[
+            "messages"
+        ]
         return dict(message)
 
     def wait(self, client: InProcessClient) -> None:
@@ -96,20 +120,30 @@ class Site:
         self.brokers[0].advance(2)  # for retries
         if self.streams is not None:
             return [(len(payload), "normal") for _, payload in self.published()]
-        found = self.boss.command("MSG.QUERY.target", {"from_id": self._next_id, "encoding": "text"})["messages"]
+        found = self.boss.command(
+            "MSG.QUERY.target", {"from_id": self._next_id, "encoding": "text"}
+        )["messages"]
         self._next_id = max([self._next_id, *(each["msg_id"] + 1 for each in found)])
-        return [(len(each["payload"]), each["priority"]) for each in found if each.get("tags") != ["task"]]
+        return [
+            (len(each["payload"]), each["priority"])
+            for each in found
+            if each.get("tags") != ["task"]
+        ]
 
     def published(self) -> Iterator[tuple[bytes, bytes]]:
         """The headers and the payloads that have reached the stream."""
         streams = self.streams
         assert streams is not None
-        while found := streams.api("STREAM.MSG.GET.S", {"seq": self._next_id, "next_by_subj": "target"}).get("message"):
+        while found := streams.api(
+            "STREAM.MSG.GET.S", {"seq": self._next_id, "next_by_subj": "target"}
+        ).get("message"):
             self._next_id = found["seq"] + 1
             yield base64.b64decode(found.get("hdrs", "")), base64.b64decode(found["data"])
 
     def header(self, priority: str = "normal") -> bytes:
-        return header_block(**({} if priority == "normal" else {"priority": priority}), **self.extra)
+        return header_block(
+            **({} if priority == "normal" else {"priority": priority}), **self.extra
+        )
 
     def named(self) -> dict[str, str]:
         return {f"mq9-{name}": value for name, value in self.extra.items()}
@@ -130,7 +164,9 @@ def way() -> Way | None:
 @pytest.fixture
 def site(tmp_path: Path, way: Way | None) -> Iterator[Site]:
     (tmp_path / "access").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", **settings_for(way))
+    broker = InProcessBroker(
+        access_file=str(tmp_path / "access"), embedding="none", **settings_for(way)
+    )
     yield Site(broker)
     broker.close()
 
@@ -163,25 +199,41 @@ def _session(site: Site, payload: bytes, priority: str) -> None:
 
 def _alternative(site: Site, payload: bytes, priority: str) -> None:
     box = site.own_box()
-    if not site.eve.send(box, payload, priority=priority, **site.extra, task="new", alternatives="target")["error"]:
+    if not site.eve.send(
+        box, payload, priority=priority, **site.extra, task="new", alternatives="target"
+    )["error"]:
         job = site.fetch(box, fence=True)
         task = job["headers"]["mq9-task"]
-        site.eve.command(f"TASK.UPDATE.{box}.{task}", {"state": "rejected", "fence": job["fence"], "group_name": "g"})
+        site.eve.command(
+            f"TASK.UPDATE.{box}.{task}",
+            {"state": "rejected", "fence": job["fence"], "group_name": "g"},
+        )
 
 
 def _ack(site: Site, payload: bytes, priority: str, **headers: str) -> None:
     box = site.own_box()
     site.eve.send(box, b"job")
     job = site.fetch(box, fence=True)
-    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named(), **headers}}
-    site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]})
+    item = {
+        "to": "target",
+        "payload": payload.decode(),
+        "headers": {"mq9-priority": priority, **site.named(), **headers},
+    }
+    site.eve.command(
+        f"MSG.ACK.{box}",
+        {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]},
+    )
 
 
 def _update(site: Site, payload: bytes, priority: str) -> None:
     box = site.own_box()
     site.eve.send(box, b"job", task="new")
     job = site.fetch(box, fence=True)
-    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named()}}
+    item = {
+        "to": "target",
+        "payload": payload.decode(),
+        "headers": {"mq9-priority": priority, **site.named()},
+    }
     body = {"state": "completed", "fence": job["fence"], "group_name": "g", "sends": [item]}
     site.eve.command(f"TASK.UPDATE.{box}.{job['headers']['mq9-task']}", body)
 
@@ -195,7 +247,10 @@ def _session_of_sends(site: Site, payload: bytes, priority: str) -> None:
         "payload": payload.decode(),
         "headers": {"mq9-priority": priority, **site.named(), "mq9-session": "target"},
     }
-    site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]})
+    site.eve.command(
+        f"MSG.ACK.{box}",
+        {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]},
+    )
 
 
 def _dead_letter(site: Site, payload: bytes, priority: str) -> None:
@@ -203,17 +258,23 @@ def _dead_letter(site: Site, payload: bytes, priority: str) -> None:
         return
     site.eve.send("own.dead", payload, priority=priority, **site.extra)
     job = site.fetch("own.dead")
-    site.eve.command("MSG.ACK.own.dead", {"group_name": "g", "msg_id": job["msg_id"], "outcome": "dead"})
+    site.eve.command(
+        "MSG.ACK.own.dead", {"group_name": "g", "msg_id": job["msg_id"], "outcome": "dead"}
+    )
     site.brokers[0].advance(2)
     site.eve.command("MAILBOX.REMOVE.own.dead")
 
 
 def _agent(site: Site, payload: bytes, priority: str) -> None:
-    subject = site.boss.publish("AGENT.REGISTER", {"name": "target", "mailbox": "target", "payload": "translates letters"})
+    subject = site.boss.publish(
+        "AGENT.REGISTER", {"name": "target", "mailbox": "target", "payload": "translates letters"}
+    )
     site.wait(site.boss)
     site.boss.replies(subject)
     subject = site.eve.publish(
-        "AGENT.SEND", payload, header_block(capability="translates letters", priority=priority, **site.extra)
+        "AGENT.SEND",
+        payload,
+        header_block(capability="translates letters", priority=priority, **site.extra),
     )
     site.wait(site.eve)
     site.eve.replies(subject)
@@ -225,8 +286,13 @@ def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "", **fields: 
     from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # the same
 
     device = SimulatedDevice(site.brokers[0], is_clean=True, session_expiry_s=0)
-    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=tuple(site.named().items()), **fields)
-    device.conversation.on_publications([Publish(topic, payload, 1, packet_id=1, properties=properties)])
+    topic, properties = (
+        topic or f"$mq9/target/{priority}",
+        Properties(user=tuple(site.named().items()), **fields),
+    )
+    device.conversation.on_publications(
+        [Publish(topic, payload, 1, packet_id=1, properties=properties)]
+    )
     site.brokers[0].loop.run()
     device.close()
 
@@ -235,8 +301,12 @@ def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
     _mqtt(site, payload, priority, "target")
 
 
-def _write(protocol: str, site: Site, payload: bytes, priority: str, to: str = "target", **options: str) -> None:
-    letter = Letter(payload, site.named() | ({} if priority == "normal" else {"mq9-priority": priority}))
+def _write(
+    protocol: str, site: Site, payload: bytes, priority: str, to: str = "target", **options: str
+) -> None:
+    letter = Letter(
+        payload, site.named() | ({} if priority == "normal" else {"mq9-priority": priority})
+    )
     # only the leader accepts a Kafka producer
     for host in site.brokers if protocol == "kafka" else site.brokers[:1]:
         with suppress(Refused):
@@ -264,9 +334,19 @@ def _http(site: Site, payload: bytes, priority: str) -> None:
 
 
 def _a2a_request(site: Site, payload: bytes, priority: str) -> None:
-    body = {"method": "SendMessage", "params": {"message": {"taskId": str(uuid4()), "parts": [{"text": payload.decode()}]}}}
+    body = {
+        "method": "SendMessage",
+        "params": {"message": {"taskId": str(uuid4()), "parts": [{"text": payload.decode()}]}},
+    }
     topic = "$a2a/v1/request/default/default/target"
-    _mqtt(site, json.dumps(body).encode(), priority, topic, response_topic="$a2a/v1/reply/eve", correlation_data=b"1")
+    _mqtt(
+        site,
+        json.dumps(body).encode(),
+        priority,
+        topic,
+        response_topic="$a2a/v1/reply/eve",
+        correlation_data=b"1",
+    )
 
 
 def _stream(site: Site, payload: bytes, _: str) -> None:
@@ -285,12 +365,20 @@ def _prompt(site: Site, payload: bytes, _: str) -> None:
 def _stream_schedule(site: Site, payload: bytes, _: str) -> None:
     eve, now = JsClient(site.brokers[0]), timestamp(site.brokers[0].clock.real_ms())
     eve.access = site.eve.access
-    eve.put(f"own.{eve.id}", payload, {"Nats-Schedule": f"@at {now}", "Nats-Schedule-Target": "target", **site.named()})
+    eve.put(
+        f"own.{eve.id}",
+        payload,
+        {"Nats-Schedule": f"@at {now}", "Nats-Schedule-Target": "target", **site.named()},
+    )
 
 
 def _schedule(site: Site, payload: bytes, priority: str) -> None:
     message = {"payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named()}}
-    body = {"name": site.own_box().removeprefix("own."), "at": site.brokers[0].clock.real_ms() / 1000, "message": message}
+    body = {
+        "name": site.own_box().removeprefix("own."),
+        "at": site.brokers[0].clock.real_ms() / 1000,
+        "message": message,
+    }
     site.eve.command("SCHEDULE.SET.target", body)
 
 
@@ -298,7 +386,9 @@ def _peer(site: Site, payload: bytes, priority: str, **headers: str) -> None:
     """Eve is another cluster."""
     home, other = site.brokers[0], world.Site("eve", "home")
     ends = world.End(other.federation(), "home"), world.End(home.broker.parts[Federation], "eve")
-    other.operator.publish("MSG.SEND.target@home", payload, header_block(priority=priority, **site.extra, **headers))
+    other.operator.publish(
+        "MSG.SEND.target@home", payload, header_block(priority=priority, **site.extra, **headers)
+    )
     other.loop.advance(0)
     while any(end.chunks for end in ends):
         for sender, receiver, loop in ((*ends, home.loop), (ends[1], ends[0], other.loop)):
@@ -355,7 +445,9 @@ ROWS: Final = [pytest.param(way, id=name, marks=marks_of(way)) for name, way in 
 
 @pytest.mark.parametrize("way", ROWS)
 def test_same_result_on_every_way(site: Site, way: Way) -> None:
-    def sent(*grants: str, size: int = 1, priority: str = "normal", times: int = 1) -> list[tuple[int, str]]:
+    def sent(
+        *grants: str, size: int = 1, priority: str = "normal", times: int = 1
+    ) -> list[tuple[int, str]]:
         site.grant(*grants)
         for _ in range(times):
             way(site, b"x" * size, priority)
@@ -379,7 +471,9 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
     # the broker retries until the limit permits them
     in_turn = way in (_dead_letter, _schedule, _stream_schedule)
     # it also reads
-    assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way in ONLY_TEXT else 2)
+    assert len(sent("eve may send target rate=2/s", times=3)) == (
+        3 if in_turn else 1 if way in ONLY_TEXT else 2
+    )
 
 
 @pytest.mark.parametrize("way", ROWS)
@@ -391,7 +485,11 @@ def test_no_way_stores_a_header_of_the_broker(site: Site, way: Way) -> None:
         site.extra = {name.partition("[")[0]: "{kept" if name == "other" else "{forged"}
         way(site, b"x", "normal")
     site.brokers[0].advance(2)
-    stored = str(list(site.published()) if site.streams else site.boss.command("MSG.QUERY.target", {})["messages"])
+    stored = str(
+        list(site.published())
+        if site.streams
+        else site.boss.command("MSG.QUERY.target", {})["messages"]
+    )
     assert ("mq9-task" if way in ONLY_TEXT else "kept") in stored
     assert not re.search(r": .?{forged", stored)
 
@@ -409,16 +507,26 @@ def test_what_a_client_has_ordered_ends_with_its_grant(site: Site) -> None:
         assert len(site.arrived()) == 1  # the copy for the session
         if not is_permitted:
             site.grant()
-        site.eve.command(f"MSG.ACK.{other}", {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead"})
+        site.eve.command(
+            f"MSG.ACK.{other}", {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead"}
+        )
         site.eve.send(box, b"more", task=task)
         events = len(site.boss.command("MSG.QUERY.target", {"tags": ["task"]})["messages"])
-        site.eve.command(f"TASK.UPDATE.{box}.{task}", {"state": "rejected", "fence": job["fence"], "group_name": "g"})
+        site.eve.command(
+            f"TASK.UPDATE.{box}.{task}",
+            {"state": "rejected", "fence": job["fence"], "group_name": "g"},
+        )
         assert len(site.arrived()) == (
             4 if is_permitted else 0
         )  # the dead letter, the copy of `more`, and both messages of the task
-        has_event = len(site.boss.command("MSG.QUERY.target", {"tags": ["task"]})["messages"]) > events
+        has_event = (
+            len(site.boss.command("MSG.QUERY.target", {"tags": ["task"]})["messages"]) > events
+        )
         assert has_event is is_permitted
-        left = [each["payload"] for each in site.eve.command(f"MSG.QUERY.{other}", {"encoding": "text"})["messages"]]
+        left = [
+            each["payload"]
+            for each in site.eve.command(f"MSG.QUERY.{other}", {"encoding": "text"})["messages"]
+        ]
         assert ("bad" in left) is not is_permitted  # nothing is lost
 
 
@@ -428,13 +536,17 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
     key = "user eve groups={} key=0123456789abcdef:" + "0" * 64 + "\n"
     for group, arrives in (("workers", True), ("others", False), ("", False)):
         control.load(OWN + key.format("workers") + "group:workers may send target")
-        site.eve.access = control.access_of(Identity(Principal("eve", frozenset({"workers"})), "key", ""), "192.0.2.1")
+        site.eve.access = control.access_of(
+            Identity(Principal("eve", frozenset({"workers"})), "key", ""), "192.0.2.1"
+        )
         site.arrived()  # the letter that has waited for this grant
         box = site.own_box(dead_letter="target")
         site.eve.send(box, b"bad")
         bad = site.fetch(box)
         control.load(OWN + (key.format(group) if group else "") + "group:workers may send target")
-        site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead"})
+        site.eve.command(
+            f"MSG.ACK.{box}", {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead"}
+        )
         assert len(site.arrived()) == arrives, group
 
 

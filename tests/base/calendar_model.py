@@ -27,22 +27,31 @@ RULES: Final = {
     "30 2 * * *": Rule(lambda t: (t.hour, t.minute) == (2, 30)),
     "0 15 2 * * sun": Rule(lambda t: (t.hour, t.minute, t.isoweekday()) == (2, 15, 7)),
     "0 0 * * 7": Rule(lambda t: (t.hour, t.minute, t.isoweekday()) == (0, 0, 7)),
-    "45 1,23 * * sat-sun": Rule(lambda t: t.hour in (1, 23) and t.minute == 45 and t.isoweekday() >= 6),
+    "45 1,23 * * sat-sun": Rule(
+        lambda t: t.hour in (1, 23) and t.minute == 45 and t.isoweekday() >= 6
+    ),
     "0 7 * * mon-fri": Rule(lambda t: (t.hour, t.minute) == (7, 0) and t.isoweekday() <= 5),
-    "0 12 13 * fri": Rule(lambda t: (t.hour, t.minute) == (12, 0) and (t.day == 13 or t.isoweekday() == 5)),
+    "0 12 13 * fri": Rule(
+        lambda t: (t.hour, t.minute) == (12, 0) and (t.day == 13 or t.isoweekday() == 5)
+    ),
     "0 0 L * *": Rule(lambda t: (t.hour, t.minute) == (0, 0) and (t + timedelta(days=1)).day == 1),
     "0,30 2,3 * * *": Rule(lambda t: t.hour in (2, 3) and t.minute in (0, 30)),
     "0 */2 * * *": Rule(lambda t: t.hour % 2 == 0 and t.minute == 0),
     "@hourly": Rule(lambda t: t.minute == 0, has_rhythm=True),
     "45 0-23 * * *": Rule(lambda t: t.minute == 45, has_rhythm=True),
-    "*/15 0-2,23 * * sat,sun": Rule(lambda t: t.hour in (0, 1, 2, 23) and t.isoweekday() >= 6, has_rhythm=True),
+    "*/15 0-2,23 * * sat,sun": Rule(
+        lambda t: t.hour in (0, 1, 2, 23) and t.isoweekday() >= 6, has_rhythm=True
+    ),
 }
 
 
 @cache
 def _wall_clock(zone: str) -> list[tuple[int, datetime]]:
     moments = range(START_S, END_S + 32 * 86_400, QUARTER.seconds)
-    return [(time_s, datetime.fromtimestamp(time_s, ZoneInfo(zone)).replace(tzinfo=None)) for time_s in moments]
+    return [
+        (time_s, datetime.fromtimestamp(time_s, ZoneInfo(zone)).replace(tzinfo=None))
+        for time_s in moments
+    ]
 
 
 @cache

@@ -17,7 +17,9 @@ Callbacks = list[Callable[..., None]]
 def test_results_have_the_order_of_the_starts() -> None:
     callbacks: Callbacks = []
     results: list[Any] = []
-    spawn(gather([callbacks.append, lambda done: done("at once"), callbacks.append]), results.append)
+    spawn(
+        gather([callbacks.append, lambda done: done("at once"), callbacks.append]), results.append
+    )
     callbacks[1]("last")
     callbacks[1]("repeated")
     assert not results

@@ -30,14 +30,28 @@ sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", *tests]))
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not COMPILER or sys.platform != "linux", reason="there is no C compiler with sanitizers")
+@pytest.mark.skipif(
+    not COMPILER or sys.platform != "linux", reason="there is no C compiler with sanitizers"
+)
 @pytest.mark.parametrize("examples", [100, pytest.param(300, marks=pytest.mark.long)])
 def test_sanitizers_find_nothing(tmp_path: Path, examples: int) -> None:
     module = tmp_path / "_loops.so"
     include = f"-I{sysconfig.get_path('include')}"
-    options = ["-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-shared", "-fPIC", include]
-    subprocess.run([COMPILER, *options, "-o", module, ROOT / "broker_node/base/_loops.c"], check=True)
-    runtime = subprocess.run([COMPILER, "-print-file-name=libasan.so"], check=True, capture_output=True, text=True).stdout.strip()
+    options = [
+        "-g",
+        "-O1",
+        "-fsanitize=address,undefined",
+        "-fno-sanitize-recover=all",
+        "-shared",
+        "-fPIC",
+        include,
+    ]
+    subprocess.run(
+        [COMPILER, *options, "-o", module, ROOT / "broker_node/base/_loops.c"], check=True
+    )
+    runtime = subprocess.run(
+        [COMPILER, "-print-file-name=libasan.so"], check=True, capture_output=True, text=True
+    ).stdout.strip()
     environment = os.environ | {
         "LD_PRELOAD": runtime,
         "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at its end

@@ -17,7 +17,13 @@ HAS_ETCD = shutil.which("etcd") is not None
 @pytest.mark.real_cluster
 def test_all_phases_are_measured():
     sizes = ["--agents", "6", "--per-client", "3", "--seconds", "0.1"]
-    command = [sys.executable, "-m", "bench.fleet", *sizes, *([] if HAS_ETCD else ["--parts", *PARTS])]
+    command = [
+        sys.executable,
+        "-m",
+        "bench.fleet",
+        *sizes,
+        *([] if HAS_ETCD else ["--parts", *PARTS]),
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
     assert done.stdout.count("6 agents online") == 2

@@ -12,7 +12,18 @@ import pytest
 @pytest.mark.slow
 def test_all_parts_are_measured():
     sizes = ["--seconds", "0.1", "--steps", "100", "--waits", "10", "--sleepers", "600"]
-    command = [sys.executable, "-m", "bench.steps", *sizes, "--systems", "mq9", "Temporal", "--temporal", "absent", "--json"]
+    command = [
+        sys.executable,
+        "-m",
+        "bench.steps",
+        *sizes,
+        "--systems",
+        "mq9",
+        "Temporal",
+        "--temporal",
+        "absent",
+        "--json",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
     assert "Temporal is left out" in done.stderr

@@ -89,21 +89,29 @@ class ErrorLog(logging.Handler):
 class Rig:
     """One broker and one connection. `values` are settings."""
 
-    def __init__(self, tls: ssl.SSLContext | None = None, clock: ManualClock | None = None, **values: Any) -> None:
+    def __init__(
+        self, tls: ssl.SSLContext | None = None, clock: ManualClock | None = None, **values: Any
+    ) -> None:
         self.errors = ErrorLog()
         logging.getLogger("mq9").addHandler(self.errors)
         self.clock = clock or ManualClock()
         self.loop = ManualLoop(self.clock)
-        settings = Settings(**{"storage": "memory", "max_payload": 8192, "max_pending": 65_536, **values})
+        settings = Settings(
+            **{"storage": "memory", "max_payload": 8192, "max_pending": 65_536, **values}
+        )
         self.broker = FullBroker(settings, self.clock, self.loop)
-        self.manager = ConnectionManager(settings, self.clock, self.broker, self.loop, self, timing=Timing())
+        self.manager = ConnectionManager(
+            settings, self.clock, self.broker, self.loop, self, timing=Timing()
+        )
         self.manager.info = {"server_id": "N"}
         self.connection = Connection(self.manager, tls)
         self.wire = Wire(self.connection)
         self.connection.connection_made(self.wire)
         self.loop.run()
 
-    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+    def start_tls(
+        self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext
+    ) -> None:
         """The handshake never ends."""
 
     def on_empty(self) -> None:

@@ -56,7 +56,10 @@ def registry(host: Host) -> Hosted:
     client = hosted.raw()
     bodies: list[dict[str, Any]] = [
         {"name": "Übersetzer", "mailbox": "letters.in", "agent_card": CARD},
-        *({"name": f"clerk.{number}", "payload": "sorts letters", "tags": ["office"]} for number in range(4)),
+        *(
+            {"name": f"clerk.{number}", "payload": "sorts letters", "tags": ["office"]}
+            for number in range(4)
+        ),
         {"name": "baker", "description": "bakes bread"},
     ]
     for body in bodies:
@@ -65,7 +68,9 @@ def registry(host: Host) -> Hosted:
 
 
 def test_card_of_an_agent_is_an_entry_of_ard(registry: Hosted) -> None:
-    status, page = _call(registry.monitor_url, "/agents?" + urllib.parse.urlencode({"query": "Übersetzer"}))
+    status, page = _call(
+        registry.monitor_url, "/agents?" + urllib.parse.urlencode({"query": "Übersetzer"})
+    )
     assert (status, page["total"], page.get("pageToken")) == (200, 1, None)
     (entry,) = page["items"]
     assert entry.pop("updatedAt").endswith("Z")
@@ -89,10 +94,15 @@ def test_pages_and_filters_of_a_list(registry: Hosted) -> None:
 
     assert names("/agents?prefix=bak&verified=0")[0] == ["baker"]
     assert names("/agents?verified=1")[0] == names("/agents?owner=ann")[0] == []
-    assert names("/agents?pageSize=5") == (["baker", "clerk.3", "clerk.2", "clerk.1", "clerk.0"], "2.5")
+    assert names("/agents?pageSize=5") == (
+        ["baker", "clerk.3", "clerk.2", "clerk.1", "clerk.0"],
+        "2.5",
+    )
     assert names("/agents?pageToken=2.5") == (["Übersetzer"], "")
     assert names("/agents?query=bread") == (["baker"], "")
-    assert set(names("/agents?query=letters&tag=office&keywords=1")[0]) == {f"clerk.{number}" for number in range(4)}
+    assert set(names("/agents?query=letters&tag=office&keywords=1")[0]) == {
+        f"clerk.{number}" for number in range(4)
+    }
     assert names("/agents?name=clerk.2") == (["clerk.2"], "")
     for wrong in ("filter=x", "pageToken=x", "pageSize=many", "pageSize=0", "pageToken=0.5"):
         status, page = _call(registry.monitor_url, f"/agents?{wrong}")
@@ -101,26 +111,44 @@ def test_pages_and_filters_of_a_list(registry: Hosted) -> None:
 
 def test_search_as_in_ard(registry: Hosted) -> None:
     def search(**query: Any) -> tuple[int, dict[str, Any]]:
-        return _call(registry.monitor_url, "/search", {"query": query, "federation": "none", "pageSize": 10})
+        return _call(
+            registry.monitor_url, "/search", {"query": query, "federation": "none", "pageSize": 10}
+        )
 
     status, page = search(text="letters", filter={"type": ["application/a2a-agent-card+json"]})
     (result,) = page["results"]
-    assert (status, result["displayName"], result["source"]) == (200, "Übersetzer", f"{registry.monitor_url}/")
+    assert (status, result["displayName"], result["source"]) == (
+        200,
+        "Übersetzer",
+        f"{registry.monitor_url}/",
+    )
     assert isinstance(result["score"], int)
     assert 0 < result["score"] <= 100
     assert len(search(text="letters")[1]["results"]) == 5
-    assert len(search(text="letters", filter={"tags": "office", "metadata.status": ["busy", "online"]})[1]["results"]) == 4
+    assert (
+        len(
+            search(
+                text="letters", filter={"tags": "office", "metadata.status": ["busy", "online"]}
+            )[1]["results"]
+        )
+        == 4
+    )
     assert search(text="letters", filter={"no.such": "field"}) == (200, {"results": []})
     assert search()[0] == search(text=5)[0] == _call(registry.monitor_url, "/search", [])[0] == 400
     (entry,) = _call(registry.monitor_url, "/.well-known/ard.json")[1]["entries"]
-    assert (entry["type"], entry["url"]) == ("application/ai-registry+json", f"{registry.monitor_url}/")
+    assert (entry["type"], entry["url"]) == (
+        "application/ai-registry+json",
+        f"{registry.monitor_url}/",
+    )
 
 
 def test_search_leaves_no_connection(registry: Hosted) -> None:
     before = registry.on_loop(lambda: len(registry.server.clients.sessions))
     for _ in range(3):
         assert _call(registry.monitor_url, "/agents")[0] == 200
-    assert registry.on_loop(lambda: (len(registry.server.clients.sessions), len(registry.server.clients.closing))) == (before, 0)
+    assert registry.on_loop(
+        lambda: (len(registry.server.clients.sessions), len(registry.server.clients.closing))
+    ) == (before, 0)
 
 
 def test_search_on_a_full_broker_can_be_repeated(registry: Hosted) -> None:
@@ -137,14 +165,20 @@ def test_other_web_pages_and_open_ports_cannot_search(registry: Hosted) -> None:
     # it listens only on localhost
     registry.server.clients.settings = replace(registry.settings, monitor_host="192.0.2.1")
     status, page = _call(registry.monitor_url, "/agents")
-    assert (status, page["errorCode"], "set MQ9_TOKEN" in page["message"]) == (403, "PERMISSION_DENIED", True)
+    assert (status, page["errorCode"], "set MQ9_TOKEN" in page["message"]) == (
+        403,
+        "PERMISSION_DENIED",
+        True,
+    )
 
 
 @pytest.mark.slow
 def test_only_who_may_find_agents_can_search(start_server: MakeServer, tmp_path: Path) -> None:
     file = tmp_path / "access"
     file.write_text(DOCUMENT)
-    url = start_server(monitor_port=0, access_file=str(file), token="t0ken", embedding="none").monitor_url
+    url = start_server(
+        monitor_port=0, access_file=str(file), token="t0ken", embedding="none"
+    ).monitor_url
     for authorization, status in (
         (_login("finder", "a secret"), 200),
         ("Bearer t0ken", 200),

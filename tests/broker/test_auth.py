@@ -66,7 +66,9 @@ BAD = [
 def _identity(settings: dict[str, Any], fields: dict[str, Any]) -> object:
     clock = ManualClock()
     access = AccessControl(Settings(**settings), clock, ManualLoop(clock))
-    options = ConnectOptions(user=fields.get("user"), password=fields.get("pass"), auth_token=fields.get("auth_token"))
+    options = ConnectOptions(
+        user=fields.get("user"), password=fields.get("pass"), auth_token=fields.get("auth_token")
+    )
     return Authenticator(Settings(**settings), access).authenticate(options, "", None)
 
 
@@ -119,7 +121,10 @@ def test_wrong_credentials_close_an_authenticated_client(host: Host) -> None:
     while hosted.on_loop(lambda: len(hosted.server.clients.sessions)) > 1:
         other.flush()
     assert hosted.on_loop(
-        lambda: (len(hosted.server.clients.unauthenticated), hosted.server.clients._unauthenticated_by_network)
+        lambda: (
+            len(hosted.server.clients.unauthenticated),
+            hosted.server.clients._unauthenticated_by_network,
+        )
     ) == (0, {})
 
 
@@ -177,12 +182,21 @@ def test_ipv6_addresses_count_as_their_64_network(address: str, network: str) ->
 def test_repeated_wrong_credentials_do_not_wait_and_delay_nobody() -> None:
     schedule = ErrorSchedule()
     attempts = (1, 0.0), (1, 0.3), (2, 0.3), (1, 1.9), (2, 2.0)
-    assert [schedule.take_turn("network", *each) for each in attempts] == [True, True, False, True, True]
+    assert [schedule.take_turn("network", *each) for each in attempts] == [
+        True,
+        True,
+        False,
+        True,
+        True,
+    ]
 
 
 def test_size_of_the_error_schedule_is_limited() -> None:
     schedule = ErrorSchedule()
-    assert all(schedule.take_turn(f"network {number}", 1, 0.0) for number in range(AUTH_ERROR_NETWORKS_MAX + 100))
+    assert all(
+        schedule.take_turn(f"network {number}", 1, 0.0)
+        for number in range(AUTH_ERROR_NETWORKS_MAX + 100)
+    )
     assert len(schedule._latest) == AUTH_ERROR_NETWORKS_MAX
 
 
@@ -194,7 +208,11 @@ async def test_nats_py_authenticates_or_gets_the_error(start_server: Any) -> Non
     await client.close()
     stranger = nats.aio.client.Client()
     with pytest.raises(nats.errors.Error, match="Authorization Violation"):
-        await stranger.connect(f"nats://agent:wrong@{HOST}:{server.port}", allow_reconnect=False, max_reconnect_attempts=1)
+        await stranger.connect(
+            f"nats://agent:wrong@{HOST}:{server.port}",
+            allow_reconnect=False,
+            max_reconnect_attempts=1,
+        )
     await stranger.close()
     assert "s3cret" not in server.log
     assert "wrong credentials" in server.log

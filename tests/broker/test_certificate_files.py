@@ -50,10 +50,14 @@ def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> Any:
 
 @pytest.mark.parametrize("kind", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
 @pytest.mark.parametrize("algorithm", ["ec", "rsa"])
-def test_usual_formats_of_keys_are_accepted(authority: Authority, kind: PrivateFormat, algorithm: str) -> None:
+def test_usual_formats_of_keys_are_accepted(
+    authority: Authority, kind: PrivateFormat, algorithm: str
+) -> None:
     pair = authority.issue("node", algorithm=algorithm)
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
-    pair.key.write_bytes(key.private_bytes(serialization.Encoding.PEM, kind, serialization.NoEncryption()))
+    pair.key.write_bytes(
+        key.private_bytes(serialization.Encoding.PEM, kind, serialization.NoEncryption())
+    )
     tls = loaded(files_of(pair)).latest()
     assert handshake(tls.server, tls.client)
 
@@ -62,7 +66,9 @@ def test_usual_formats_of_keys_are_accepted(authority: Authority, kind: PrivateF
 def test_files_from_windows(authority: Authority, tmp_path: Path, encoding: str) -> None:
     """The first of several authorities is the one that a byte-order mark would hide."""
     pair, other = authority.issue("node"), Authority(tmp_path / "other").issue("node")
-    texts = {path: path.read_text() for path in (pair.cert, pair.key)} | {pair.ca: pair.ca.read_text() + other.ca.read_text()}
+    texts = {path: path.read_text() for path in (pair.cert, pair.key)} | {
+        pair.ca: pair.ca.read_text() + other.ca.read_text()
+    }
     for path, text in texts.items():
         path.write_bytes(text.replace("\n", "\r\n").encode(encoding))
     certificates = loaded(files_of(pair))
@@ -76,7 +82,11 @@ def test_encrypted_key_is_an_error(authority: Authority, kind: PrivateFormat) ->
     """OpenSSL itself would ask for the password at the terminal."""
     pair = authority.issue("node")
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
-    pair.key.write_bytes(key.private_bytes(serialization.Encoding.PEM, kind, serialization.BestAvailableEncryption(PASSWORD)))
+    pair.key.write_bytes(
+        key.private_bytes(
+            serialization.Encoding.PEM, kind, serialization.BestAvailableEncryption(PASSWORD)
+        )
+    )
     with pytest.raises(RequestError, match=r"node\.key is encrypted"):
         loaded(files_of(pair))
 
@@ -149,7 +159,9 @@ def test_volume_of_kubernetes(authority: Authority, tmp_path: Path) -> None:
     assert certificates.latest() is not first
 
 
-def test_log_warns_before_a_certificate_ends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_warns_before_a_certificate_ends(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     authority = Authority(tmp_path / "long", "long", days_left=100)
     volume = SecretVolume(tmp_path / "tls", authority.issue("node", days_left=30))
     certificates = loaded(volume.files)
@@ -166,9 +178,20 @@ def test_log_warns_before_a_certificate_ends(tmp_path: Path, caplog: pytest.LogC
 
 def test_names_of_hosts() -> None:
     certificate = {
-        "subjectAltName": (("DNS", "*.Brokers.example"), ("DNS", "meta1"), ("IP Address", "10.0.0.1"), ("DNS", "10.0.0.2"))
+        "subjectAltName": (
+            ("DNS", "*.Brokers.example"),
+            ("DNS", "meta1"),
+            ("IP Address", "10.0.0.1"),
+            ("DNS", "10.0.0.2"),
+        )
     }
-    assert [host for host in ("a.brokers.example", "META1", "10.0.0.1") if not names_host(certificate, host)] == []
     assert [
-        host for host in ("brokers.example", "a.b.brokers.example", "meta2", "10.0.0.2") if names_host(certificate, host)
+        host
+        for host in ("a.brokers.example", "META1", "10.0.0.1")
+        if not names_host(certificate, host)
+    ] == []
+    assert [
+        host
+        for host in ("brokers.example", "a.b.brokers.example", "meta2", "10.0.0.2")
+        if names_host(certificate, host)
     ] == []

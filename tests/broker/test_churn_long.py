@@ -19,7 +19,9 @@ NO_LINGER = struct.pack("ii", 1, 0)
 
 
 def _resident_kib(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * (os.sysconf("SC_PAGESIZE") // 1024)
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * (
+        os.sysconf("SC_PAGESIZE") // 1024
+    )
 
 
 def _descriptors(pid: int) -> int:
@@ -41,17 +43,26 @@ def _connect_and_close(server: ServerProcess, number: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="reads the server's descriptors from /proc")
+@pytest.mark.skipif(
+    not Path("/proc/self/fd").exists(), reason="reads the server's descriptors from /proc"
+)
 def test_closed_connections_leave_no_memory_or_descriptors(start_server: Any) -> None:
     server: ServerProcess = start_server()
     samples: list[tuple[int, int]] = []
     with ThreadPoolExecutor(8) as threads:
         for begin in range(0, CONNECTIONS, ROUND):
-            list(threads.map(lambda number: _connect_and_close(server, number), range(begin, min(begin + ROUND, CONNECTIONS))))
+            list(
+                threads.map(
+                    lambda number: _connect_and_close(server, number),
+                    range(begin, min(begin + ROUND, CONNECTIONS)),
+                )
+            )
             server.raw().flush()
             server.close_clients()
             samples.append((_descriptors(server.pid), _resident_kib(server.pid)))
     early, late = samples[len(samples) // 4], samples[-1]
-    print(f"descriptors {early[0]} -> {late[0]}, resident {early[1]} -> {late[1]} KiB over {CONNECTIONS} connections")  # noqa: T201
+    print(  # noqa: T201
+        f"descriptors {early[0]} -> {late[0]}, resident {early[1]} -> {late[1]} KiB over {CONNECTIONS} connections"
+    )
     assert late[0] <= early[0] + 8
     assert late[1] <= early[1] * 1.1 + 4096

@@ -31,7 +31,9 @@ class Corrected:
     def check(self, **times: float) -> None:
         """All these times must be the present real time, or an hour later if something ends then."""
         for name, value in times.items():
-            expected_ms = self.broker.clock.real_ms() + (HOUR_S * 1000 if name.startswith(("expires", "deadline")) else 0)
+            expected_ms = self.broker.clock.real_ms() + (
+                HOUR_S * 1000 if name.startswith(("expires", "deadline")) else 0
+            )
             assert value == (expected_ms if name.endswith("_ms") else expected_ms // 1000), name
 
 
@@ -57,7 +59,10 @@ def test_times_of_messages(broker: Corrected) -> None:
     subscriber.subscribe(b"MAILBOX.MSG.box")
     broker.client.send("box", b"x", ttl=HOUR_S)
     names = ("create_time", "create_time_ms", "expires_at")
-    for command, body in (("MSG.QUERY.box", {}), ("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest"})):
+    for command, body in (
+        ("MSG.QUERY.box", {}),
+        ("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest"}),
+    ):
         [message] = broker.call(command, **body)["messages"]
         broker.check(**pick(message, *names))
     [(_, header, _)] = subscriber.received
@@ -84,7 +89,10 @@ def test_times_in_requests(broker: Corrected) -> None:
 def test_times_of_tasks(broker: Corrected) -> None:
     name = broker.client.send("box", b"work", task="new", ttl=HOUR_S)["task"]
     task = broker.call(f"TASK.GET.box.{name}")
-    broker.check(**pick(task, "created_ms", "updated_ms", "deadline_ms"), time_ms=task["events"][0]["time_ms"])
+    broker.check(
+        **pick(task, "created_ms", "updated_ms", "deadline_ms"),
+        time_ms=task["events"][0]["time_ms"],
+    )
     now_s = broker.broker.clock.real_ms() / 1000
     assert len(broker.call("TASK.LIST.box", since=now_s)["tasks"]) == 1
     assert broker.call("TASK.LIST.box", since=now_s + 1)["tasks"] == []
@@ -105,14 +113,22 @@ def test_times_in_dead_letters(broker: Corrected) -> None:
     broker.client.send("source", b"x")
     fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True, "max_wait_ms": 0}}
     [message] = broker.call("MSG.FETCH.source", **fetch)["messages"]
-    ack = {"group_name": "g", "msg_id": 1, "fence": message["fence"], "outcome": "retry", "reason": "no"}
+    ack = {
+        "group_name": "g",
+        "msg_id": 1,
+        "fence": message["fence"],
+        "outcome": "retry",
+        "reason": "no",
+    }
     assert broker.call("MSG.ACK.source", **ack) == {"error": ""}
     failed_ms = broker.broker.clock.real_ms()
     broker.broker.advance(10)
     broker.call("MSG.FETCH.source", **fetch)
     broker.broker.advance(1)
     [letter] = broker.call("MSG.QUERY.letters")["messages"]
-    assert json.loads(letter["headers"]["mq9-dead-letter-history"]) == [{"time_ms": failed_ms, "reason": "no"}]
+    assert json.loads(letter["headers"]["mq9-dead-letter-history"]) == [
+        {"time_ms": failed_ms, "reason": "no"}
+    ]
 
 
 def test_times_in_audit_log(broker: Corrected) -> None:

@@ -22,13 +22,17 @@ DAY_S = 24 * HOUR_S
 
 def query(server: ServerProcess, mailbox: str) -> list[dict[str, Any]]:
     """The messages of a mailbox; an error if it has expired."""
-    messages: list[dict[str, Any]] = server.raw().call(f"$mq9.AI.MSG.QUERY.{mailbox}".encode(), {})["messages"]
+    messages: list[dict[str, Any]] = server.raw().call(f"$mq9.AI.MSG.QUERY.{mailbox}".encode(), {})[
+        "messages"
+    ]
     return messages
 
 
 @pytest.mark.parametrize("wrong_s", [-2 * DAY_S, pytest.param(2 * DAY_S, marks=pytest.mark.slow)])
 @pytest.mark.slow
-async def test_time_to_live_survives_corrections(start_server: MakeServer, tmp_path: Path, wrong_s: int) -> None:
+async def test_time_to_live_survives_corrections(
+    start_server: MakeServer, tmp_path: Path, wrong_s: int
+) -> None:
     """The clock is corrected while the broker runs, and is wrong again while it is stopped."""
     machine = Machine(tmp_path / "machine", clock_s=wrong_s)
     server = start_server(environment=machine.environment)
@@ -53,15 +57,24 @@ async def test_time_to_live_survives_corrections(start_server: MakeServer, tmp_p
             assert message["expires_at"] == pytest.approx(time.time() + clock_s + HOUR_S, abs=60)
     later = server.raw().call(b"$mq9.AI.MSG.SEND.after", b"later", headers={"mq9-delay": "0.1"})
     assert not later["error"]
-    fetch = {"group_name": "g", "deliver": "from_id", "from_id": 2, "config": {"max_wait_ms": 20_000}}
+    fetch = {
+        "group_name": "g",
+        "deliver": "from_id",
+        "from_id": 2,
+        "config": {"max_wait_ms": 20_000},
+    }
     assert server.raw().call(b"$mq9.AI.MSG.FETCH.after", fetch)["messages"][0]["msg_id"] == 2
 
 
 @pytest.mark.slow
-def test_access_tokens_are_compared_with_the_corrected_clock(start_server: MakeServer, tmp_path: Path) -> None:
+def test_access_tokens_are_compared_with_the_corrected_clock(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     issuer, machine = Issuer(tmp_path), Machine(tmp_path / "machine", clock_s=-DAY_S)
     (tmp_path / "access").write_text("alice may manage box\n")
-    server = start_server(environment=machine.environment, access_file=str(tmp_path / "access"), **issuer.settings)
+    server = start_server(
+        environment=machine.environment, access_file=str(tmp_path / "access"), **issuer.settings
+    )
     old, new = (issuer.token("alice", valid_s) for valid_s in (-DAY_S + HOUR_S, HOUR_S))
     connected = server.raw(auth_token=old)
     machine.set(clock_s=0)

@@ -115,12 +115,20 @@ def ids_after_crash(data: Path, copy: Path) -> list[int]:
     client = broker.client()
     client.subscribe(b"MAILBOX.MSG.box.*", b"workers")
     broker.close()
-    return [int(header.partition(b"mq9-msg-id: ")[2].split()[0]) for _, header, _ in client.received]
+    return [
+        int(header.partition(b"mq9-msg-id: ")[2].split()[0]) for _, header, _ in client.received
+    ]
 
 
 def on_disk(directory: Path) -> dict[str, Any]:
     """Settings of a rig that stores its data in `directory`."""
-    return {"storage": "lmdb", "data_dir": str(directory), "sync": False, "commit": "inline", "disk_reserve": 0}
+    return {
+        "storage": "lmdb",
+        "data_dir": str(directory),
+        "sync": False,
+        "commit": "inline",
+        "disk_reserve": 0,
+    }
 
 
 def test_flushed_part_of_a_write_is_recorded(tmp_path: Path) -> None:

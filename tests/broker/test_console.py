@@ -48,7 +48,10 @@ check letters.> card=quarantine into=review unless=rita
 def _get(url: str, **headers: str) -> tuple[int, str, Any]:
     """Status, body and headers."""
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=10) as reply:  # noqa: S310  # our own server
+        with urllib.request.urlopen(  # noqa: S310  # our own server
+            urllib.request.Request(url, headers=headers),  # noqa: S310  # our own server
+            timeout=10,
+        ) as reply:
             return reply.status, reply.read().decode(), reply.headers
     except urllib.error.HTTPError as failure:
         with failure:
@@ -59,8 +62,15 @@ def test_pages_permit_only_their_own_scripts(host: Host) -> None:
     url = host(monitor_port=0).monitor_url
     for path, kind in (("", "text/html"), ("app.js", "javascript"), ("style.css", "text/css")):
         status, body, headers = _get(f"{url}/console/{path}")
-        assert (status, kind in headers["Content-Type"], headers["X-Content-Type-Options"]) == (200, True, "nosniff")
-        assert "default-src 'none'; script-src 'self'; style-src 'self';" in headers["Content-Security-Policy"]
+        assert (status, kind in headers["Content-Type"], headers["X-Content-Type-Options"]) == (
+            200,
+            True,
+            "nosniff",
+        )
+        assert (
+            "default-src 'none'; script-src 'self'; style-src 'self';"
+            in headers["Content-Security-Policy"]
+        )
         assert "frame-ancestors 'none'" in headers["Content-Security-Policy"]
         assert "://" not in body.replace("http://www.w3.org/2000/svg", ""), "no other host"
     for path in ("missing.js", "..%2fconsole.py", "%2e%2e/console.py", "console.py"):
@@ -69,7 +79,10 @@ def test_pages_permit_only_their_own_scripts(host: Host) -> None:
 
 def test_console_has_the_task_states_of_the_protocol() -> None:
     lists = dict(re.findall(r"const (\w+) = (\[.*\]);", (FILES / "states.js").read_text()))
-    assert {name: set(json.loads(text)) for name, text in lists.items()} == {"ASKING": ASKING, "ENDED": ENDED}
+    assert {name: set(json.loads(text)) for name, text in lists.items()} == {
+        "ASKING": ASKING,
+        "ENDED": ENDED,
+    }
 
 
 def test_browsers_get_the_console_and_programs_the_list_of_pages(host: Host) -> None:
@@ -78,7 +91,9 @@ def test_browsers_get_the_console_and_programs_the_list_of_pages(host: Host) -> 
     assert "/backlogz" in json.loads(_get(url)[1])["pages"]
 
 
-@pytest.mark.parametrize("origin", ["http://evil.example", "http://127.0.0.1:1", "http://localhost", "null"])
+@pytest.mark.parametrize(
+    "origin", ["http://evil.example", "http://127.0.0.1:1", "http://localhost", "null"]
+)
 def test_other_web_pages_cannot_connect(host: Host, origin: str) -> None:
     url = host(monitor_port=0).monitor_url
     assert _get(f"{url}/console/connect", Origin=url)[0] == 200
@@ -100,7 +115,9 @@ def test_open_port_demands_credentials(host: Host) -> None:
 def _exchange(url: str, login: dict[str, str], *commands: str) -> str:
     """Log in as the console does, send commands, and return what the broker sends until it has replied to all."""
     with connect(f"{url.replace('http', 'ws')}/console/connect", origin=Origin(url)) as opened:
-        opened.send(f"CONNECT {json.dumps(login)}\r\nSUB _INBOX.> 1\r\n{''.join(commands)}".encode())
+        opened.send(
+            f"CONNECT {json.dumps(login)}\r\nSUB _INBOX.> 1\r\n{''.join(commands)}".encode()
+        )
         received = ""
         while received.count("MSG _INBOX") < len(commands) and "-ERR" not in received:
             received += bytes(opened.recv(10, decode=False)).decode()
@@ -114,7 +131,9 @@ def test_a_login_has_the_grants_of_its_user(server: ServerProcess) -> None:
         f'PUB $mq9.AI.MAILBOX.CREATE _INBOX.{name} {len(name) + 11}\r\n{{"name":"{name}"}}\r\n'
         for name in ("letters.in", "orders.in")
     ]
-    assert "Authorization Violation" in _exchange(server.monitor_url, {"user": "anna", "pass": "wrong"}, *create)
+    assert "Authorization Violation" in _exchange(
+        server.monitor_url, {"user": "anna", "pass": "wrong"}, *create
+    )
     reply = _exchange(server.monitor_url, {"user": "anna", "pass": "a secret"}, *create)
     assert '"mail_address":"letters.in"' in reply
     assert "anna may not manage orders.in" in reply
@@ -149,7 +168,9 @@ def _confirm() -> str:
 
 def _select(*labels: str) -> str:
     """Click the check boxes of messages or tasks."""
-    return ";".join(f"""document.querySelector('[aria-label="Select {label}"]').click()""" for label in labels)
+    return ";".join(
+        f"""document.querySelector('[aria-label="Select {label}"]').click()""" for label in labels
+    )
 
 
 def _fill(name: str, value: str) -> str:
@@ -158,7 +179,9 @@ def _fill(name: str, value: str) -> str:
 
 def _command(client: RawClient, command: str, body: Any = None, **headers: str) -> dict[str, Any]:
     reply = client.call(
-        f"$mq9.AI.{command}".encode(), body, headers={name.replace("_", "-"): text for name, text in headers.items()}
+        f"$mq9.AI.{command}".encode(),
+        body,
+        headers={name.replace("_", "-"): text for name, text in headers.items()},
     )
     assert not reply["error"], reply
     return reply
@@ -171,10 +194,16 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
     boss = server.raw(**login)
     _command(boss, "MAILBOX.CREATE", {"name": "research"})
     task = _command(boss, "MSG.SEND.research", b"which study?", mq9_task="new")["task"]
-    (message,) = _command(boss, "MSG.FETCH.research", {"group_name": "g", "deliver": "earliest", "config": {"fence": True}})[
-        "messages"
-    ]
-    _command(boss, f"TASK.UPDATE.research.{task}", {"fence": message["fence"], "state": "input-required", "event": "Which year?"})
+    (message,) = _command(
+        boss,
+        "MSG.FETCH.research",
+        {"group_name": "g", "deliver": "earliest", "config": {"fence": True}},
+    )["messages"]
+    _command(
+        boss,
+        f"TASK.UPDATE.research.{task}",
+        {"fence": message["fence"], "state": "input-required", "event": "Which year?"},
+    )
 
     chromium.open(f"{server.monitor_url}/")
     # visible without a login, but not its name
@@ -186,7 +215,9 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
         chromium.run("document.querySelector('dialog [name=secret]').focus()")
         chromium.press("Enter", 13)
         if password == "wrong":
-            chromium.wait_for("document.querySelector('dialog').innerText.includes('The credentials are wrong')")
+            chromium.wait_for(
+                "document.querySelector('dialog').innerText.includes('The credentials are wrong')"
+            )
     chromium.wait_for(_text_has("1 task waits for an answer in research"))
     chromium.wait_for(_click("Answer"))
     chromium.wait_for(_text_has("Which year?"))
@@ -198,14 +229,22 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
     chromium.wait_for(_text_has("2024"))
     events = _command(boss, f"TASK.GET.research.{task}")["events"]
     assert events[-1]["message"]["payload"] == "2024"
-    assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
+    assert not [
+        entry
+        for entry in chromium.log
+        if "Content Security Policy" in entry or "exceptionThrown" in entry
+    ]
 
 
 @pytest.mark.slow
 def test_payloads_are_shown_as_text(chromium: Browser, start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     client = server.raw()
-    _command(client, "MAILBOX.CREATE", {"name": "box", "desc": "<img src=x onerror='window.attacked = 1'>"})
+    _command(
+        client,
+        "MAILBOX.CREATE",
+        {"name": "box", "desc": "<img src=x onerror='window.attacked = 1'>"},
+    )
     payloads = [
         b"<script>window.attacked = 1</script>",
         b"\x1b[2J\xe2\x80\xaegnp.exe",
@@ -219,32 +258,60 @@ def test_payloads_are_shown_as_text(chromium: Browser, start_server: MakeServer)
     chromium.wait_for(_text_has("5 messages"))
     chromium.run("document.querySelectorAll('details').forEach((each) => (each.open = true))")
     chromium.wait_for("document.querySelectorAll('main pre').length === 5")
-    shown = chromium.run("[...document.querySelectorAll('main pre')].map((each) => each.textContent).reverse()")
-    assert shown[:3] == [payloads[0].decode(), "U+001B[2JU+202Egnp.exe", '{\n  "id": 9007199254740993\n}']
+    shown = chromium.run(
+        "[...document.querySelectorAll('main pre')].map((each) => each.textContent).reverse()"
+    )
+    assert shown[:3] == [
+        payloads[0].decode(),
+        "U+001B[2JU+202Egnp.exe",
+        '{\n  "id": 9007199254740993\n}',
+    ]
     assert shown[3].startswith("000000  ff 00")
     assert len(shown[4]) == 4000
-    assert chromium.run("window.attacked === undefined && !document.querySelector('main img, main script, main td b')")
+    assert chromium.run(
+        "window.attacked === undefined && !document.querySelector('main img, main script, main td b')"
+    )
 
 
 @pytest.mark.slow
-def test_person_returns_dead_letters_and_deletes_messages(chromium: Browser, start_server: MakeServer) -> None:
+def test_person_returns_dead_letters_and_deletes_messages(
+    chromium: Browser, start_server: MakeServer
+) -> None:
     server = start_server(monitor_port=0)
     client = server.raw()
-    _command(client, "MAILBOX.CREATE", {"name": "orders", "max_deliver": 1, "dead_letter": "failed"})
+    _command(
+        client, "MAILBOX.CREATE", {"name": "orders", "max_deliver": 1, "dead_letter": "failed"}
+    )
     _command(client, "MAILBOX.CREATE", {"name": "talk"})
     _command(client, "MSG.SEND.talk", b"an earlier message")
-    options = {"mq9_key": "k", "mq9_ttl": "900", "mq9_attempt_timeout": "300", "mq9_session": "talk", "mq9_context": "1024"}
+    options = {
+        "mq9_key": "k",
+        "mq9_ttl": "900",
+        "mq9_attempt_timeout": "300",
+        "mq9_session": "talk",
+        "mq9_context": "1024",
+    }
     _command(client, "MSG.SEND.orders", b"\xff an order", mq9_tags="eu,gift", **options)
     _command(client, "MSG.FETCH.orders", {"group_name": "g", "deliver": "earliest"})
-    _command(client, "MSG.ACK.orders", {"group_name": "g", "msg_id": 1, "outcome": "dead", "reason": "no stock"})
+    _command(
+        client,
+        "MSG.ACK.orders",
+        {"group_name": "g", "msg_id": 1, "outcome": "dead", "reason": "no stock"},
+    )
     chromium.open(f"{server.monitor_url}/console/#/mailbox/failed")
     chromium.wait_for(_text_has("orders: no stock"))
     chromium.run(_click("Return all dead letters"))
     chromium.run(_confirm())
     chromium.wait_for(_text_has("0 messages"))
-    (message,) = _command(client, "MSG.FETCH.orders", {"group_name": "g", "encoding": "base64"})["messages"]
+    (message,) = _command(client, "MSG.FETCH.orders", {"group_name": "g", "encoding": "base64"})[
+        "messages"
+    ]
     assert (message["payload"], message["tags"]) == ("/yBhbiBvcmRlcg==", ["eu", "gift"])
-    assert (message["key"], message["expires_at"] > 0, message["headers"]["mq9-attempt-timeout"]) == ("k", True, "300")
+    assert (
+        message["key"],
+        message["expires_at"] > 0,
+        message["headers"]["mq9-attempt-timeout"],
+    ) == ("k", True, "300")
     assert "an earlier message" in message["headers"]["mq9-context"]
     chromium.open(f"{server.monitor_url}/console/#/mailbox/orders")
     chromium.wait_for(_text_has("1 message"))
@@ -255,13 +322,19 @@ def test_person_returns_dead_letters_and_deletes_messages(chromium: Browser, sta
 
 
 @pytest.mark.slow
-def test_operator_of_the_machine_sees_the_names_of_mailboxes(chromium: Browser, start_server: MakeServer) -> None:
+def test_operator_of_the_machine_sees_the_names_of_mailboxes(
+    chromium: Browser, start_server: MakeServer
+) -> None:
     server = start_server(monitor_port=0)
     _command(server.raw(), "MAILBOX.CREATE", {"name": "secret.name"})
     chromium.open(f"{server.monitor_url}/console/#/mailboxes")
     chromium.wait_for(_text_has("run “mq9 console”"))
     assert not chromium.run(_text_has("secret.name"))
-    link = Cli(None).ok("console", "--data-dir", str(server.data_dir), "--monitor", server.monitor_url).out.strip()
+    link = (
+        Cli(None)
+        .ok("console", "--data-dir", str(server.data_dir), "--monitor", server.monitor_url)
+        .out.strip()
+    )
     chromium.open("about:blank")
     chromium.open(link)
     chromium.wait_for("document.querySelector('#user').innerText === 'Log out operator'")
@@ -283,7 +356,11 @@ def test_overview_shows_all_kinds_of_problems(chromium: Browser, start_server: M
         fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
         (message,) = _command(client, f"MSG.FETCH.ask{number}", fetch)["messages"]
         state = "input-required" if number else "failed"
-        _command(client, f"TASK.UPDATE.ask{number}.{task}", {"fence": message["fence"], "state": state, "reason": "no data"})
+        _command(
+            client,
+            f"TASK.UPDATE.ask{number}.{task}",
+            {"fence": message["fence"], "state": state, "reason": "no data"},
+        )
     _command(client, "MAILBOX.CREATE", {"name": "orders", "max_deliver": 1, "dead_letter": "dead"})
     _command(client, "MSG.SEND.orders", b"an order")
     _command(client, "MSG.FETCH.orders", {"group_name": "g", "deliver": "earliest"})
@@ -319,10 +396,15 @@ def test_people_review_messages_in_quarantine(chromium: Browser, server: ServerP
     boss = server.raw(**login)
     _command(boss, "MAILBOX.CREATE", {"name": "letters.in"})
     for number in range(1, 6):
-        assert _command(boss, "MSG.SEND.letters.in", b"%d: 4111 1111 1111 1111" % number)["quarantined"]
+        assert _command(boss, "MSG.SEND.letters.in", b"%d: 4111 1111 1111 1111" % number)[
+            "quarantined"
+        ]
 
     def numbers_in(address: str) -> list[str]:
-        return [each["payload"][0] for each in _command(boss, f"MSG.QUERY.{address}", {"encoding": "text"})["messages"]]
+        return [
+            each["payload"][0]
+            for each in _command(boss, f"MSG.QUERY.{address}", {"encoding": "text"})["messages"]
+        ]
 
     _log_in(chromium, server, "boss", "/600")
     chromium.wait_for(_text_has("5 messages wait for a review in review"))
@@ -333,7 +415,9 @@ def test_people_review_messages_in_quarantine(chromium: Browser, server: ServerP
     chromium.run(_select("message 2"))
     chromium.run(_click("Release", ".selection"))
     chromium.run(_confirm())
-    chromium.wait_for("document.querySelector('dialog').innerText.includes('1 not released: content policy: card')")
+    chromium.wait_for(
+        "document.querySelector('dialog').innerText.includes('1 not released: content policy: card')"
+    )
     assert (numbers_in("review"), numbers_in("letters.in")) == (list("12345"), [])
 
     _log_in(chromium, server, "rita", "mailbox/review")
@@ -342,7 +426,9 @@ def test_people_review_messages_in_quarantine(chromium: Browser, server: ServerP
         chromium.run(_select(*(f"message {each}" for each in ids)))
         chromium.run(_click(verb, ".selection"))
         chromium.run(_confirm())
-        chromium.wait_for(f"document.querySelectorAll('.message').length === {left} && !document.querySelector('dialog').open")
+        chromium.wait_for(
+            f"document.querySelectorAll('.message').length === {left} && !document.querySelector('dialog').open"
+        )
     assert (numbers_in("review"), sorted(numbers_in("letters.in"))) == (list("35"), list("24"))
     chromium.run(_click("Release all quarantined messages"))
     chromium.run(_confirm())
@@ -352,7 +438,9 @@ def test_people_review_messages_in_quarantine(chromium: Browser, server: ServerP
 
 @pytest.mark.slow
 @pytest.mark.server(monitor_port=0)
-def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: ServerProcess) -> None:
+def test_person_answers_tasks_of_several_mailboxes(
+    chromium: Browser, server: ServerProcess
+) -> None:
     """One of the tasks ends while the person writes the answer."""
     login: dict[str, Any] = {"user": "boss", "pass": "b secret"}
     boss = server.raw(**login)
@@ -363,7 +451,9 @@ def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: Se
         fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
         (message,) = _command(boss, f"MSG.FETCH.{box}", fetch)["messages"]
         update = (
-            {"state": "failed", "reason": "no data"} if box == "broken" else {"state": "input-required", "event": "Which year?"}
+            {"state": "failed", "reason": "no data"}
+            if box == "broken"
+            else {"state": "input-required", "event": "Which year?"}
         )
         _command(boss, f"TASK.UPDATE.{box}.{tasks[box]}", {"fence": message["fence"], **update})
     _log_in(chromium, server, "boss", "tasks")
@@ -374,9 +464,14 @@ def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: Se
     _command(boss, f"TASK.CANCEL.late.{tasks['late']}", {})
     chromium.run(_fill("answer", "2024"))
     chromium.run(_confirm())
-    chromium.wait_for("document.querySelector('dialog').innerText.includes('2 tasks answered.\\n1 not answered')")
+    chromium.wait_for(
+        "document.querySelector('dialog').innerText.includes('2 tasks answered.\\n1 not answered')"
+    )
     for box in ("one", "two"):
-        assert _command(boss, f"TASK.GET.{box}.{tasks[box]}")["events"][-1]["message"]["payload"] == "2024"
+        assert (
+            _command(boss, f"TASK.GET.{box}.{tasks[box]}")["events"][-1]["message"]["payload"]
+            == "2024"
+        )
     chromium.run("location.hash = '#/tasks//failed'")
     chromium.wait_for(_text_has("no data"))
     chromium.run(_select(f"task {tasks['broken']}"))
@@ -384,8 +479,14 @@ def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: Se
     chromium.run(_confirm())
     chromium.wait_for(_text_has("No failed tasks"))
     chromium.run("location.hash = '#//600'")
-    chromium.wait_for("document.querySelector('svg .line').getAttribute('d') && document.querySelector('.times span')")
-    assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
+    chromium.wait_for(
+        "document.querySelector('svg .line').getAttribute('d') && document.querySelector('.times span')"
+    )
+    assert not [
+        entry
+        for entry in chromium.log
+        if "Content Security Policy" in entry or "exceptionThrown" in entry
+    ]
 
 
 @pytest.mark.slow
@@ -405,7 +506,9 @@ def test_person_reads_and_removes_a_stream(chromium: Browser, start_server: Make
 
 
 @pytest.mark.slow
-def test_tenant_sees_its_own_things_by_name_and_nothing_else(chromium: Browser, start_server: MakeServer, tmp_path: Path) -> None:
+def test_tenant_sees_its_own_things_by_name_and_nothing_else(
+    chromium: Browser, start_server: MakeServer, tmp_path: Path
+) -> None:
     (tmp_path / "access").write_text(TENANTS)
     server = start_server(access_file=str(tmp_path / "access"), monitor_port=0)
     for name, box in (("acme", "research"), ("beta", "rivals")):
@@ -416,7 +519,11 @@ def test_tenant_sees_its_own_things_by_name_and_nothing_else(chromium: Browser, 
         task = _command(client, f"MSG.SEND.{box}", b"which study?", mq9_task="new")["task"]
         fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
         fence = _command(client, f"MSG.FETCH.{box}", fetch)["messages"][0]["fence"]
-        _command(client, f"TASK.UPDATE.{box}.{task}", {"fence": fence, "state": "input-required", "event": "Which year?"})
+        _command(
+            client,
+            f"TASK.UPDATE.{box}.{task}",
+            {"fence": fence, "state": "input-required", "event": "Which year?"},
+        )
 
     chromium.open(f"{server.monitor_url}/")
     chromium.wait_for(_text_has("Log in first"))
@@ -424,7 +531,11 @@ def test_tenant_sees_its_own_things_by_name_and_nothing_else(chromium: Browser, 
     chromium.run(_fill("secret", KEYS["acme"][0]))
     chromium.run(_confirm())
     chromium.wait_for(_text_has("1 task waits for an answer in research"))
-    for page, text in (("mailboxes", "2 mailboxes"), ("tasks", "Which year?"), ("brokers", "1 message in research.open")):
+    for page, text in (
+        ("mailboxes", "2 mailboxes"),
+        ("tasks", "Which year?"),
+        ("brokers", "1 message in research.open"),
+    ):
         chromium.run(f"location.hash = '#/{page}'")
         chromium.wait_for(_text_has(text))
         chromium.wait_for("!/rivals|beta|Brokers/.test(document.body.innerText)")

@@ -13,7 +13,15 @@ import pytest
 
 from mq9.testing.server import MemoryServer
 from tests.broker.test_console import DOCUMENT as USERS
-from tests.broker.test_console import _click, _command, _confirm, _fill, _log_in, _text_has, chromium  # noqa: F401  # a fixture
+from tests.broker.test_console import (
+    _click,
+    _command,
+    _confirm,
+    _fill,
+    _log_in,
+    _text_has,
+    chromium,  # noqa: F401  # a fixture
+)
 from tests.support.browser import Browser
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -38,7 +46,11 @@ def tab(chromium: Browser, server: ServerProcess) -> Iterator[Browser]:  # noqa:
     _log_in(chromium, server, "boss", "")
     chromium.log.clear()
     yield chromium
-    assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
+    assert not [
+        entry
+        for entry in chromium.log
+        if "Content Security Policy" in entry or "exceptionThrown" in entry
+    ]
 
 
 def _submit(boss: RawClient, body: Any = b"x", **headers: str) -> str:
@@ -53,7 +65,11 @@ def _take(boss: RawClient, address: str = BOX) -> Any:
 
 
 def _update(boss: RawClient, message: Any, state: str, address: str = BOX, **fields: Any) -> None:
-    _command(boss, f"TASK.UPDATE.{address}.{message['task']}", {"fence": message["fence"], "state": state, **fields})
+    _command(
+        boss,
+        f"TASK.UPDATE.{address}.{message['task']}",
+        {"fence": message["fence"], "state": state, **fields},
+    )
 
 
 def _see(tab: Browser, *texts: str) -> None:
@@ -79,7 +95,9 @@ def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
     message = _take(boss)
     for number, (ask, button, typed, expected) in enumerate(ANSWERS):
         _update(boss, message, "input-required", event=f"Question {number}", ask=ask)
-        tab.wait_for(f"document.querySelector('.question').innerText === 'Question {number}' && {_click(button, '.answers')}")
+        tab.wait_for(
+            f"document.querySelector('.question').innerText === 'Question {number}' && {_click(button, '.answers')}"
+        )
         if typed:
             tab.run(f"{_fill('answer', typed)}; {_confirm()}")
         tab.wait_for("!document.querySelector('.question, dialog[open]')")
@@ -103,15 +121,33 @@ def test_page_explains_a_failure_and_runs_the_task_again(
     content = b"".join(parts)
     for number, part in enumerate(parts):
         _command(boss, f"OBJECT.PUT.{BOX}", part, mq9_object=file, mq9_part=str(number))
-    reference = {"id": file, "mailbox": BOX, "size": len(content), "parts": 2, "sha256": hashlib.sha256(content).hexdigest()}
-    task = _submit(boss, {"note": MARKUP, "order": 2**53 + 1, "scan": {"$object": reference}}, mq9_files=f"{file} 2 {BOX}")
+    reference = {
+        "id": file,
+        "mailbox": BOX,
+        "size": len(content),
+        "parts": 2,
+        "sha256": hashlib.sha256(content).hexdigest(),
+    }
+    task = _submit(
+        boss,
+        {"note": MARKUP, "order": 2**53 + 1, "scan": {"$object": reference}},
+        mq9_files=f"{file} 2 {BOX}",
+    )
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     _see(tab, "Why it is waiting", MARKUP, "9007199254740993")
     message = _take(boss)
-    _command(boss, f"TASK.EMIT.{BOX}.{task}", {"fence": message["fence"], "number": 1, "parts": ["I read ", MARKUP]})
+    _command(
+        boss,
+        f"TASK.EMIT.{BOX}.{task}",
+        {"fence": message["fence"], "number": 1, "parts": ["I read ", MARKUP]},
+    )
     _see(tab, f"I read {MARKUP}")
     failure = {"outcome": "dead", "reason": "no stock", "traceback": f"line 12 {MARKUP}"}
-    _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **failure})
+    _command(
+        boss,
+        f"MSG.ACK.{BOX}",
+        {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **failure},
+    )
     _see(tab, "Why it failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
     assert tab.run("!document.querySelector('main img')")
     assert tab.download(_click("Download scan"), tmp_path) == content
@@ -129,13 +165,19 @@ def test_page_explains_a_failure_and_runs_the_task_again(
 
 
 def test_page_says_why_an_agent_has_the_task(tab: Browser, boss: RawClient) -> None:
-    _command(boss, "AGENT.REGISTER", {"name": "sorter", "mailbox": BOX, "description": "sorts letters"})
-    task = _command(boss, "AGENT.SEND", b"x", mq9_task="new", mq9_capability="sorts letters")["task"]
+    _command(
+        boss, "AGENT.REGISTER", {"name": "sorter", "mailbox": BOX, "description": "sorts letters"}
+    )
+    task = _command(boss, "AGENT.SEND", b"x", mq9_task="new", mq9_capability="sorts letters")[
+        "task"
+    ]
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     _see(tab, "Why this agent", "best fit", "sorter", "chosen")
 
 
-def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+def test_caller_answers_a_subtask_without_a_grant(
+    tab: Browser, boss: RawClient, server: ServerProcess
+) -> None:
     _command(boss, "MAILBOX.CREATE", {"name": "stamps"})
     task = _submit(boss)
     child = {"fence": _take(boss)["fence"], "key": "k", "sends": [{"to": "stamps", "payload": "x"}]}
@@ -144,7 +186,9 @@ def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient,
     _update(boss, _take(boss, "stamps"), "input-required", "stamps", event="By air?", ask=ask)
     _log_in(tab, server, "rita", f"task/{BOX}/{task}")
     _see(tab, "stamps asks", "By air?", "the answer is “Yes”", "↳ stamps")
-    assert tab.run("[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)") == [
+    assert tab.run(
+        "[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)"
+    ) == [
         "waits",
         "works",
         "asks",
@@ -166,12 +210,16 @@ def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: Ra
     for page, text in ((f"task/{BOX}/{task}", "Steps"), ("tasks", "Tasks in all")):
         tab.run(f"location.hash = '#/{page}'")
         _see(tab, text, "Sealed: only the caller")
-        assert not tab.run(f"{_text_has('CIPHER')} || {_click('Answer')} || {_click('Send a signal')}")
+        assert not tab.run(
+            f"{_text_has('CIPHER')} || {_click('Answer')} || {_click('Send a signal')}"
+        )
 
 
 def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClient) -> None:
     _command(boss, "MAILBOX.CREATE", {"name": "other"})
-    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="users/annabellesmith")["task"]
+    other = _command(
+        boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="users/annabellesmith"
+    )["task"]
     first, second = _submit(boss, mq9_fair_key="a&b/c"), _submit(boss)
     tab.run("location.hash = '#/tasks'")
     _see(tab, "No tasks need")
@@ -189,7 +237,9 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
         )
         tab.run("document.querySelector('.filters form').requestSubmit()")
         shown = "[...document.querySelectorAll('.selectable a')].map(each => each.hash.split('/').at(-1)).sort().join()"
-        tab.wait_for(f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}")
+        tab.wait_for(
+            f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}"
+        )
 
 
 def test_retry_of_all_failed_tasks_spares_canceled_ones(tab: Browser, boss: RawClient) -> None:
@@ -198,20 +248,34 @@ def test_retry_of_all_failed_tasks_spares_canceled_ones(tab: Browser, boss: RawC
     _command(boss, f"TASK.CANCEL.{BOX}.{canceled}", {})
     tab.run(f"location.hash = '#/tasks/{BOX}'")
     tab.wait_for(_click("Retry all failed"))
-    tab.wait_for("document.querySelector('dialog[open] h2').innerText === 'Retry 1 task' && !document.querySelector('main img')")
+    tab.wait_for(
+        "document.querySelector('dialog[open] h2').innerText === 'Retry 1 task' && !document.querySelector('main img')"
+    )
     tab.run(_confirm())
     assert _take(boss)["task"] == failed
 
 
 def _step_lines(tab: Browser) -> list[str]:
-    return [" ".join(each.split()) for each in tab.run("[...document.querySelectorAll('.steps li')].map(each => each.innerText)")]
+    return [
+        " ".join(each.split())
+        for each in tab.run(
+            "[...document.querySelectorAll('.steps li')].map(each => each.innerText)"
+        )
+    ]
 
 
-def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+def test_person_reads_steps_signals_and_retries_from_a_step(
+    tab: Browser, boss: RawClient, server: ServerProcess
+) -> None:
     task = _submit(boss)
     steps = [
         {"kind": "failure", "name": "draft", "error": f"busy {MARKUP}", "duration_ms": 30},
-        {"kind": "step", "name": "draft", "value": {"result": "Dear Ada", "types": ["Letter"]}, "duration_ms": 1200},
+        {
+            "kind": "step",
+            "name": "draft",
+            "value": {"result": "Dear Ada", "types": ["Letter"]},
+            "duration_ms": 1200,
+        },
         {"kind": "step", "name": MARKUP, "value": {"result": "word " * 100 + "END"}},
     ]
     _update(boss, _take(boss), "working", steps=steps, wait={"signals": ["paid"]})
@@ -222,7 +286,9 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
     _log_in(tab, server, "boss", f"task/{BOX}/{task}")
     _see(tab, "Dear Ada", "paid", f"busy {MARKUP}")
     assert not tab.run(_text_has("Letter"))
-    assert not tab.run(f"document.querySelector('main img, .verdict.bad, .verdict.warn') !== null || {_text_has('END')}")
+    assert not tab.run(
+        f"document.querySelector('main img, .verdict.bad, .verdict.warn') !== null || {_text_has('END')}"
+    )
     tab.run(_click("word word", ".steps"))
     _see(tab, "END")
     tab.run(f"{_click('Send a signal')}; {_fill('answer', '[350]')}; {_confirm()}")
@@ -240,7 +306,14 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 
     cleanup = _take(boss)
     _command(
-        boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": cleanup["msg_id"], "fence": cleanup["fence"], "outcome": "dead"}
+        boss,
+        f"MSG.ACK.{BOX}",
+        {
+            "group_name": "g",
+            "msg_id": cleanup["msg_id"],
+            "fence": cleanup["fence"],
+            "outcome": "dead",
+        },
     )
     tab.wait_for(_click("dead", ".facts"))
     tab.wait_for(_click("Return all"))
@@ -254,12 +327,18 @@ def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) ->
         # the first one goes, and its letter stays
         _command(boss, f"MAILBOX.PURGE.{BOX}", {"what": "tasks"})
         _update(boss, run := _take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
-        _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": "dead"})
+        _command(
+            boss,
+            f"MSG.ACK.{BOX}",
+            {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": "dead"},
+        )
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     tab.wait_for(_click("dead", ".facts"))
     tab.wait_for(_click("Return all"))
     tab.run(_confirm())
-    tab.wait_for("document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')")
+    tab.wait_for(
+        "document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')"
+    )
     resumed = _take(boss)
     assert resumed["task"] == task
     _update(boss, resumed, "completed")
@@ -270,7 +349,10 @@ def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) ->
 def test_page_draws_the_latest_of_many_steps(tab: Browser, boss: RawClient) -> None:
     task, message = _submit(boss), _take(boss)
     for first in range(0, 10_000, 100):
-        steps = [{"kind": "step", "name": f"page {each}", "value": f"text {each}"} for each in range(first, first + 100)]
+        steps = [
+            {"kind": "step", "name": f"page {each}", "value": f"text {each}"}
+            for each in range(first, first + 100)
+        ]
         _update(boss, message, "working", steps=steps)
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     _see(tab, "the latest 100 of 10,000")
@@ -293,7 +375,11 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
             _command(client, f"MSG.SEND.{address}", b"x", mq9_task="new")
         for address, other in pairs:
             message = _take(client, address)
-            child = {"fence": message["fence"], "key": "k", "sends": [{"to": other, "payload": "x"}]}
+            child = {
+                "fence": message["fence"],
+                "key": "k",
+                "sends": [{"to": other, "payload": "x"}],
+            }
             _command(client, f"TASK.SUBMIT.{address}.{message['task']}", child)
             _update(client, message, "working", address, ack_wait_ms=600_000)
         server.advance(10)
@@ -302,16 +388,25 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
         chromium.open("about:blank")
 
 
-def test_paused_task_shows_both_calls_and_resumes(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+def test_paused_task_shows_both_calls_and_resumes(
+    tab: Browser, boss: RawClient, server: ServerProcess
+) -> None:
     task = _submit(boss)
-    _update(boss, _take(boss), "", pause={"reason": "another call", "expected": "step 'charge'", "actual": MARKUP})
+    _update(
+        boss,
+        _take(boss),
+        "",
+        pause={"reason": "another call", "expected": "step 'charge'", "actual": MARKUP},
+    )
     _see(tab, "Roll the workers back")
     with urlopen(f"{server.monitor_url}/metrics", timeout=30) as metrics:  # noqa: S310  # the server of this test
         assert b"\nmq9_tasks_paused 1.0" in metrics.read()
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     _see(tab, "Why it is paused", "step 'charge'", MARKUP)
     tab.run(f"{_click('Resume')}; {_confirm()}")
-    _update(boss, _take(boss), "input-required", event="Pay?", question_key="k", wait={"until_ms": 1})
+    _update(
+        boss, _take(boss), "input-required", event="Pay?", question_key="k", wait={"until_ms": 1}
+    )
     message = _take(boss)
     _see(tab, "Resumed")
     tab.wait_for(_click("No"))

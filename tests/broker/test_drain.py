@@ -69,13 +69,21 @@ def test_sends_with_a_reply_survive_the_stop(start_server: Any) -> None:
         client.pub(b"$mq9.AI.MSG.SEND.last", b"%d" % number, reply=b"r.%d" % number)
     client.expect(b"MSG")  # the server has started to reply
     server.process.signal(signal.SIGTERM)
-    acknowledged = [json.loads(frame.payload)["msg_id"] for frame in client.expect_closed() if frame.verb == b"MSG"]
+    acknowledged = [
+        json.loads(frame.payload)["msg_id"]
+        for frame in client.expect_closed()
+        if frame.verb == b"MSG"
+    ]
     assert server.process.wait() == 0
     server.start()
     stored = set()
     reader = server.raw()
     while True:
-        body = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1000, "max_wait_ms": 0}}
+        body = {
+            "group_name": "g",
+            "deliver": "earliest",
+            "config": {"num_msgs": 1000, "max_wait_ms": 0},
+        }
         messages = reader.call(b"$mq9.AI.MSG.FETCH.last", body)["messages"]
         if not messages:
             break

@@ -64,8 +64,15 @@ def dial(host: Host, authority: Authority) -> Iterator[Dial]:
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("mode", MODES)
-def test_header_gives_the_client_its_address(host: Host, dial: Dial, settings: Any, mode: str, loop: str) -> None:
-    hosted = host(loop_factory=LOOPS[loop], timing=PATIENT, proxy_networks="10.0.0.0/8, localhost", **settings[mode])
+def test_header_gives_the_client_its_address(
+    host: Host, dial: Dial, settings: Any, mode: str, loop: str
+) -> None:
+    hosted = host(
+        loop_factory=LOOPS[loop],
+        timing=PATIENT,
+        proxy_networks="10.0.0.0/8, localhost",
+        **settings[mode],
+    )
     longest = v2(0x21, 0x11, FOUR + b"\4\xff\xf0" + bytes(0xFFF0))
     for pieces in ([V1], [bytes([each]) for each in V1], [longest]):
         client = dial(hosted.port, mode, *pieces)
@@ -77,29 +84,63 @@ def test_header_gives_the_client_its_address(host: Host, dial: Dial, settings: A
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("networks", "start", "cause"),
-    [(HOST, b"", NO_HEADER), ("", V1, UNEXPECTED_HEADER), ("10.0.0.0/8", v2(0x21, 0x11, FOUR), UNEXPECTED_HEADER)],
+    [
+        (HOST, b"", NO_HEADER),
+        ("", V1, UNEXPECTED_HEADER),
+        ("10.0.0.0/8", v2(0x21, 0x11, FOUR), UNEXPECTED_HEADER),
+    ],
     ids=["missing", "off", "other network"],
 )
 def test_both_sides_learn_of_a_proxy_mismatch(
-    host: Host, dial: Dial, settings: Any, caplog: pytest.LogCaptureFixture, *, mode: str, networks: str, start: bytes, cause: str
+    host: Host,
+    dial: Dial,
+    settings: Any,
+    caplog: pytest.LogCaptureFixture,
+    *,
+    mode: str,
+    networks: str,
+    start: bytes,
+    cause: str,
 ) -> None:
-    hosted = host(timing=Timing(tick_s=1e6, handshake_s=20, proxy_greeting_s=0.01), proxy_networks=networks, **settings[mode])
+    hosted = host(
+        timing=Timing(tick_s=1e6, handshake_s=20, proxy_greeting_s=0.01),
+        proxy_networks=networks,
+        **settings[mode],
+    )
     for _ in range(2):
         client = dial(hosted.port, mode, start)
         client.send(b"CONNECT {}\r\nPING\r\n")
         [refusal] = client.expect_closed()
         assert cause in str(refusal)
         assert client.info["client_ip"] == HOST
-    assert [cause in each.message for each in caplog.records if each.levelname == "WARNING"] == [True]
+    assert [cause in each.message for each in caplog.records if each.levelname == "WARNING"] == [
+        True
+    ]
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize(("networks", "address", "reply"), [(HOST, "192.0.2.7", "PONG"), ("", HOST, UNEXPECTED_HEADER)])
+@pytest.mark.parametrize(
+    ("networks", "address", "reply"), [(HOST, "192.0.2.7", "PONG"), ("", HOST, UNEXPECTED_HEADER)]
+)
 def test_header_precedes_websocket(
-    host: Host, authority: Authority, settings: Any, *, has_tls: bool, networks: str, address: str, reply: str
+    host: Host,
+    authority: Authority,
+    settings: Any,
+    *,
+    has_tls: bool,
+    networks: str,
+    address: str,
+    reply: str,
 ) -> None:
-    hosted = host(timing=PATIENT, ws_port=0, proxy_networks=networks, **settings["after INFO" if has_tls else "plain"])
-    url, context = ("wss://localhost", client_context(authority)) if has_tls else ("ws://localhost", None)
+    hosted = host(
+        timing=PATIENT,
+        ws_port=0,
+        proxy_networks=networks,
+        **settings["after INFO" if has_tls else "plain"],
+    )
+    url, context = (
+        ("wss://localhost", client_context(authority)) if has_tls else ("ws://localhost", None)
+    )
 
     async def log_in(plain: socket.socket) -> None:
         async with websockets.connect(url, sock=plain, ssl=context) as client:
@@ -113,17 +154,25 @@ def test_header_precedes_websocket(
 
 
 def test_second_header_cannot_replace_the_first(host: Host, dial: Dial) -> None:
-    client = dial(host(timing=PATIENT, proxy_networks=HOST).port, "plain", V1 + V1.replace(b".7", b".8") + b"CONNECT {}\r\n")
+    client = dial(
+        host(timing=PATIENT, proxy_networks=HOST).port,
+        "plain",
+        V1 + V1.replace(b".7", b".8") + b"CONNECT {}\r\n",
+    )
     assert client.info["client_ip"] == "192.0.2.7"
     assert "two PROXY headers" in str(client.expect_closed())
 
 
-def test_malformed_header_is_logged_and_a_check_is_not(host: Host, dial: Dial, caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_header_is_logged_and_a_check_is_not(
+    host: Host, dial: Dial, caplog: pytest.LogCaptureFixture
+) -> None:
     hosted = host(timing=PATIENT, proxy_networks=HOST)
     hosted.dial(read_info=False).close()
     with pytest.raises(Closed):
         dial(hosted.port, "plain", V1.replace(b"5000", b"70000"))
-    assert ["port is above" in each.message for each in caplog.records if each.levelname == "WARNING"] == [True]
+    assert [
+        "port is above" in each.message for each in caplog.records if each.levelname == "WARNING"
+    ] == [True]
 
 
 def test_only_direct_clients_learn_other_addresses(host: Host, dial: Dial) -> None:
@@ -131,7 +180,12 @@ def test_only_direct_clients_learn_other_addresses(host: Host, dial: Dial) -> No
     hosted.server.clients.info["connect_urls"] = ["other:4222"]
     direct, proxied = hosted.dial(source="127.0.0.2"), dial(hosted.port, "plain", V1)
     fields = ("connect_urls", "client_port", "server_ip", "tls_available")
-    assert [direct.info.get(each) for each in fields] == [["other:4222"], direct.socket.getsockname()[1], HOST, None]
+    assert [direct.info.get(each) for each in fields] == [
+        ["other:4222"],
+        direct.socket.getsockname()[1],
+        HOST,
+        None,
+    ]
     assert [proxied.info.get(each) for each in fields] == [None, None, None, True]
 
 
@@ -145,7 +199,14 @@ def test_only_direct_clients_learn_other_addresses(host: Host, dial: Dial) -> No
     ],
 )
 def test_tls_first_equals_that_of_nats_server(
-    host: Host, dial: Dial, settings: Any, tmp_path: Path, *, option: str, values: dict[str, Any], accepted: list[str]
+    host: Host,
+    dial: Dial,
+    settings: Any,
+    tmp_path: Path,
+    *,
+    option: str,
+    values: dict[str, Any],
+    accepted: list[str],
 ) -> None:
     def outcomes(port: int) -> dict[str, object]:
         found = {}
@@ -154,11 +215,15 @@ def test_tls_first_equals_that_of_nats_server(
             with suppress(OSError, Closed, AssertionError):
                 client = dial(port, mode)
                 client.connect()
-                found[mode] = {name: value for name, value in client.info.items() if name.startswith("tls_")}
+                found[mode] = {
+                    name: value for name, value in client.info.items() if name.startswith("tls_")
+                }
         return found
 
     files, config = settings["after INFO"], tmp_path / "nats.conf"
-    config.write_text(f'tls {{ cert_file: "{files["tls_cert"]}", key_file: "{files["tls_key"]}", handshake_first: {option} }}')
+    config.write_text(
+        f'tls {{ cert_file: "{files["tls_cert"]}", key_file: "{files["tls_key"]}", handshake_first: {option} }}'
+    )
     oracle = NatsServer(tmp_path, "-c", str(config)).start()
     try:
         expected = outcomes(oracle.port)
@@ -168,7 +233,9 @@ def test_tls_first_equals_that_of_nats_server(
     assert outcomes(host(**files, **values).port) == expected
 
 
-def test_client_without_tls_learns_of_tls_first(host: Host, settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_without_tls_learns_of_tls_first(
+    host: Host, settings: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     hosted = host(timing=Timing(tick_s=1e6, handshake_s=0.02), **settings["first"])
 
     async def connect() -> None:

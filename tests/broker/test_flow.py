@@ -90,7 +90,9 @@ def test_stalled_socket_is_closed_at_the_write_deadline(host: Host, any_loop: An
     assert hosted.on_loop(lambda: len(manager.sessions)) == 2
     hosted.pass_time(2)
     _wait_until(hosted, lambda: len(manager.sessions) == 1, sender)
-    assert hosted.on_loop(lambda: (manager.traffic.write_timeouts, manager.traffic.slow_consumers)) == (1, 0)
+    assert hosted.on_loop(
+        lambda: (manager.traffic.write_timeouts, manager.traffic.slow_consumers)
+    ) == (1, 0)
 
 
 def _unsent(hosted: Hosted) -> int:
@@ -126,7 +128,9 @@ def test_slow_socket_with_progress_stays_open(host: Host) -> None:
 class _LargeReplies(FullBroker):
     """Replies to every command with 64 KiB."""
 
-    def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def on_command(
+        self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         client.reply(reply, b"", KIB * 64)
 
 
@@ -141,12 +145,17 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
     session = hosted.on_loop(lambda: next(iter(manager.sessions.values())))
     _wait_until(hosted, lambda: session.link.is_stopped, good)
     good.flush()
-    assert hosted.on_loop(lambda: session.link.pending_bytes) < READ_PAUSE_PENDING_BYTES + 2 * 64 * 1024
+    assert (
+        hosted.on_loop(lambda: session.link.pending_bytes)
+        < READ_PAUSE_PENDING_BYTES + 2 * 64 * 1024
+    )
     assert hosted.on_loop(lambda: session.in_msgs) < 1000
     for number in range(1000):
         assert client.frame().subject == b"r.%d" % number
     assert client.flush() == []
-    assert hosted.on_loop(lambda: (session.in_msgs, session.link.is_stopped, manager.traffic.slow_consumers)) == (1000, False, 0)
+    assert hosted.on_loop(
+        lambda: (session.in_msgs, session.link.is_stopped, manager.traffic.slow_consumers)
+    ) == (1000, False, 0)
 
 
 # --- Clients that send more than the broker can process at once --------------------------------------------------------
@@ -174,7 +183,10 @@ def test_long_input_is_processed_in_short_turns() -> None:
 def test_busy_clients_together_have_one_turn_in_each_iteration() -> None:
     """Ten clients that sent too much delayed the others ten times as long as one."""
     rig = Rig(clock=BusyClock())
-    connections = [rig.connection, *(rig.open(f"192.0.2.{number}").protocol for number in range(2, 11))]
+    connections = [
+        rig.connection,
+        *(rig.open(f"192.0.2.{number}").protocol for number in range(2, 11)),
+    ]
     sessions = list(rig.manager.sessions.values())
     for connection in connections:
         connection.data_received(b"CONNECT {}\r\n" + b"PUB a 0\r\n\r\n" * 100)
@@ -243,7 +255,12 @@ def test_reset_within_a_frame_leaves_no_state(hosted: Hosted) -> None:
         client.close()
     manager = hosted.server.clients
     _wait_until(hosted, lambda: len(manager.sessions) == 1, good)
-    remaining = (manager.unauthenticated, manager.stalled, manager.closing, hosted.server.broker.core.sublist)
+    remaining = (
+        manager.unauthenticated,
+        manager.stalled,
+        manager.closing,
+        hosted.server.broker.core.sublist,
+    )
     assert hosted.on_loop(lambda: [len(each) for each in remaining]) == [0, 0, 0, 0]
     assert hosted.on_loop(lambda: manager._unauthenticated_by_network) == {}
 
@@ -252,7 +269,10 @@ def _allocated_bytes() -> int:
     """Bytes that the code of the server has allocated and not freed."""
     gc.collect()
     product = [tracemalloc.Filter(True, f"*/{package}/*") for package in ("broker_node", "mq9")]
-    return sum(statistic.size for statistic in tracemalloc.take_snapshot().filter_traces(product).statistics("filename"))
+    return sum(
+        statistic.size
+        for statistic in tracemalloc.take_snapshot().filter_traces(product).statistics("filename")
+    )
 
 
 @pytest.mark.slow

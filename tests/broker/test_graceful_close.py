@@ -11,7 +11,15 @@ from typing import Any
 import nats
 import pytest
 
-from broker_node.clients.graceful_close import IDLE_S, PATIENCE, QUIET_S, READ_S, REPLY_S, WAIT_S, GracefulClose
+from broker_node.clients.graceful_close import (
+    IDLE_S,
+    PATIENCE,
+    QUIET_S,
+    READ_S,
+    REPLY_S,
+    WAIT_S,
+    GracefulClose,
+)
 from broker_node.clients.lame_duck import is_set
 from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
@@ -19,7 +27,10 @@ from tests.broker.conftest import Host
 from tests.broker.hosted import HOST
 from tests.support.certificates import Authority, client_context
 
-DEFAULTS = {"lame_duck_grace_s": limits.LAME_DUCK_GRACE_S, "lame_duck_close_s": limits.LAME_DUCK_CLOSE_S}
+DEFAULTS = {
+    "lame_duck_grace_s": limits.LAME_DUCK_GRACE_S,
+    "lame_duck_close_s": limits.LAME_DUCK_CLOSE_S,
+}
 LATER = 1.01  # times a period: just after its end
 
 
@@ -89,7 +100,9 @@ def test_a_period_is_set_also_if_it_equals_the_default() -> None:
     assert (is_set(given, "lame_duck_grace_s"), is_set(given, "lame_duck_close_s")) == (True, False)
 
 
-def test_a_single_broker_does_not_wait_for_its_clients(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_single_broker_does_not_wait_for_its_clients(
+    host: Host, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "mq9.server")
     hosted = host(**DEFAULTS)
     client = hosted.raw()
@@ -105,10 +118,16 @@ def test_requests_that_wait_for_messages_get_a_reply(host: Host) -> None:
     client = hosted.raw()
     client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "empty"})
     client.sub(b"reply")
-    client.pub(b"$mq9.AI.MSG.FETCH.empty", b'{"group_name":"g","config":{"max_wait_ms":60000}}', reply=b"reply")
+    client.pub(
+        b"$mq9.AI.MSG.FETCH.empty",
+        b'{"group_name":"g","config":{"max_wait_ms":60000}}',
+        reply=b"reply",
+    )
     client.flush()
     hosted.begin_drain()
-    [reply] = [json.loads(frame.payload) for frame in client.expect_closed() if frame.verb == b"MSG"]
+    [reply] = [
+        json.loads(frame.payload) for frame in client.expect_closed() if frame.verb == b"MSG"
+    ]
     assert reply["error"] == "unavailable: the broker is stopping"
 
 
@@ -117,7 +136,9 @@ def test_requests_that_wait_for_messages_get_a_reply(host: Host) -> None:
 @pytest.mark.filterwarnings("ignore:parameter 'timeout':DeprecationWarning")
 @pytest.mark.parametrize("scheme", ["nats", "tls", "ws"])
 @pytest.mark.parametrize("loops", [1, 8])
-async def test_busy_nats_py_loses_no_request(host: Host, tmp_path: Path, scheme: str, loops: int) -> None:
+async def test_busy_nats_py_loses_no_request(
+    host: Host, tmp_path: Path, scheme: str, loops: int
+) -> None:
     """Each loop continues until it has got a reply from the second broker."""
     values: dict[str, Any] = {**DEFAULTS, "embedding": "none", "ws_port": 0}
     options: dict[str, Any] = {}
@@ -127,7 +148,10 @@ async def test_busy_nats_py_loses_no_request(host: Host, tmp_path: Path, scheme:
         values |= {"tls_cert": str(pair.cert), "tls_key": str(pair.key)}
         options = {"tls": client_context(authority), "tls_hostname": "localhost"}
     first, second = host(**values), host(**values)
-    urls = [f"{scheme}://{HOST}:{each.server.ws_port if scheme == 'ws' else each.port}" for each in (first, second)]
+    urls = [
+        f"{scheme}://{HOST}:{each.server.ws_port if scheme == 'ws' else each.port}"
+        for each in (first, second)
+    ]
     client = await nats.connect(urls, dont_randomize=True, **options)
     is_busy = asyncio.Event()
 

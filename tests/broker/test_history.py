@@ -31,7 +31,12 @@ def test_size_is_fixed_and_the_clock_can_go_back() -> None:
     times = range(0, 2 * 86_400, 60)
     for now_s in times:
         history.add(now_s, {"a": _broker(now_s, now_s)}, {"ready": 0})
-    assert [len(history.points(times[-1], span_s)) for span_s in SPANS_S] == [10, 60, POINTS, POINTS]
+    assert [len(history.points(times[-1], span_s)) for span_s in SPANS_S] == [
+        10,
+        60,
+        POINTS,
+        POINTS,
+    ]
     history.add(times[-1] - 1800, {"a": _broker(10**6, 10**6)}, {"ready": 0})
     points = [point["time"] for point in history.points(times[-1] - 1800, 3600)]
     assert points == sorted(set(points))

@@ -81,10 +81,14 @@ def test_parts_register_attributes_that_exist() -> None:
         if "@holds(" in path.read_text():
             import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
     for kind, scopes in REGISTERED.items():
-        source = "".join(Path(inspect.getfile(each)).read_text() for each in kind.__mro__ if each in REGISTERED)
+        source = "".join(
+            Path(inspect.getfile(each)).read_text() for each in kind.__mro__ if each in REGISTERED
+        )
         assert hasattr(kind, "__weakref__"), kind
         for name in chain(*scopes.values()):
-            assert re.search(rf"(self\.|^    ){name}\b", source, re.MULTILINE), f"{kind.__name__}.{name}"
+            assert re.search(rf"(self\.|^    ){name}\b", source, re.MULTILINE), (
+                f"{kind.__name__}.{name}"
+            )
 
 
 def test_a_place_outside_the_broker_does_not_count(broker: InProcessBroker) -> None:

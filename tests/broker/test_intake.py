@@ -58,8 +58,13 @@ def site() -> Iterator[Site]:
         made.commit()
 
 
-@pytest.mark.parametrize(("commit_s", "lowest", "highest"), [(0.9, 0, INTAKE_BYTES_MIN), (0.01, 3 << 20, INTAKE_BYTES_MAX)])
-def test_a_burst_is_taken_at_the_rate_of_the_commits(site: Site, commit_s: float, lowest: int, highest: int) -> None:
+@pytest.mark.parametrize(
+    ("commit_s", "lowest", "highest"),
+    [(0.9, 0, INTAKE_BYTES_MIN), (0.01, 3 << 20, INTAKE_BYTES_MAX)],
+)
+def test_a_burst_is_taken_at_the_rate_of_the_commits(
+    site: Site, commit_s: float, lowest: int, highest: int
+) -> None:
     for number in range(100):
         site.send(number, LARGE)
     loads = [site.load_bytes]
@@ -104,7 +109,9 @@ def test_busy_connections_leave_time_for_other_work(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("load_bytes", "taken"), [(2 * INTAKE_BYTES_MAX, [0]), (math.inf, [])])
-def test_endless_work_stops_producers_only_at_the_hard_limit(site: Site, load_bytes: float, taken: list[int]) -> None:
+def test_endless_work_stops_producers_only_at_the_hard_limit(
+    site: Site, load_bytes: float, taken: list[int]
+) -> None:
     site.load_bytes = load_bytes
     site.send(0, LARGE)
     site.send(1, LARGE)
@@ -114,7 +121,9 @@ def test_endless_work_stops_producers_only_at_the_hard_limit(site: Site, load_by
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("turns", [0, 1])
-async def test_tasks_count_until_they_end_also_if_they_are_cancelled(site: Site, turns: int) -> None:
+async def test_tasks_count_until_they_end_also_if_they_are_cancelled(
+    site: Site, turns: int
+) -> None:
     """They belong to one connection. With a turn, some are admitted, but have not continued yet."""
     usage, inside = Usage(), list[int]()
 
@@ -165,7 +174,9 @@ def other_client(rig: Rig) -> Wire:
     return wire
 
 
-@pytest.mark.parametrize(("size_bytes", "taken"), [(2 * INTAKE_BYTES_MAX, 1), (STAGED_BYTES_MAX + 1, 0)])
+@pytest.mark.parametrize(
+    ("size_bytes", "taken"), [(2 * INTAKE_BYTES_MAX, 1), (STAGED_BYTES_MAX + 1, 0)]
+)
 def test_clients_are_not_read_while_the_broker_is_overloaded(size_bytes: int, taken: int) -> None:
     rig, load = overloaded(size_bytes)
     rig.feed(PUBLICATIONS)

@@ -105,7 +105,9 @@ def test_changed_grants_apply_to_requests_at_once() -> None:
     assert b'Permissions Violation for Publish to "other"' in wires[0].flushed
     rig.loop.run()
     assert len(rig.broker.core.sublist) == 0
-    assert all(b'Permissions Violation for Subscription to "news"' in wire.flushed for wire in wires)
+    assert all(
+        b'Permissions Violation for Subscription to "news"' in wire.flushed for wire in wires
+    )
     _close(rig, wires)
 
 
@@ -121,14 +123,17 @@ def test_changed_grants_apply_to_requests_at_once() -> None:
         ({"max_memory": 8 << 30}, 100, 1, "100 open files"),
     ],
 )
-def test_what_limits_the_number_of_clients(values: dict[str, Any], descriptors: int, expected: int, reason: str) -> None:
+def test_what_limits_the_number_of_clients(
+    values: dict[str, Any], descriptors: int, expected: int, reason: str
+) -> None:
     count, limited_by = most_clients(Settings(**values), descriptors, 128)
     assert count == expected
     assert reason in limited_by
 
 
 @pytest.mark.skipif(
-    not QUEUE_MAX.exists() or int(QUEUE_MAX.read_text()) < 2000, reason="the system has no long queue of connections"
+    not QUEUE_MAX.exists() or int(QUEUE_MAX.read_text()) < 2000,
+    reason="the system has no long queue of connections",
 )
 def test_clients_of_a_busy_broker_are_served(hosted: Hosted) -> None:
     """When the queue of the system is full, it forgets connections that their clients take for open."""
@@ -137,7 +142,9 @@ def test_clients_of_a_busy_broker_are_served(hosted: Hosted) -> None:
     worker.start()
     with ExitStack() as stack:
         clients = [
-            stack.enter_context(RawClient(HOST, hosted.port, read_info=False, source=f"127.0.0.{1 + number % 10}"))
+            stack.enter_context(
+                RawClient(HOST, hosted.port, read_info=False, source=f"127.0.0.{1 + number % 10}")
+            )
             for number in range(1900)
         ]
         is_busy.set()
@@ -148,9 +155,17 @@ def test_clients_of_a_busy_broker_are_served(hosted: Hosted) -> None:
 
 @pytest.mark.parametrize(
     ("clients", "whole_s", "groups", "interval_s"),
-    [(0, 30.0, 0, 0.25), (3, 30.0, 3, 0.25), (300, 30.0, 300, 0.1), (250_000, 30.0, 3000, 0.01), (20_000, 0.0, 1, 0.0)],
+    [
+        (0, 30.0, 0, 0.25),
+        (3, 30.0, 3, 0.25),
+        (300, 30.0, 300, 0.1),
+        (250_000, 30.0, 3000, 0.01),
+        (20_000, 0.0, 1, 0.0),
+    ],
 )
-def test_all_clients_close_within_the_setting(clients: int, whole_s: float, groups: int, interval_s: float) -> None:
+def test_all_clients_close_within_the_setting(
+    clients: int, whole_s: float, groups: int, interval_s: float
+) -> None:
     interval, found = closing_groups(range(clients), whole_s)
     assert len(found) == groups
     assert interval == pytest.approx(interval_s)

@@ -43,12 +43,17 @@ def write(path: Path, text: str) -> None:
         ("4:memory:/docker/1\n0::/", {"memory/memory.limit_in_bytes": "1000\n"}),
         (
             "4:cpu,memory:/pods",
-            {"memory/pods/memory.limit_in_bytes": "1000", "memory/memory.limit_in_bytes": "9223372036854771712"},
+            {
+                "memory/pods/memory.limit_in_bytes": "1000",
+                "memory/memory.limit_in_bytes": "9223372036854771712",
+            },
         ),
     ],
     ids=["v2 container", "v2 parent", "v1 container", "v1 group"],
 )
-def test_memory_is_the_limit_of_the_container(tmp_path: Path, group: str, limits: dict[str, str]) -> None:
+def test_memory_is_the_limit_of_the_container(
+    tmp_path: Path, group: str, limits: dict[str, str]
+) -> None:
     write(tmp_path / "proc/self/cgroup", group + "\n")
     without_limit = available_bytes(tmp_path)
     for name, text in limits.items():
@@ -164,9 +169,17 @@ ctypes.CDLL(None).malloc_stats()
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no arenas")
-@pytest.mark.parametrize(("environ", "arenas"), [({}, MALLOC_ARENAS), ({"MALLOC_ARENA_MAX": "5"}, 5)])
+@pytest.mark.parametrize(
+    ("environ", "arenas"), [({}, MALLOC_ARENAS), ({"MALLOC_ARENA_MAX": "5"}, 5)]
+)
 def test_threads_do_not_each_keep_their_freed_memory(environ: dict[str, str], arenas: int) -> None:
-    inherited = {name: value for name, value in os.environ.items() if name not in ("MALLOC_ARENA_MAX", "GLIBC_TUNABLES")}
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("MALLOC_ARENA_MAX", "GLIBC_TUNABLES")
+    }
     command = [sys.executable, "-c", THREADS_THAT_ALLOCATE]
-    done = subprocess.run(command, env=inherited | environ, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        command, env=inherited | environ, capture_output=True, text=True, check=True
+    )
     assert done.stderr.count("Arena ") == arenas

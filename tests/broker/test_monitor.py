@@ -16,7 +16,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker_node.clients.connection import Timing
 from broker_node.monitor import pages
-from mq9.limits import MONITOR_CONNECTIONS_MAX, MONITOR_PAGE_MAX, MONITOR_SUBSCRIPTIONS_MAX, SCAN_ROWS
+from mq9.limits import (
+    MONITOR_CONNECTIONS_MAX,
+    MONITOR_PAGE_MAX,
+    MONITOR_SUBSCRIPTIONS_MAX,
+    SCAN_ROWS,
+)
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, Hosted
 from tests.conftest import MakeServer
@@ -55,15 +60,45 @@ def test_varz_describes_the_server(monitored: Hosted) -> None:
     client.flush()
     page = _page(monitored, "/varz")
     kinds: dict[str, type] = {
-        "server_id": str, "server_name": str, "version": str, "proto": int, "host": str, "port": int, "auth_required": bool,
-        "max_connections": int, "max_payload": int, "max_pending": int, "max_control_line": int, "ping_interval": int,
-        "ping_max": int, "write_deadline": int,
-        "auth_timeout": float, "http_port": int, "start": str, "now": str, "uptime": str, "mem": int,
-        "cores": int, "cpu": float, "connections": int, "total_connections": int, "routes": int, "in_msgs": int, "out_msgs": int,
-        "in_bytes": int, "out_bytes": int, "slow_consumers": int, "subscriptions": int,
+        "server_id": str,
+        "server_name": str,
+        "version": str,
+        "proto": int,
+        "host": str,
+        "port": int,
+        "auth_required": bool,
+        "max_connections": int,
+        "max_payload": int,
+        "max_pending": int,
+        "max_control_line": int,
+        "ping_interval": int,
+        "ping_max": int,
+        "write_deadline": int,
+        "auth_timeout": float,
+        "http_port": int,
+        "start": str,
+        "now": str,
+        "uptime": str,
+        "mem": int,
+        "cores": int,
+        "cpu": float,
+        "connections": int,
+        "total_connections": int,
+        "routes": int,
+        "in_msgs": int,
+        "out_msgs": int,
+        "in_bytes": int,
+        "out_bytes": int,
+        "slow_consumers": int,
+        "subscriptions": int,
     }
     assert {name: type(page[name]) for name in kinds} == kinds
-    assert (page["connections"], page["in_msgs"], page["out_msgs"], page["subscriptions"]) == (1, 1, 1, 1)
+    assert (page["connections"], page["in_msgs"], page["out_msgs"], page["subscriptions"]) == (
+        1,
+        1,
+        1,
+        1,
+    )
     assert (page["in_bytes"], page["out_bytes"]) == (5, 5), "only payloads, as in nats-server"
     assert page["mem"] > 1_000_000
     assert page["ping_interval"] == 120_000_000_000
@@ -82,7 +117,9 @@ def test_totals_include_closed_connections(monitored: Hosted) -> None:
 
 
 def test_connz_lists_clients_in_pages(monitored: Hosted) -> None:
-    clients = [monitored.raw(name=f"client {number}", lang="raw", version="1") for number in range(5)]
+    clients = [
+        monitored.raw(name=f"client {number}", lang="raw", version="1") for number in range(5)
+    ]
     clients[0].sub(b"a.*")
     clients[0].sub(b"b", b"q")
     clients[0].flush()
@@ -91,7 +128,14 @@ def test_connz_lists_clients_in_pages(monitored: Hosted) -> None:
     assert [row["name"] for row in page["connections"]] == ["client 1", "client 2"]
     (row,) = _page(monitored, "/connz?limit=1&subs=1")["connections"]
     assert row["subscriptions_list"] == ["a.*", "b"]
-    assert (row["subscriptions"], row["ip"], row["lang"], row["version"], row["kind"], row["type"]) == (
+    assert (
+        row["subscriptions"],
+        row["ip"],
+        row["lang"],
+        row["version"],
+        row["kind"],
+        row["type"],
+    ) == (
         2,
         HOST,
         "raw",
@@ -100,8 +144,16 @@ def test_connz_lists_clients_in_pages(monitored: Hosted) -> None:
         "nats",
     )
     assert row["port"] == clients[0].socket.getsockname()[1]
-    assert {name: type(row[name]) for name in ("cid", "uptime", "idle", "start", "last_activity", "pending_bytes")} == {
-        "cid": int, "uptime": str, "idle": str, "start": str, "last_activity": str, "pending_bytes": int,
+    assert {
+        name: type(row[name])
+        for name in ("cid", "uptime", "idle", "start", "last_activity", "pending_bytes")
+    } == {
+        "cid": int,
+        "uptime": str,
+        "idle": str,
+        "start": str,
+        "last_activity": str,
+        "pending_bytes": int,
     }
     assert _page(monitored, f"/connz?cid={row['cid']}")["connections"][0]["cid"] == row["cid"]
     assert _page(monitored, "/connz?cid=999999")["connections"] == []
@@ -117,7 +169,9 @@ def test_subsz_lists_subscriptions_in_pages(monitored: Hosted) -> None:
     page = _page(monitored, "/subsz?subs=1&limit=1")
     assert (page["num_subscriptions"], page["num_inserts"], page["num_removes"]) == (5, 5, 0)
     cid = monitored.on_loop(lambda: next(iter(monitored.server.clients.sessions)))
-    assert page["subscriptions_list"] == [{"subject": "a.0", "sid": "1", "msgs": 1, "cid": cid, "max": 9}]
+    assert page["subscriptions_list"] == [
+        {"subject": "a.0", "sid": "1", "msgs": 1, "cid": cid, "max": 9}
+    ]
     last = _page(monitored, "/subsz?subs=1&offset=4")["subscriptions_list"]
     assert last == [{"subject": "a.4", "sid": "5", "msgs": 0, "cid": cid, "qgroup": "q"}]
 
@@ -125,14 +179,24 @@ def test_subsz_lists_subscriptions_in_pages(monitored: Hosted) -> None:
 def test_pages_show_no_private_address(monitored: Hosted) -> None:
     client = monitored.raw()
     for name, public in (("secret.box", None), ("board", True)):
-        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name, "public": public, "max_deliver": 1, "dead_letter": "secret.dead"})
-    for subject in (b"$mq9.AI.MAILBOX.MSG.secret.box.*", b"_INBOX.secret.*", b"_INBOX_me.secret.*", b"open.*"):
+        client.call(
+            b"$mq9.AI.MAILBOX.CREATE",
+            {"name": name, "public": public, "max_deliver": 1, "dead_letter": "secret.dead"},
+        )
+    for subject in (
+        b"$mq9.AI.MAILBOX.MSG.secret.box.*",
+        b"_INBOX.secret.*",
+        b"_INBOX_me.secret.*",
+        b"open.*",
+    ):
         client.sub(subject)
     client.flush()
     hidden = ["$mq9.AI.MAILBOX.MSG.(hidden)", "_INBOX(hidden)", "_INBOX(hidden)", "open.*"]
     (connection,) = _page(monitored, "/connz?subs=1")["connections"]
     assert connection["subscriptions_list"] == hidden
-    assert [row["subject"] for row in _page(monitored, "/subsz?subs=1")["subscriptions_list"]] == hidden
+    assert [
+        row["subject"] for row in _page(monitored, "/subsz?subs=1")["subscriptions_list"]
+    ] == hidden
     private, board = _page(monitored, "/mailz")["mailboxes"]
     assert (private["mail_address"], board["mail_address"]) == ("(hidden)", "board")
     assert private["id"] != board["id"]
@@ -153,7 +217,9 @@ def test_pages_with_many_rows_give_clients_their_turn(monitored: Hosted) -> None
         client = monitored.raw()
         client.send(b"".join(b"SUB a %d\r\n" % sid for sid in range(per_connection)))
         client.flush()
-    connections = monitored.on_loop(lambda: list(pages.connz(monitored.server, {"subs": "1"})["connections"]))
+    connections = monitored.on_loop(
+        lambda: list(pages.connz(monitored.server, {"subs": "1"})["connections"])
+    )
     assert connections.count(None) >= MONITOR_SUBSCRIPTIONS_MAX // SCAN_ROWS
     listed = sum(len(row.get("subscriptions_list", ())) for row in connections if row is not None)
     assert listed < MONITOR_SUBSCRIPTIONS_MAX + per_connection
@@ -189,7 +255,9 @@ def test_backlogz_names_what_is_stuck(start_server: MakeServer) -> None:
     for payload in (b"b", b"c", b"d"):
         call("MSG.SEND.jobs", payload)
     config = {"num_msgs": 3, "fence": True}
-    found = call("MSG.FETCH.jobs", {"group_name": "g", "deliver": "earliest", "config": config})["messages"]
+    found = call("MSG.FETCH.jobs", {"group_name": "g", "deliver": "earliest", "config": config})[
+        "messages"
+    ]
     call(f"TASK.UPDATE.jobs.{task}", {"fence": found[0]["fence"], "state": "input-required"})
     call("MSG.ACK.jobs", {"group_name": "g", "msg_id": found[1]["msg_id"], "outcome": "dead"})
     page: dict[str, Any] = {"dead_letters": {"total": 0}}
@@ -197,9 +265,15 @@ def test_backlogz_names_what_is_stuck(start_server: MakeServer) -> None:
         with urllib.request.urlopen(f"{server.monitor_url}/backlogz") as reply:  # noqa: S310  # our own server
             page = json.load(reply)
     assert (page["ready"], page["leased"], page["problem"]) == (1, 1, "")
-    assert [(each["mail_address"], each["group"], each["lag"]) for each in page["groups"]] == [("jobs", "g", 2)]
-    assert [(each["mail_address"], each["count"]) for each in page["questions"]["mailboxes"]] == [("jobs", 1)]
-    assert [(each["mail_address"], each["count"]) for each in page["dead_letters"]["mailboxes"]] == [("(hidden)", 1)]
+    assert [(each["mail_address"], each["group"], each["lag"]) for each in page["groups"]] == [
+        ("jobs", "g", 2)
+    ]
+    assert [(each["mail_address"], each["count"]) for each in page["questions"]["mailboxes"]] == [
+        ("jobs", 1)
+    ]
+    assert [
+        (each["mail_address"], each["count"]) for each in page["dead_letters"]["mailboxes"]
+    ] == [("(hidden)", 1)]
 
 
 @pytest.mark.slow
@@ -209,7 +283,9 @@ def test_backlogz_names_idle_public_mailboxes(start_server: MakeServer) -> None:
     with server.raw() as client:
         for name in ("jobs", "secret"):
             client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name, "public": name == "jobs"})
-            client.call(f"$mq9.AI.TASK.UPDATE.{name}.t".encode(), {"if_generation": 0, "state": "failed"})
+            client.call(
+                f"$mq9.AI.TASK.UPDATE.{name}.t".encode(), {"if_generation": 0, "state": "failed"}
+            )
     server.restart()
     failed: list[dict[str, Any]] = []
     while len(failed) < 2:  # the broker counts every two seconds
@@ -218,7 +294,10 @@ def test_backlogz_names_idle_public_mailboxes(start_server: MakeServer) -> None:
     assert sorted(each["mail_address"] for each in failed) == ["(hidden)", "jobs"]
 
 
-@pytest.mark.parametrize("query", ["offset=-1", "limit=0", "limit=x", "limit=1e3", "offset=%D9%A1", "cid=x", "limit=99999999999"])
+@pytest.mark.parametrize(
+    "query",
+    ["offset=-1", "limit=0", "limit=x", "limit=1e3", "offset=%D9%A1", "cid=x", "limit=99999999999"],
+)
 def test_invalid_query_is_rejected(monitored: Hosted, query: str) -> None:
     status, body = _get(monitored, f"/connz?{query}")
     assert status == 400
@@ -256,7 +335,11 @@ def test_metrics_are_well_formed(monitored: Hosted) -> None:
     assert all(name.startswith(("mq9_", "process_")) for name in families)
     for family in families.values():
         assert family.documentation
-        assert not {label for sample in family.samples for label in sample.labels} - {"le", "version", "python"}
+        assert not {label for sample in family.samples for label in sample.labels} - {
+            "le",
+            "version",
+            "python",
+        }
         if family.type == "histogram":
             counts = [sample.value for sample in family.samples if sample.name.endswith("_bucket")]
             assert counts == sorted(counts)
@@ -287,7 +370,9 @@ def test_pages_contain_no_secret(host: Host) -> None:
 
 def test_pages_allow_only_get(monitored: Hosted) -> None:
     for method in ("POST", "PUT", "DELETE"):
-        request = urllib.request.Request(monitored.monitor_url + "/varz", data=b"x" * 100_000, method=method)  # noqa: S310  # the server of this test
+        request = urllib.request.Request(  # noqa: S310  # the server of this test
+            monitored.monitor_url + "/varz", data=b"x" * 100_000, method=method
+        )
         with pytest.raises(urllib.error.HTTPError) as failure:
             urllib.request.urlopen(request, timeout=10)  # noqa: S310  # see above
         failure.value.close()
@@ -298,7 +383,10 @@ def test_idle_connections_do_not_block_healthz(monitored: Hosted) -> None:
     """At the limit, the server closes the connection that has been idle longest."""
     address = (HOST, monitored.server.monitor_port)
     with ExitStack() as stack:
-        used, *idle = [stack.enter_context(socket.create_connection(address, 10)) for _ in range(MONITOR_CONNECTIONS_MAX)]
+        used, *idle = [
+            stack.enter_context(socket.create_connection(address, 10))
+            for _ in range(MONITOR_CONNECTIONS_MAX)
+        ]
         idle[1].sendall(b"GET /varz HTTP/1.1\r\nHo")
         used.sendall(HEALTHZ)
         assert b" 200 OK" in used.recv(4096)
@@ -332,11 +420,16 @@ def test_pages_reject_unknown_host_names(host: Host, name: str, status: int) -> 
     assert (actual, b"server_id" in body) == (status, status == 200)
 
 
-def test_refused_host_name_is_explained(monitored: Hosted, caplog: pytest.LogCaptureFixture) -> None:
+def test_refused_host_name_is_explained(
+    monitored: Hosted, caplog: pytest.LogCaptureFixture
+) -> None:
     """Prometheus shows only the status line."""
     setting = "--monitor-allowed-hosts (MQ9_MONITOR_ALLOWED_HOSTS)"
     for _ in range(2):
-        with socket.create_connection((HOST, monitored.server.monitor_port), 10) as scraper, scraper.makefile() as reply:
+        with (
+            socket.create_connection((HOST, monitored.server.monitor_port), 10) as scraper,
+            scraper.makefile() as reply,
+        ):
             scraper.sendall(b"GET /metrics HTTP/1.0\r\nHost: mq9.prod.svc:8222\r\n\r\n")
             status, rest = reply.readline(), reply.read()
             assert (" 403 " in status, setting in status, setting in rest) == (True, True, True)
@@ -354,7 +447,10 @@ def test_load_balancer_needs_no_host_name(monitored: Hosted) -> None:
 def test_incomplete_http_request_is_aborted(host: Host) -> None:
     hosted = host(monitor_port=0, timing=Timing(tick_s=1e6, monitor_request_s=0.2))
     address = (HOST, hosted.server.monitor_port)
-    with socket.create_connection(address, timeout=10) as silent, socket.create_connection(address, timeout=10) as half:
+    with (
+        socket.create_connection(address, timeout=10) as silent,
+        socket.create_connection(address, timeout=10) as half,
+    ):
         half.sendall(b"GET /varz HTTP/1.1\r\nHo")
         for peer in (silent, half):
             with pytest.raises(ConnectionError):
@@ -369,7 +465,15 @@ def _read_to_end(peer: socket.socket) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "text"), [(0, "0s"), (59.9, "59s"), (60, "1m0s"), (3661, "1h1m1s"), (90_061, "1d1h1m1s"), (86_400, "1d0h0m0s")]
+    ("seconds", "text"),
+    [
+        (0, "0s"),
+        (59.9, "59s"),
+        (60, "1m0s"),
+        (3661, "1h1m1s"),
+        (90_061, "1d1h1m1s"),
+        (86_400, "1d0h0m0s"),
+    ],
 )
 def test_duration_has_the_format_of_nats_server(seconds: float, text: str) -> None:
     assert pages.duration(seconds) == text

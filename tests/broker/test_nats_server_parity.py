@@ -15,7 +15,12 @@ from tests.broker.hosted import HOST, Hosted
 from tests.support.nats_server import NatsServer
 from tests.support.raw import Frame, RawClient
 
-QUIET: dict[str, Any] = {"verbose": False, "pedantic": False, "headers": True, "no_responders": True}
+QUIET: dict[str, Any] = {
+    "verbose": False,
+    "pedantic": False,
+    "headers": True,
+    "no_responders": True,
+}
 
 MANY_TOKENS = b".".join([b"a"] * 500)
 QUEUES = [b"a..b", b".", b"*", b">", b"a.*.b", b"q" * 1500, b"a.", "é".encode()]
@@ -46,8 +51,12 @@ SCRIPTS: dict[str, bytes] = {
     "a size with leading zeros": b"PUB a 0001\r\nx\r\n",
     "many tokens": b"SUB %b 1\r\nSUB > 2\r\nPUB %b 1\r\nx\r\n" % (MANY_TOKENS, MANY_TOKENS),
     "long names": b"SUB > %b\r\nPUB %b %b 1\r\nx\r\n" % (b"1" * 100, b"s" * 2000, b"r" * 2000),
-    "queue names": b"".join(b"SUB a %b %d\r\n" % (name, number) for number, name in enumerate(QUEUES)) + b"PUB a 1\r\nx\r\n",
-    "large headers": b"SUB a 1\r\nHPUB a 100016 100017\r\nNATS/1.0\r\nk: %b\r\n\r\nx\r\n" % (b"v" * 99_999),
+    "queue names": b"".join(
+        b"SUB a %b %d\r\n" % (name, number) for number, name in enumerate(QUEUES)
+    )
+    + b"PUB a 1\r\nx\r\n",
+    "large headers": b"SUB a 1\r\nHPUB a 100016 100017\r\nNATS/1.0\r\nk: %b\r\n\r\nx\r\n"
+    % (b"v" * 99_999),
     "utf-8 subjects": "SUB é.ü 1\r\nPUB é.ü 1\r\nx\r\n".encode(),
 }
 
@@ -69,7 +78,9 @@ def _broker_output(hosted: Hosted, options: dict[str, Any], script: bytes) -> li
     return client.flush()
 
 
-def _nats_server_output(nats_server: NatsServer, options: dict[str, Any], script: bytes) -> list[Frame]:
+def _nats_server_output(
+    nats_server: NatsServer, options: dict[str, Any], script: bytes
+) -> list[Frame]:
     with RawClient(HOST, nats_server.port) as client:
         client.send_connect(**options)
         client.send(script)
@@ -78,7 +89,9 @@ def _nats_server_output(nats_server: NatsServer, options: dict[str, Any], script
 
 @pytest.mark.parametrize("name", SCRIPTS)
 @pytest.mark.parametrize("verbose", [False, True])
-def test_output_equals_nats_server(hosted: Hosted, nats_server: NatsServer, name: str, verbose: bool) -> None:
+def test_output_equals_nats_server(
+    hosted: Hosted, nats_server: NatsServer, name: str, verbose: bool
+) -> None:
     options = QUIET | {"verbose": verbose}
     assert _sorted(_broker_output(hosted, options, SCRIPTS[name])) == _sorted(
         _nats_server_output(nats_server, options, SCRIPTS[name])
@@ -111,7 +124,9 @@ def _sorted(frames: list[Frame]) -> list[Frame]:
 def test_output_with_options_equals_nats_server(
     hosted: Hosted, nats_server: NatsServer, options: dict[str, Any], script: bytes
 ) -> None:
-    assert _broker_output(hosted, QUIET | options, script) == _nats_server_output(nats_server, QUIET | options, script)
+    assert _broker_output(hosted, QUIET | options, script) == _nats_server_output(
+        nats_server, QUIET | options, script
+    )
 
 
 @pytest.mark.parametrize("name", FATAL_INPUT)
@@ -119,7 +134,11 @@ def test_fatal_error_equals_nats_server(hosted: Hosted, nats_server: NatsServer,
     for client in (hosted.raw(), nats_server.raw()):
         client.send(FATAL_INPUT[name])
         frames = _until_closed(client)
-        expected = b"'Maximum Payload Violation'" if name == "too large" else b"'Unknown Protocol Operation'"
+        expected = (
+            b"'Maximum Payload Violation'"
+            if name == "too large"
+            else b"'Unknown Protocol Operation'"
+        )
         assert frames == [Frame(b"-ERR", payload=expected)]
 
 
@@ -135,7 +154,9 @@ def test_fatal_error_equals_nats_server(hosted: Hosted, nats_server: NatsServer,
         b"SUB a b c d\r\n",
     ],
 )
-def test_malformed_line_closes_with_a_reason(hosted: Hosted, nats_server: NatsServer, script: bytes) -> None:
+def test_malformed_line_closes_with_a_reason(
+    hosted: Hosted, nats_server: NatsServer, script: bytes
+) -> None:
     """nats-server also closes the connection, but sends no reason."""
     reference, client = nats_server.raw(), hosted.raw()
     reference.send(script)
@@ -144,12 +165,19 @@ def test_malformed_line_closes_with_a_reason(hosted: Hosted, nats_server: NatsSe
     assert client.expect_closed() == [Frame(b"-ERR", payload=b"'Parser Error'")]
 
 
-@pytest.mark.parametrize("connect", [b"CONNECT {bad\r\n", b'CONNECT {"verbose":"yes"}\r\n', b"CONNECT\r\n", b"CONNECT []\r\n"])
-def test_bad_connect_closes_as_in_nats_server(hosted: Hosted, nats_server: NatsServer, connect: bytes) -> None:
+@pytest.mark.parametrize(
+    "connect",
+    [b"CONNECT {bad\r\n", b'CONNECT {"verbose":"yes"}\r\n', b"CONNECT\r\n", b"CONNECT []\r\n"],
+)
+def test_bad_connect_closes_as_in_nats_server(
+    hosted: Hosted, nats_server: NatsServer, connect: bytes
+) -> None:
     for port in (hosted.port, nats_server.port):
         with RawClient(HOST, port) as client:
             client.send(connect)
-            assert not [frame for frame in client.expect_closed() if frame.verb in {b"+OK", b"PONG"}]
+            assert not [
+                frame for frame in client.expect_closed() if frame.verb in {b"+OK", b"PONG"}
+            ]
 
 
 def test_connect_without_fields_is_verbose(hosted: Hosted, nats_server: NatsServer) -> None:
@@ -163,7 +191,9 @@ def test_no_responders_needs_headers(hosted: Hosted, nats_server: NatsServer) ->
     for port in (hosted.port, nats_server.port):
         with RawClient(HOST, port) as client:
             client.send_connect(headers=False, no_responders=True)
-            assert _until_closed(client) == [Frame(b"-ERR", payload=b"'no responders requires headers support'")]
+            assert _until_closed(client) == [
+                Frame(b"-ERR", payload=b"'no responders requires headers support'")
+            ]
 
 
 def test_info_has_the_fields_of_nats_server(hosted: Hosted, nats_server: NatsServer) -> None:
@@ -177,5 +207,12 @@ def test_info_has_the_fields_of_nats_server(hosted: Hosted, nats_server: NatsSer
     assert info["jetstream"] is True
     assert not info["go"], "only nats-server names its compiler"
     assert tuple(map(int, info["version"].split("."))) >= (2, 10, 0)
-    assert not info.keys() & {"auth_required", "tls_required", "tls_available", "nonce", "ldm", "connect_urls"}
+    assert not info.keys() & {
+        "auth_required",
+        "tls_required",
+        "tls_available",
+        "nonce",
+        "ldm",
+        "connect_urls",
+    }
     assert len(json.dumps(info)) < 1000

@@ -21,13 +21,25 @@ TTL_S: Final = 60
 PAUSES_S: Final = (5, 10, 20, 60, 60, 3600, 86_400, 31 * 86_400)
 FETCH: Final = {"deliver": "earliest", "config": {"num_msgs": 4, "max_wait_ms": 0, "hold": True}}
 # An InProcessClient and its inbox refer to each other, which a real connection avoids.
-OF_CLIENT: Final = {"InProcessClient", "Subscription", "Presence", "Principal", "Actor", "dict", "list", "method", "tuple"}
+OF_CLIENT: Final = {
+    "InProcessClient",
+    "Subscription",
+    "Presence",
+    "Principal",
+    "Actor",
+    "dict",
+    "list",
+    "method",
+    "tuple",
+}
 
 
 def _use(client: InProcessClient, name: str) -> None:
     """Create one thing of each kind, and use it as clients do."""
 
-    def call(command: str, body: dict[str, object] | bytes = b"", header: bytes = b"") -> dict[str, object]:
+    def call(
+        command: str, body: dict[str, object] | bytes = b"", header: bytes = b""
+    ) -> dict[str, object]:
         reply = client.command(command, body, header)
         assert not reply.get("error"), (command, reply)  # some commands reply later
         return reply
@@ -48,11 +60,23 @@ def _use(client: InProcessClient, name: str) -> None:
     for group in (f"one{name}", f"two{name}"):
         messages = client.command(f"MSG.FETCH.{box}", {"group_name": group, **FETCH})["messages"]
         call(f"MSG.ACK.{box}", {"group_name": group, "msg_id": messages[0]["msg_id"]})
-        call(f"MSG.ACK.{box}", {"group_name": group, "msg_id": messages[1]["msg_id"], "outcome": "dead"})
+        call(
+            f"MSG.ACK.{box}",
+            {"group_name": group, "msg_id": messages[1]["msg_id"], "outcome": "dead"},
+        )
     open_task, task = (client.send(str(private), b"work", task="new")["task"] for _ in range(2))
     call(f"TASK.CANCEL.{private}.{task}", {})
     call(f"TASK.GET.{private}.{open_task}", {})
-    call("AGENT.REGISTER", {"name": name, "mailbox": box, "description": f"knows {name}", "ttl": TTL_S, "heartbeat": 20})
+    call(
+        "AGENT.REGISTER",
+        {
+            "name": name,
+            "mailbox": box,
+            "description": f"knows {name}",
+            "ttl": TTL_S,
+            "heartbeat": 20,
+        },
+    )
     call("AGENT.REPORT", {"name": name, "load": 1})
     call("AGENT.DISCOVER", {"text": name})
     call(f"MSG.QUERY.{box}", {"tags": name})
@@ -89,9 +113,20 @@ def test_expired_things_leave_nothing_behind() -> None:
         gc.callbacks.remove(collections)
         gc.unfreeze()
     assert not leaks(counts, THINGS)
-    hidden = {name.removeprefix(HIDDEN): number for name, number in counts[-1].items() if name.startswith(HIDDEN)}
-    assert not {name: number for name, number in hidden.items() if number >= THINGS and name not in OF_CLIENT}
-    rows = {table.name: len(broker.broker.store.keys(table, b"", b"\xff" * 511, 1000)) for table in Table}
+    hidden = {
+        name.removeprefix(HIDDEN): number
+        for name, number in counts[-1].items()
+        if name.startswith(HIDDEN)
+    }
+    assert not {
+        name: number
+        for name, number in hidden.items()
+        if number >= THINGS and name not in OF_CLIENT
+    }
+    rows = {
+        table.name: len(broker.broker.store.keys(table, b"", b"\xff" * 511, 1000))
+        for table in Table
+    }
     assert rows.pop("META") < 5
     assert rows.pop("AUDIT") == 1, "the last events, whose offset the next one follows"
     assert not any(rows.values()), rows

@@ -42,7 +42,9 @@ class Site(InProcessCluster):
         super().__init__("ab")
         self.broker = self[at].broker
         self.box = self.address_at("b").encode()
-        assert not self["b"].client().command("MAILBOX.CREATE", {"name": self.box.decode()})["error"]
+        assert (
+            not self["b"].client().command("MAILBOX.CREATE", {"name": self.box.decode()})["error"]
+        )
         self.port, self.other = self.new_port(), self.new_port()  # `other` may always do everything
         self.subjects: list[bytes] = []
 
@@ -56,15 +58,21 @@ class Site(InProcessCluster):
     def results(self, begin: Callable[[Callable[[Any], None]], object]) -> list[Any]:
         """What `done` gets, also later. An error is its code."""
         results: list[Any] = []
-        begin(lambda result: results.append(result.code if isinstance(result, Mq9Error) else result))
+        begin(
+            lambda result: results.append(result.code if isinstance(result, Mq9Error) else result)
+        )
         self.run()
         return results
 
     def send(self, port: Port, count: int, header: bytes = b"", reply: bytes = b"") -> list[Any]:
-        return self.results(lambda done: port.send(self.box, [(Publish(b"", reply, header, b"x"), done)] * count))
+        return self.results(
+            lambda done: port.send(self.box, [(Publish(b"", reply, header, b"x"), done)] * count)
+        )
 
     def fetch(self, reader: Reader, *, waits: bool = False) -> list[Any]:
-        return self.results(partial(reader.fetch, FeedFetch(1, tiers=ALL_TIERS, limit=10, waits=waits)))
+        return self.results(
+            partial(reader.fetch, FeedFetch(1, tiers=ALL_TIERS, limit=10, waits=waits))
+        )
 
     def ids(self, reader: Reader) -> list[int]:
         [messages] = self.fetch(reader)
@@ -76,11 +84,15 @@ class Site(InProcessCluster):
         self.run()
         return sub if is_permitted else None
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         self.subjects.append(subject)
 
     def publish(self, port: Port, subject: bytes, once_id: bytes = b"") -> list[Any]:
-        return self.results(lambda done: port.publish(Publish(subject, b"", b"", b"x"), Terms(done, once_id)))
+        return self.results(
+            lambda done: port.publish(Publish(subject, b"", b"", b"x"), Terms(done, once_id))
+        )
 
 
 def at_each_broker(test: Callable[[Site], None]) -> Callable[[str], None]:
@@ -98,7 +110,10 @@ def at_each_broker(test: Callable[[Site], None]) -> Callable[[str], None]:
 def test_send_gives_each_message_its_result(site: Site) -> None:
     assert site.send(site.port, 1) == [Sent(1)]
     assert site.send(site.port, 3) == [Sent(2), Sent(3), Sent(4)]
-    assert site.send(site.port, 2, header_block(msg_id="same")) == [Sent(5), Sent(5, duplicate=True)]
+    assert site.send(site.port, 2, header_block(msg_id="same")) == [
+        Sent(5),
+        Sent(5, duplicate=True),
+    ]
     assert site.send(Port(site.broker, "test"), 2) == [Sent(6), Sent(7)]
     assert site.send(site.port, 2, reply=b"answers") == [Sent(8), Sent(9)]
     assert site.fetch(site.port.reader(site.box))[0][-1].message.reply == b"answers"
@@ -108,7 +123,10 @@ def test_send_gives_each_message_its_result(site: Site) -> None:
 @at_each_broker
 def test_messages_are_leased_until_their_report(site: Site) -> None:
     site.send(site.port, 3)
-    reader, colleague = site.port.reader(site.box, "workers"), site.other.reader(site.box, "workers")
+    reader, colleague = (
+        site.port.reader(site.box, "workers"),
+        site.other.reader(site.box, "workers"),
+    )
     assert (site.ids(reader), site.ids(colleague)) == ([1, 2, 3], [])
     assert site.results(partial(reader.report, [1])) == [None]
     reader.release([2])
@@ -148,14 +166,18 @@ def test_commands_give_values(site: Site) -> None:
     assert site.results(partial(port.call, info, {}, Info)) == [Info(site.box.decode())]
     assert site.results(partial(port.call, b"NO.SUCH", {}, Info)) == ["UNKNOWN_COMMAND"]
     assert port.check(info).argument == site.box
-    replies = site.results(lambda done: port.relay(b"MSG.SEND." + site.box, b"", b"x", lambda _, reply: done(reply)))
+    replies = site.results(
+        lambda done: port.relay(b"MSG.SEND." + site.box, b"", b"x", lambda _, reply: done(reply))
+    )
     assert replies == [b'{"error":"","msg_id":1}']
 
 
 @at_each_broker
 def test_extension_submits_its_own_requests(site: Site) -> None:
     site.grant("anyone may send other")
-    assert site.results(partial(retain, site.port, Publish(b"door", b"", b"", b"open"), 0)) == [None]
+    assert site.results(partial(retain, site.port, Publish(b"door", b"", b"", b"open"), 0)) == [
+        None
+    ]
     [page] = site.results(partial(read_page, site.port, Read([b">"])))
     assert [(subject, payload) for subject, _, payload in page.messages] == [(b"door", b"open")]
 
@@ -165,13 +187,20 @@ def test_publication_reaches_subscribers_and_is_stored_once(site: Site) -> None:
     stream = site.address_at("b", "$js.NEWS")
     name = stream.removeprefix("$js.")
     JsClient(site["b"]).request(
-        f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["news"], "max_msgs": 2, "discard": "new"}
+        f"$JS.API.STREAM.CREATE.{name}",
+        {"name": name, "subjects": ["news"], "max_msgs": 2, "discard": "new"},
     )
     publisher, sub = Port(site["a"].broker, "test"), site.subscribe(b"news")
     assert sub is not None
-    assert site.publish(publisher, b"news", b"id") + site.publish(publisher, b"news", b"id") == [None, None]
+    assert site.publish(publisher, b"news", b"id") + site.publish(publisher, b"news", b"id") == [
+        None,
+        None,
+    ]
     site.port.unsubscribe(sub)
-    assert site.publish(site.port, b"news") + site.publish(site.port, b"news") == [None, "LIMIT_EXCEEDED"]
+    assert site.publish(site.port, b"news") + site.publish(site.port, b"news") == [
+        None,
+        "LIMIT_EXCEEDED",
+    ]
     assert site.subjects == [b"news"] * 2
 
 
@@ -180,7 +209,10 @@ def test_each_method_needs_its_grant(site: Site) -> None:
     site.grant("anyone may subscribe news.>", "anyone never subscribe news.secret")
     port, reader = site.port, site.port.reader(site.box, "workers")
     assert site.send(port, 1) + site.send(port, 3) + site.fetch(reader) == ["FORBIDDEN"] * 5
-    assert site.results(partial(reader.report, [1])) + site.results(reader.remove_group) == ["FORBIDDEN"] * 2
+    assert (
+        site.results(partial(reader.report, [1])) + site.results(reader.remove_group)
+        == ["FORBIDDEN"] * 2
+    )
     assert site.results(partial(port.call, b"MAILBOX.INFO." + site.box, {}, Info)) == ["FORBIDDEN"]
     with pytest.raises(Forbidden):
         port.check(b"MSG.QUERY." + site.box)
@@ -198,7 +230,12 @@ def test_each_method_needs_its_grant(site: Site) -> None:
 def test_nothing_is_left_after_close(site: Site) -> None:
     def holdings() -> dict[str, int]:
         site.advance(1)
-        return held(parts_of(site["a"].broker, site["b"].broker, site.port), Scope.REQUESTS, Scope.CLIENTS, Scope.SOCKETS)
+        return held(
+            parts_of(site["a"].broker, site["b"].broker, site.port),
+            Scope.REQUESTS,
+            Scope.CLIENTS,
+            Scope.SOCKETS,
+        )
 
     before, reader = holdings(), site.port.reader(site.box, "workers")
     site.send(site.port, 1)

@@ -22,7 +22,9 @@ from tests.support.server import COMMAND, HOST, ROOT, TEST_SETTINGS, ServerProce
 
 
 def _run(*flags: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
+    return subprocess.run(
+        [*COMMAND, *flags], capture_output=True, text=True, timeout=60, check=False, cwd=ROOT
+    )
 
 
 @pytest.mark.slow
@@ -34,7 +36,13 @@ def test_help_lists_the_options() -> None:
 
 
 @pytest.mark.parametrize(
-    "flags", [("--port", "x"), ("--storage", "tape"), ("--no-such-flag",), ("--config", "/no/such/file.toml")]
+    "flags",
+    [
+        ("--port", "x"),
+        ("--storage", "tape"),
+        ("--no-such-flag",),
+        ("--config", "/no/such/file.toml"),
+    ],
 )
 def test_invalid_option_is_a_usage_error(tmp_path: Path, flags: tuple[str, ...]) -> None:
     result = failed_start(tmp_path, "broker_node", *flags)
@@ -65,7 +73,14 @@ def test_traceback_in_the_log_has_no_owner_token(log_format: str) -> None:
             {{}}[b"$mq9.AI.MSG.FETCH.box~k3y"]
         except KeyError:
             logging.exception("a bug for %s", "box~k3y")"""
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True, cwd=ROOT)
+    result = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+        cwd=ROOT,
+    )
     assert result.stderr.count("box~(hidden)") >= 2
     assert "k3y" not in result.stderr
 
@@ -88,8 +103,13 @@ def test_port_that_is_taken_during_the_start_is_an_error(make_server: Any) -> No
     assert f"port {port} is in use" in make_server(port=port, monitor_port=port).start_error().log
 
 
-def test_start_error_names_the_server_on_the_port(make_server: Any, nats_server: NatsServer) -> None:
-    assert f"port {nats_server.port} is in use by a nats-server 2." in make_server(port=nats_server.port).start_error().log
+def test_start_error_names_the_server_on_the_port(
+    make_server: Any, nats_server: NatsServer
+) -> None:
+    assert (
+        f"port {nats_server.port} is in use by a nats-server 2."
+        in make_server(port=nats_server.port).start_error().log
+    )
 
 
 @pytest.mark.slow
@@ -104,7 +124,11 @@ def test_signals_change_the_log_level(tmp_path: Path) -> None:
         return line
 
     read_until(" ready ")
-    for number, level in ((signal.SIGUSR1, "debug"), (signal.SIGUSR2, "info"), (signal.SIGUSR2, "warning")):
+    for number, level in (
+        (signal.SIGUSR1, "debug"),
+        (signal.SIGUSR2, "info"),
+        (signal.SIGUSR2, "warning"),
+    ):
         process.signal(number)
         assert read_until("the log level is now").endswith(f" {level}\n")
     process.drain_output()
@@ -112,7 +136,9 @@ def test_signals_change_the_log_level(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_second_process_on_a_data_directory_is_rejected(start_server: Any, make_server: Any) -> None:
+def test_second_process_on_a_data_directory_is_rejected(
+    start_server: Any, make_server: Any
+) -> None:
     first = start_server()
     failure = make_server(data_dir=str(first.data_dir)).start_error()
     assert failure.code == 1
@@ -135,7 +161,8 @@ def test_silent_clients_do_not_use_up_the_descriptors(make_server: Any) -> None:
     """The server reserves descriptors for itself, and logs how many clients the rest allows."""
     hard = DESCRIPTORS_RESERVED + 60
     set_limit = (
-        f"import os, resource, sys; resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard})); os.execv(sys.argv[1], sys.argv[1:])"
+        f"import os, resource, sys; resource.setrlimit(resource.RLIMIT_NOFILE, (64, "
+        f"{hard})); os.execv(sys.argv[1], sys.argv[1:])"
     )
     server: ServerProcess = make_server(command=[sys.executable, "-c", set_limit, *COMMAND]).start()
     assert "for at most 60 clients" in server.log

@@ -12,11 +12,21 @@ ONES = ":".join(["ffff"] * 8)
 
 
 def v2(command: int, family: int, block: bytes = b"") -> bytes:
-    return bytes.fromhex("0d0a0d0a000d0a515549540a") + bytes([command, family]) + len(block).to_bytes(2) + block
+    return (
+        bytes.fromhex("0d0a0d0a000d0a515549540a")
+        + bytes([command, family])
+        + len(block).to_bytes(2)
+        + block
+    )
 
 
 def addresses(source: str, destination: str) -> bytes:
-    return ip_address(source).packed + ip_address(destination).packed + (5000).to_bytes(2) + (4222).to_bytes(2)
+    return (
+        ip_address(source).packed
+        + ip_address(destination).packed
+        + (5000).to_bytes(2)
+        + (4222).to_bytes(2)
+    )
 
 
 FOUR = addresses("192.0.2.7", "192.0.2.1")

@@ -72,7 +72,10 @@ def _connect_with(hosted: Hosted, authority: Authority) -> None:
 
     async def read_first_message() -> str:
         """The blocking client of websockets uses one TLS socket in two threads, which is not safe."""
-        async with asyncio.timeout(TIMEOUT_S), connect(f"wss://{HOST}:{hosted.server.ws_port}", ssl=context) as websocket:
+        async with (
+            asyncio.timeout(TIMEOUT_S),
+            connect(f"wss://{HOST}:{hosted.server.ws_port}", ssl=context) as websocket,
+        ):
             return str(await websocket.recv())
 
     assert "INFO" in asyncio.run(read_first_message())

@@ -22,7 +22,9 @@ NATS: Final = [
     publication(b"$mq9.AI.MAILBOX.CREATE", b'{"name":"empty"}', b"reply"),
     publication(b"$mq9.AI.MSG.FETCH.empty", b'{"config":{"max_wait_ms":20}}', b"reply"),
 ]
-SEARCH: Final = b'POST /search HTTP/1.1\r\nHost: localhost\r\nContent-Length: 22\r\n\r\n{"query":{"text":"a"}}'
+SEARCH: Final = (
+    b'POST /search HTTP/1.1\r\nHost: localhost\r\nContent-Length: 22\r\n\r\n{"query":{"text":"a"}}'
+)
 
 
 def in_websocket(steps: list[bytes], upgrade: bytes = UPGRADE) -> list[bytes]:
@@ -43,23 +45,38 @@ DIALOGUES: Final = [
 if "protocols.mqtt" in FOLDERS:
     from tests.protocols.mqtt.raw import framed
 
-    MQTT = [framed(0x10, b"\0\4MQTT\4\2\0\0\0\0"), framed(0x82, b"\0\1\0\1a\1"), framed(0x32, b"\0\1b\0\2text")]
+    MQTT = [
+        framed(0x10, b"\0\4MQTT\4\2\0\0\0\0"),
+        framed(0x82, b"\0\1\0\1a\1"),
+        framed(0x32, b"\0\1b\0\2text"),
+    ]
     DIALOGUES.append(("mqtt_port", MQTT))
-    DIALOGUES.append(("mqtt_ws_port", in_websocket(MQTT, UPGRADE[:-2] + b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")))
+    DIALOGUES.append(
+        ("mqtt_ws_port", in_websocket(MQTT, UPGRADE[:-2] + b"Sec-WebSocket-Protocol: mqtt\r\n\r\n"))
+    )
 if "protocols.kafka" in FOLDERS:
-    from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
+    from broker_node.protocols.kafka.messages import (
+        FetchPartition,
+        FetchRequest,
+        FetchTopic,
+        MetadataRequest,
+    )
     from tests.protocols.kafka.raw import encode_request
 
     KAFKA = [
         encode_request(MetadataRequest(["empty"], may_create=False), 4),
-        encode_request(FetchRequest(-1, 20, 1, 1000, 0, [FetchTopic("empty", [FetchPartition(0, 1, 1000)])]), 4),
+        encode_request(
+            FetchRequest(-1, 20, 1, 1000, 0, [FetchTopic("empty", [FetchPartition(0, 1, 1000)])]), 4
+        ),
     ]
     DIALOGUES.append(("kafka_port", KAFKA))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
-def test_reset_on_any_port_is_no_error(start_server: MakeServer, tmp_path: Path, has_tls: bool) -> None:
+def test_reset_on_any_port_is_no_error(
+    start_server: MakeServer, tmp_path: Path, has_tls: bool
+) -> None:
     authority = Authority(tmp_path / "authority")
     pair = authority.issue("server")
     certificate = {"tls_cert": str(pair.cert), "tls_key": str(pair.key)} if has_tls else {}

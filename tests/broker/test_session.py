@@ -8,7 +8,12 @@ from itertools import takewhile
 import pytest
 
 from broker_node.clients.connection import Timing
-from mq9.limits import CONNECT_BYTES_MAX, HEADERS_BYTES_MAX, PREAUTH_CONNECTIONS_PER_NETWORK_MAX, SUBSCRIPTION_TOKENS_MAX
+from mq9.limits import (
+    CONNECT_BYTES_MAX,
+    HEADERS_BYTES_MAX,
+    PREAUTH_CONNECTIONS_PER_NETWORK_MAX,
+    SUBSCRIPTION_TOKENS_MAX,
+)
 from tests.broker.conftest import Host
 from tests.broker.hosted import Hosted
 from tests.broker.rig import Rig
@@ -35,10 +40,15 @@ def test_replies_to_runs_follow_changes_of_the_subscriptions(hosted: Hosted) -> 
     client = hosted.raw()
     for name in ("a", "b"):
         client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name})
-    run = b"".join(publication(b"$mq9.AI.MSG.SEND.%b" % name, b"x", reply=b"in.%b" % name) for name in (b"a", b"b"))
+    run = b"".join(
+        publication(b"$mq9.AI.MSG.SEND.%b" % name, b"x", reply=b"in.%b" % name)
+        for name in (b"a", b"b")
+    )
 
     def receivers(change: bytes) -> list[bytes]:
-        client.send(change + run + b"PING\r\n" + publication(b"$mq9.AI.MSG.SEND.a", b"x", reply=b"end"))
+        client.send(
+            change + run + b"PING\r\n" + publication(b"$mq9.AI.MSG.SEND.a", b"x", reply=b"end")
+        )
         frames = (frame for frame in iter(client.frame, None) if frame.verb != b"PONG")
         return sorted(frame.sid for frame in takewhile(lambda frame: frame.sid != b"end", frames))
 
@@ -53,7 +63,15 @@ def test_replies_to_runs_follow_changes_of_the_subscriptions(hosted: Hosted) -> 
 
 
 @pytest.mark.parametrize(
-    "data", [b"PING\r\n", b"PONG\r\n", b"SUB a 1\r\n", b"UNSUB 1\r\n", b"PUB a 1\r\nx\r\n", b"HPUB a 12 12\r\n"]
+    "data",
+    [
+        b"PING\r\n",
+        b"PONG\r\n",
+        b"SUB a 1\r\n",
+        b"UNSUB 1\r\n",
+        b"PUB a 1\r\nx\r\n",
+        b"HPUB a 12 12\r\n",
+    ],
 )
 def test_any_verb_before_connect_closes_the_connection(hosted: Hosted, data: bytes) -> None:
     client = hosted.dial()
@@ -103,8 +121,13 @@ def test_new_connection_replaces_the_oldest_silent_one(host: Host) -> None:
 def test_silent_connections_of_a_network_replace_each_other() -> None:
     rig = Rig()
     other = rig.open("2001:db8:0:1::1")
-    silent = [rig.open(f"2001:db8::{number:x}") for number in range(PREAUTH_CONNECTIONS_PER_NETWORK_MAX + 1)]
-    assert [wire.is_closed for wire in (other, *silent)] == [False, True] + [False] * PREAUTH_CONNECTIONS_PER_NETWORK_MAX
+    silent = [
+        rig.open(f"2001:db8::{number:x}")
+        for number in range(PREAUTH_CONNECTIONS_PER_NETWORK_MAX + 1)
+    ]
+    assert [wire.is_closed for wire in (other, *silent)] == [False, True] + [
+        False
+    ] * PREAUTH_CONNECTIONS_PER_NETWORK_MAX
 
 
 def test_closing_connection_makes_room_for_a_new_one(host: Host) -> None:
@@ -133,7 +156,14 @@ def test_publishing_to_a_broker_subject_is_rejected(hosted: Hosted) -> None:
 
 
 @pytest.mark.parametrize(
-    "subject", [b"$mq9.AI.MSG.SEND.a", b"$mq9.AI.>", b"$mq9.AI.MSG.FETCH.*", b"$mq9.AI.PUBLIC.>", b"$mq9.AI.*.LIST"]
+    "subject",
+    [
+        b"$mq9.AI.MSG.SEND.a",
+        b"$mq9.AI.>",
+        b"$mq9.AI.MSG.FETCH.*",
+        b"$mq9.AI.PUBLIC.>",
+        b"$mq9.AI.*.LIST",
+    ],
 )
 def test_subscribing_to_commands_is_rejected(hosted: Hosted, subject: bytes) -> None:
     client = hosted.raw()
@@ -143,7 +173,9 @@ def test_subscribing_to_commands_is_rejected(hosted: Hosted, subject: bytes) -> 
     assert client.flush() == [_error(text), _error(text + ' using queue "others"')]
 
 
-@pytest.mark.parametrize("pattern", [b">", b"$mq9.>", b"*.AI.>", b"$mq9.*.MSG.SEND.a", b"*.*.*.*.*"])
+@pytest.mark.parametrize(
+    "pattern", [b">", b"$mq9.>", b"*.AI.>", b"$mq9.*.MSG.SEND.a", b"*.*.*.*.*"]
+)
 def test_wildcard_subscription_gets_no_commands(hosted: Hosted, pattern: bytes) -> None:
     spy, client = hosted.raw(), hosted.raw()
     spy.sub(pattern)
@@ -163,7 +195,11 @@ def test_replies_to_commands_reach_no_other_client(hosted: Hosted) -> None:
     box = client.call(b"$mq9.AI.MAILBOX.CREATE")["mail_address"].encode()
     assert client.call(b"$mq9.AI.MSG.SEND." + box, b"secret")["msg_id"] == 1
     client.sub(b"_INBOX.stream")
-    client.pub(b"$mq9.AI.MSG.FETCH." + box, b'{"deliver":"earliest","config":{"stream":true}}', reply=b"_INBOX.stream")
+    client.pub(
+        b"$mq9.AI.MSG.FETCH." + box,
+        b'{"deliver":"earliest","config":{"stream":true}}',
+        reply=b"_INBOX.stream",
+    )
     assert [client.frame().payload for _ in range(2)] == [b"secret", b""]
     assert spy.flush() == []
 
@@ -197,8 +233,17 @@ def test_messages_in_one_write_are_stored_and_answered(hosted: Hosted, *, verbos
     sends = [publication(b"$mq9.AI.MSG.SEND.run", b"x", reply) for reply in subjects]
     client.send(b"".join(sends))
     frames = [client.next_frame() for _ in range(4 + verbose * len(sends))]
-    replies = [(frame.subject, frame.sid, frame.json()["msg_id"]) for frame in frames if frame.verb == b"MSG"]
-    assert sorted(replies) == [(b"g.1", group, 2), (b"l.1", limited, 3), (b"r.1", single, 1), (b"r.2", single, 7)]
+    replies = [
+        (frame.subject, frame.sid, frame.json()["msg_id"])
+        for frame in frames
+        if frame.verb == b"MSG"
+    ]
+    assert sorted(replies) == [
+        (b"g.1", group, 2),
+        (b"l.1", limited, 3),
+        (b"r.1", single, 1),
+        (b"r.2", single, 7),
+    ]
     client.send(b"".join(sends) + b"NONSENSE\r\n")
     client.expect_closed()
     assert hosted.raw().call(b"$mq9.AI.MAILBOX.INFO.run")["messages"] == 2 * len(sends)
@@ -207,7 +252,10 @@ def test_messages_in_one_write_are_stored_and_answered(hosted: Hosted, *, verbos
 def test_command_with_a_bad_subject_gets_a_json_error(hosted: Hosted) -> None:
     client = hosted.raw(pedantic=True)
     assert client.call(b"$mq9.AI.NO.SUCH")["code"] == "UNKNOWN_COMMAND"
-    assert client.call(b"$mq9.AI.MSG.SEND." + b"x" * 3000, b"m")["code"] in {"INVALID_ADDRESS", "MAILBOX_NOT_FOUND"}
+    assert client.call(b"$mq9.AI.MSG.SEND." + b"x" * 3000, b"m")["code"] in {
+        "INVALID_ADDRESS",
+        "MAILBOX_NOT_FOUND",
+    }
     assert client.flush() == []
 
 
@@ -224,7 +272,9 @@ def test_no_responders_reply_goes_only_to_the_requester(hosted: Hosted) -> None:
     other.flush()
     client.sub(b"inbox.*")
     client.pub(b"nobody", reply=b"inbox.1")
-    assert client.flush() == [Frame(b"HMSG", (b"inbox.1", b"1", b"16", b"16"), b"NATS/1.0 503\r\n\r\n")]
+    assert client.flush() == [
+        Frame(b"HMSG", (b"inbox.1", b"1", b"16", b"16"), b"NATS/1.0 503\r\n\r\n")
+    ]
     assert other.flush() == []
 
 
@@ -306,7 +356,13 @@ def test_command_with_large_headers_gets_an_error(hosted: Hosted) -> None:
 
 @pytest.mark.parametrize("name", [b"a\rb", b"a\x00b", b"a\x0bb", b"a\x7fb"])
 def test_control_character_in_a_name_closes_the_connection(hosted: Hosted, name: bytes) -> None:
-    for frame in (b"SUB %b 1\r\n", b"PUB %b 1\r\nx\r\n", b"PUB a %b 1\r\nx\r\n", b"SUB a %b 1\r\n", b"SUB a 1%b\r\n"):
+    for frame in (
+        b"SUB %b 1\r\n",
+        b"PUB %b 1\r\nx\r\n",
+        b"PUB a %b 1\r\nx\r\n",
+        b"SUB a %b 1\r\n",
+        b"SUB a 1%b\r\n",
+    ):
         client = hosted.raw()
         client.send(frame % name)
         assert client.expect_closed() == [_error("Parser Error")]

@@ -25,7 +25,15 @@ COMMANDS = st.sampled_from(
     ]
 )
 BODIES = st.sampled_from(
-    [b"", b"{}", b'{"name":"a"}', b'{"group_name":"g","msg_id":1}', b"[", b"null", b'{"config":{"max_wait_ms":1}}']
+    [
+        b"",
+        b"{}",
+        b'{"name":"a"}',
+        b'{"group_name":"g","msg_id":1}',
+        b"[",
+        b"null",
+        b'{"config":{"max_wait_ms":1}}',
+    ]
 )
 
 
@@ -64,9 +72,13 @@ def test_session_handles_any_input(stream: bytes, places: list[int], is_full: bo
 
 @given(st.lists(strategies.PIECES, max_size=10), st.lists(st.integers(0, 1 << 20), max_size=8))
 @pytest.mark.slow
-def test_full_socket_delays_but_does_not_change_output(pieces: list[Piece], places: list[int]) -> None:
+def test_full_socket_delays_but_does_not_change_output(
+    pieces: list[Piece], places: list[int]
+) -> None:
     """A session that was paused because its socket was full sends the same output in the same order."""
-    stream = b'CONNECT {"headers":true,"verbose":true}\r\nSUB > everything\r\n' + b"".join(data for data, _ in pieces)
+    stream = b'CONNECT {"headers":true,"verbose":true}\r\nSUB > everything\r\n' + b"".join(
+        data for data, _ in pieces
+    )
     outputs: list[bytes] = []
     for is_full in (False, True):
         rig = Rig()

@@ -21,7 +21,12 @@ def test_flag_overrides_environment_overrides_file(tmp_path: Path) -> None:
     config.write_text('port = 1\nmonitor_port = 2\nuser = "file"\nping_interval_s = 7\n')
     environ = {"MQ9_PORT": "3", "MQ9_USER": "environment", "HOME": "/", "MQ9_UNRELATED": "x"}
     settings = resolve({"port": "4", "host": None}, environ, str(config))
-    assert (settings.port, settings.monitor_port, settings.user, settings.ping_interval_s) == (4, 2, "environment", 7.0)
+    assert (settings.port, settings.monitor_port, settings.user, settings.ping_interval_s) == (
+        4,
+        2,
+        "environment",
+        7.0,
+    )
     assert settings.host == Settings().host
 
 
@@ -30,7 +35,8 @@ def test_empty_environment_variable_is_a_value() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "value"), [("1", True), ("TRUE", True), ("yes", True), ("on", True), ("0", False), ("False", False)]
+    ("text", "value"),
+    [("1", True), ("TRUE", True), ("yes", True), ("on", True), ("0", False), ("False", False)],
 )
 def test_boolean_texts_are_parsed(text: str, value: bool) -> None:
     assert resolve({}, {"MQ9_TLS_VERIFY": text}).tls_verify is value
@@ -66,7 +72,9 @@ def test_error_for_an_invalid_value_names_the_flag(name: str, value: Any) -> Non
         resolve({name: value}, {})
 
 
-@pytest.mark.parametrize("name", [name for name, field in FIELDS.items() if field.metadata["secret"]])
+@pytest.mark.parametrize(
+    "name", [name for name, field in FIELDS.items() if field.metadata["secret"]]
+)
 def test_error_for_an_invalid_secret_does_not_contain_it(name: str, tmp_path: Path) -> None:
     config = tmp_path / "mq9.toml"
     config.write_text(f"{name} = true\n")
@@ -117,7 +125,10 @@ def test_every_default_is_a_valid_value(name: str) -> None:
     ("values", "reason"),
     [
         ({"oauth_issuer": "https://id.example.org"}, "go together"),
-        ({"oauth_issuer": "i", "oauth_audience": "mq9", "oauth_keys": "keys"}, "needs --access-file"),
+        (
+            {"oauth_issuer": "i", "oauth_audience": "mq9", "oauth_keys": "keys"},
+            "needs --access-file",
+        ),
         ({"access_file": "access", "node_id": "b1", "meta": "127.0.0.1:9323"}, "single broker"),
         ({"host": "10.0.0.1", "user": "u"}, "without credentials"),
         ({"host": "", "tls_cert": "c.pem"}, "without credentials"),
@@ -134,10 +145,19 @@ def test_contradicting_access_settings_are_rejected(values: dict[str, str], reas
 
 @pytest.mark.parametrize(
     "values",
-    [{"password": "p"}, {"token": "t"}, {"access_file": "access"}, {"tls_verify": "true"}, {"open": "true"}],
+    [
+        {"password": "p"},
+        {"token": "t"},
+        {"access_file": "access"},
+        {"tls_verify": "true"},
+        {"open": "true"},
+    ],
 )
 def test_broker_with_credentials_may_use_other_interfaces(values: dict[str, str]) -> None:
-    assert resolve({"host": "10.0.0.1", "ws_host": "10.0.0.1", "ws_port": "0", **values}, {}).host == "10.0.0.1"
+    assert (
+        resolve({"host": "10.0.0.1", "ws_host": "10.0.0.1", "ws_port": "0", **values}, {}).host
+        == "10.0.0.1"
+    )
 
 
 MEMBER = {"node_id": "b1", "meta": "127.0.0.1:9323, meta2:9323"}
@@ -176,7 +196,12 @@ def test_contradicting_cluster_settings_are_rejected(values: dict[str, str], rea
     "values",
     [
         {"peer_host": "10.0.0.1", "cluster_token": "t"},
-        {"peer_host": "10.0.0.1", "cluster_tls_cert": "c", "cluster_tls_key": "k", "cluster_tls_ca": "a"},
+        {
+            "peer_host": "10.0.0.1",
+            "cluster_tls_cert": "c",
+            "cluster_tls_key": "k",
+            "cluster_tls_ca": "a",
+        },
         {"peer_host": "::", "cluster_token": "t", "peer_advertise": "b1.example.org:9324"},
         {"peer_host": "::1"},
     ],
@@ -186,7 +211,11 @@ def test_authenticated_brokers_may_use_other_interfaces(values: dict[str, str]) 
 
 
 def test_variables_of_kubernetes_services_are_no_settings() -> None:
-    links = {"MQ9_PORT": "tcp://10.0.0.7:4222", "MQ9_MQTT_PORT": "tcp://[fd00::7]:1883", "MQ9_SERVICE_HOST": "10.0.0.7"}
+    links = {
+        "MQ9_PORT": "tcp://10.0.0.7:4222",
+        "MQ9_MQTT_PORT": "tcp://[fd00::7]:1883",
+        "MQ9_SERVICE_HOST": "10.0.0.7",
+    }
     assert resolve({}, links) == Settings()
     with pytest.raises(RequestError, match="--port must be a whole number"):
         resolve({}, {"MQ9_PORT": "nats://10.0.0.7:4222"})

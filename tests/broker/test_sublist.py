@@ -24,19 +24,29 @@ class Inbox:
     def __init__(self) -> None:
         self.received: list[tuple[bytes, bytes, bytes]] = []  # sid, subject, payload
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         self.received.append((sub.sid, subject, payload))
 
 
 RECEIVER = Inbox()
 # Only a few patterns, so that many share a prefix: there, errors of the caches become visible.
-SHORT = [b".".join(tokens) for length in (1, 2) for tokens in product((b"a", b"b", b"*"), repeat=length)]
+SHORT = [
+    b".".join(tokens) for length in (1, 2) for tokens in product((b"a", b"b", b"*"), repeat=length)
+]
 LONG = [b"a.b.*", b"a.*.b", b"*.b.a", b"a.b.a", b"*.*.*", b">", b"a.>", b"*.>", b"a.b.>"]
 PATTERNS = st.sampled_from([*SHORT, *LONG])
 SUBJECTS = (
-    st.lists(st.sampled_from([b"a", b"b", b"c", b"aa", b"*", b">", b""]), min_size=1, max_size=4).map(b".".join).filter(bool)
+    st.lists(st.sampled_from([b"a", b"b", b"c", b"aa", b"*", b">", b""]), min_size=1, max_size=4)
+    .map(b".".join)
+    .filter(bool)
 )
-UNIVERSE = [b".".join(tokens) for length in (1, 2, 3) for tokens in product((b"a", b"b", b"c"), repeat=length)]
+UNIVERSE = [
+    b".".join(tokens)
+    for length in (1, 2, 3)
+    for tokens in product((b"a", b"b", b"c"), repeat=length)
+]
 QUEUES = st.sampled_from([b"", b"", b"q", b"r"])
 
 

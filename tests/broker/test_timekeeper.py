@@ -68,7 +68,9 @@ class Process:
 
 
 @pytest.mark.parametrize(("error_s", "is_reported"), [(400 * DAY_S, True), (DAY_S, False)])
-def test_boot_with_a_clock_far_ahead_is_reported(error_s: int, is_reported: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_boot_with_a_clock_far_ahead_is_reported(
+    error_s: int, is_reported: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     machine = Machine()
     machine.start().run()
     machine.restart()
@@ -78,7 +80,9 @@ def test_boot_with_a_clock_far_ahead_is_reported(error_s: int, is_reported: bool
 
 
 @pytest.mark.parametrize("error_s", ERRORS)
-def test_clock_is_corrected_while_broker_runs(error_s: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_clock_is_corrected_while_broker_runs(
+    error_s: int, caplog: pytest.LogCaptureFixture
+) -> None:
     machine = Machine()
     machine.error_s = error_s
     first = machine.start()
@@ -139,7 +143,9 @@ def test_time_in_which_the_machine_slept_has_passed() -> None:
     assert (process.behind_s, process.clock.shift_ms) == (0, 0)
 
 
-def test_member_of_cluster_saves_only_the_time_of_the_cluster(caplog: pytest.LogCaptureFixture) -> None:
+def test_member_of_cluster_saves_only_the_time_of_the_cluster(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     machine = Machine()
     machine.error_s = HOUR_S

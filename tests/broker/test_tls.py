@@ -74,7 +74,10 @@ def test_current_tls_versions_are_accepted(
         client.pub(b"a", big)
     assert [frame.payload for frame in client.flush()] == [big] * 5
     session = hosted.on_loop(lambda: next(iter(hosted.server.clients.sessions.values())))
-    assert hosted.on_loop(session.link.tls_info) == (client.socket.version(), client.socket.cipher()[0])  # type: ignore[attr-defined]
+    assert hosted.on_loop(session.link.tls_info) == (
+        client.socket.version(),
+        client.socket.cipher()[0],
+    )  # type: ignore[attr-defined]
 
 
 def test_info_is_repeated_inside_tls(host: Host, authority: Authority, server_pair: Pair) -> None:
@@ -86,7 +89,10 @@ def test_info_is_repeated_inside_tls(host: Host, authority: Authority, server_pa
 
 
 def test_old_tls_versions_are_rejected(host: Host, authority: Authority, server_pair: Pair) -> None:
-    assert server_certificates(Settings(**_files(server_pair))).latest().minimum_version == ssl.TLSVersion.TLSv1_2  # type: ignore[union-attr]
+    assert (
+        server_certificates(Settings(**_files(server_pair))).latest().minimum_version
+        == ssl.TLSVersion.TLSv1_2
+    )  # type: ignore[union-attr]
     hosted = host(**_files(server_pair))
     context = client_context(authority)
     with pytest.warns(DeprecationWarning, match="TLSv1_1"):
@@ -148,7 +154,9 @@ def _start_tls_and_connect(client: RawClient, context: ssl.SSLContext) -> None:
     client.connect()
 
 
-def test_client_certificate_does_not_replace_the_password(host: Host, authority: Authority, server_pair: Pair) -> None:
+def test_client_certificate_does_not_replace_the_password(
+    host: Host, authority: Authority, server_pair: Pair
+) -> None:
     hosted = host(user="u", password="p", **_files(server_pair, authority))
     client = _secure(hosted, client_context(authority, authority.issue("client2")))
     client.send(b"CONNECT {}\r\n")
@@ -156,7 +164,9 @@ def test_client_certificate_does_not_replace_the_password(host: Host, authority:
         pass
     hosted.pass_time(1)
     assert [frame.payload for frame in client.expect_closed()] == [b"'Authorization Violation'"]
-    _secure(hosted, client_context(authority, authority.issue("client3"))).connect(user="u", **{"pass": "p"})
+    _secure(hosted, client_context(authority, authority.issue("client3"))).connect(
+        user="u", **{"pass": "p"}
+    )
 
 
 def test_client_that_rejects_the_server_affects_no_other(
@@ -168,7 +178,9 @@ def test_client_that_rejects_the_server_affects_no_other(
     _secure(hosted, client_context(authority)).connect()
 
 
-def test_unfinished_handshake_is_aborted(host: Host, authority: Authority, server_pair: Pair) -> None:
+def test_unfinished_handshake_is_aborted(
+    host: Host, authority: Authority, server_pair: Pair
+) -> None:
     hosted = host(timing=Timing(tick_s=1e6, handshake_s=0.2), **_files(server_pair))
     silent, half = hosted.dial(), hosted.dial()
     half.send(bytes.fromhex("16030100fa"))  # the beginning of a ClientHello
@@ -181,7 +193,9 @@ def test_unfinished_handshake_is_aborted(host: Host, authority: Authority, serve
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_reset_during_the_handshake_leaves_no_session(host: Host, server_pair: Pair, loop: str) -> None:
+def test_reset_during_the_handshake_leaves_no_session(
+    host: Host, server_pair: Pair, loop: str
+) -> None:
     hosted = host(loop_factory=LOOPS[loop], **_files(server_pair))
     client = hosted.dial()
     client.send(bytes.fromhex("16030100fa"))
@@ -192,7 +206,9 @@ def test_reset_during_the_handshake_leaves_no_session(host: Host, server_pair: P
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_new_client_replaces_an_unfinished_handshake(host: Host, authority: Authority, server_pair: Pair, loop: str) -> None:
+def test_new_client_replaces_an_unfinished_handshake(
+    host: Host, authority: Authority, server_pair: Pair, loop: str
+) -> None:
     hosted = host(loop_factory=LOOPS[loop], max_connections=1, **_files(server_pair))
     silent = hosted.dial()
     good = _secure(hosted, client_context(authority))
@@ -211,7 +227,10 @@ def test_silent_handshakes_on_the_wss_port_do_not_prevent_logins(
     first = _secure(hosted, client_context(authority))
     first.connect()
     with ExitStack() as stack:
-        silent = [stack.enter_context(RawClient(HOST, hosted.server.ws_port, read_info=False)) for _ in range(3)]
+        silent = [
+            stack.enter_context(RawClient(HOST, hosted.server.ws_port, read_info=False))
+            for _ in range(3)
+        ]
         assert [client.expect_closed() for client in silent[:2]] == [[], []]
         _secure(hosted, client_context(authority)).connect()
         assert silent[2].expect_closed() == []
@@ -227,7 +246,9 @@ def test_silent_connection_to_the_wss_port_is_closed(host: Host, server_pair: Pa
         assert client.expect_closed() == []
 
 
-def test_client_without_connect_after_tls_gets_a_timeout(host: Host, authority: Authority, server_pair: Pair) -> None:
+def test_client_without_connect_after_tls_gets_a_timeout(
+    host: Host, authority: Authority, server_pair: Pair
+) -> None:
     hosted = host(**_files(server_pair))
     client = _secure(hosted, client_context(authority))
     session = hosted.on_loop(lambda: next(iter(hosted.server.clients.sessions.values())))
@@ -238,7 +259,9 @@ def test_client_without_connect_after_tls_gets_a_timeout(host: Host, authority: 
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_slow_consumer_with_tls_is_closed(host: Host, authority: Authority, server_pair: Pair, loop: str) -> None:
+def test_slow_consumer_with_tls_is_closed(
+    host: Host, authority: Authority, server_pair: Pair, loop: str
+) -> None:
     hosted = host(max_pending=1 << 20, loop_factory=LOOPS[loop], **_files(server_pair))
     slow, sender = (_secure(hosted, client_context(authority)) for _ in range(2))
     slow.connect()
@@ -269,7 +292,9 @@ def test_contradicting_tls_settings_are_rejected(values: dict[str, Any]) -> None
         server_certificates(Settings(**values))
 
 
-def test_start_error_names_an_unusable_certificate(make_server: Any, tmp_path: Path, server_pair: Pair) -> None:
+def test_start_error_names_an_unusable_certificate(
+    make_server: Any, tmp_path: Path, server_pair: Pair
+) -> None:
     for values in ({"tls_cert": str(tmp_path / "absent.pem")}, {"tls_cert": str(server_pair.key)}):
         failure = make_server(**values).start_error()
         assert failure.code == 1
@@ -277,9 +302,13 @@ def test_start_error_names_an_unusable_certificate(make_server: Any, tmp_path: P
 
 
 @pytest.mark.anyio
-async def test_nats_py_connects_with_a_certificate(start_server: Any, authority: Authority, server_pair: Pair) -> None:
+async def test_nats_py_connects_with_a_certificate(
+    start_server: Any, authority: Authority, server_pair: Pair
+) -> None:
     server = start_server(**_files(server_pair, authority))
     context = client_context(authority, authority.issue("nats-py"))
-    client = await nats.connect(f"tls://{HOST}:{server.port}", tls=context, tls_hostname="localhost")
+    client = await nats.connect(
+        f"tls://{HOST}:{server.port}", tls=context, tls_hostname="localhost"
+    )
     assert (await client.request("$mq9.AI.MAILBOX.CREATE", b"{}")).data
     await client.close()

@@ -75,13 +75,21 @@ class Collector:
     async def receive(self, request: web.Request) -> web.Response:
         assert request.path == "/v1/traces"
         for resource in ExportTraceServiceRequest.FromString(await request.read()).resource_spans:
-            self.services.update(each.value.string_value for each in resource.resource.attributes if each.key == "service.name")
+            self.services.update(
+                each.value.string_value
+                for each in resource.resource.attributes
+                if each.key == "service.name"
+            )
             self.spans += [span for scope in resource.scope_spans for span in scope.spans]
         return web.Response(content_type="application/x-protobuf")
 
     def find(self, name: str, kind: int = Span.SPAN_KIND_UNSPECIFIED) -> Span:
         """The only span with this name and kind."""
-        (found,) = [span for span in self.spans if span.name == name and kind in (span.kind, Span.SPAN_KIND_UNSPECIFIED)]
+        (found,) = [
+            span
+            for span in self.spans
+            if span.name == name and kind in (span.kind, Span.SPAN_KIND_UNSPECIFIED)
+        ]
         return found
 
 
@@ -95,7 +103,9 @@ def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
 
 def _run(program: str, url: str, **env: str) -> str:
     command = [sys.executable, "-c", SET_UP + program, url]
-    done = subprocess.run(command, env=environment(**env), capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        command, env=environment(**env), capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -116,10 +126,15 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
     sent = collector.find("send orders", Span.SPAN_KIND_PRODUCER)
     stored = collector.find("send orders", Span.SPAN_KIND_SERVER)
     processed = collector.find("process orders", Span.SPAN_KIND_CONSUMER)
-    assert traceparent.startswith(f"00-{plan.trace_id.hex()}-{work.span_id.hex()}-"), "sent by the function"
+    assert traceparent.startswith(f"00-{plan.trace_id.hex()}-{work.span_id.hex()}-"), (
+        "sent by the function"
+    )
     assert {span.trace_id for span in (sent, stored, processed, work)} == {plan.trace_id}
     assert [span.parent_span_id for span in (sent, stored, processed, work)] == [
-        plan.span_id, sent.span_id, sent.span_id, processed.span_id,
+        plan.span_id,
+        sent.span_id,
+        sent.span_id,
+        processed.span_id,
     ]
     assert _attributes(stored) == {
         "messaging.system.name": "mq9",
@@ -129,7 +144,11 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
         "messaging.message.id": "1",
     }
     for kind in (Span.SPAN_KIND_CLIENT, Span.SPAN_KIND_SERVER):
-        received = [span for span in collector.spans if span.name == "receive orders" and span.kind == kind and span.links]
+        received = [
+            span
+            for span in collector.spans
+            if span.name == "receive orders" and span.kind == kind and span.links
+        ]
         assert [(link.span_id, _attributes(link)) for link in received[0].links] == [
             (sent.span_id, {"messaging.message.id": "1"})
         ]
@@ -139,14 +158,18 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
 
 
 @pytest.mark.slow
-def test_broker_creates_no_span_for_an_unsampled_trace(start_server: MakeServer, collector: Collector) -> None:
+def test_broker_creates_no_span_for_an_unsampled_trace(
+    start_server: MakeServer, collector: Collector
+) -> None:
     server = start_server()
     _run(SENDER, server.url, OTEL_TRACES_SAMPLER="always_off")
     server.stop()
     assert collector.spans == []
 
 
-def test_broker_works_without_a_collector(start_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broker_works_without_a_collector(
+    start_server: MakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     server = start_server()
     client = server.raw()
@@ -185,28 +208,47 @@ def test_failed_spans_have_the_type_of_their_error(
     server.stop()
     assert collector.services == {"orders broker", "client"}
     for kind in (Span.SPAN_KIND_PRODUCER, Span.SPAN_KIND_SERVER):
-        assert _attributes(collector.find("send missing", kind))["error.type"] == "MAILBOX_NOT_FOUND"
+        assert (
+            _attributes(collector.find("send missing", kind))["error.type"] == "MAILBOX_NOT_FOUND"
+        )
     assert _attributes(collector.find("process box"))["error.type"] == "KeyError"
     assert "error.type" not in _attributes(collector.find("send box", Span.SPAN_KIND_SERVER))
 
 
-def test_sampled_message_in_a_run_has_a_span(start_server: MakeServer, collector: Collector) -> None:
+def test_sampled_message_in_a_run_has_a_span(
+    start_server: MakeServer, collector: Collector
+) -> None:
     server = start_server()
     client = server.raw()
     client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})
     frames = b""
     for number in range(10):
-        header = b"NATS/1.0\r\ntraceparent: 00-%b-%b-%02x\r\n\r\n" % (b"a" * 32, b"b" * 16, number in {0, 4})
-        frames += b"HPUB $mq9.AI.MSG.SEND.box %d %d\r\n%b%d\r\n" % (len(header), len(header) + 1, header, number)
+        header = b"NATS/1.0\r\ntraceparent: 00-%b-%b-%02x\r\n\r\n" % (
+            b"a" * 32,
+            b"b" * 16,
+            number in {0, 4},
+        )
+        frames += b"HPUB $mq9.AI.MSG.SEND.box %d %d\r\n%b%d\r\n" % (
+            len(header),
+            len(header) + 1,
+            header,
+            number,
+        )
     client.send(frames)
     stored = client.call(b"$mq9.AI.MSG.QUERY.box", {"encoding": "text"})["messages"]
     assert [message["payload"] for message in stored] == [str(number) for number in range(10)]
     server.stop()
-    assert [_attributes(span)["messaging.message.id"] for span in collector.spans if span.name == "send box"] == ["1", "5"]
+    assert [
+        _attributes(span)["messaging.message.id"]
+        for span in collector.spans
+        if span.name == "send box"
+    ] == ["1", "5"]
 
 
 @pytest.mark.slow
-def test_failure_for_a_sealed_message_has_no_text(shared_server: ServerProcess, collector: Collector) -> None:
+def test_failure_for_a_sealed_message_has_no_text(
+    shared_server: ServerProcess, collector: Collector
+) -> None:
     _run(SEALED, shared_server.url)
     plain, sealed = [span for span in collector.spans if span.name.startswith("process")]
     assert plain.status.code == sealed.status.code == plain.status.STATUS_CODE_ERROR
@@ -233,4 +275,6 @@ asyncio.run(main())
 def test_wait_is_no_error(shared_server: ServerProcess, collector: Collector) -> None:
     _run(WAITING, shared_server.url)
     runs = [span for span in collector.spans if span.name.startswith("process")]
-    assert [(span.status.code, "error.type" in _attributes(span), len(span.events)) for span in runs] == [(0, False, 0)] * 4
+    assert [
+        (span.status.code, "error.type" in _attributes(span), len(span.events)) for span in runs
+    ] == [(0, False, 0)] * 4

@@ -24,7 +24,10 @@ from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
 
 # nats-py uses a deprecated argument of aiohttp. If the warning were an error, nats-py would retry forever.
-pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:parameter 'timeout' of type 'float':DeprecationWarning")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.filterwarnings("ignore:parameter 'timeout' of type 'float':DeprecationWarning"),
+]
 TIMEOUT_S = 10
 SMALL_BUFFER_BYTES = 16 * 1024
 SIZE_BYTES = 256 * 1024
@@ -64,12 +67,16 @@ async def _status(url: str, origin: str | None, **headers: str) -> int:
         ("*", "https://evil.example", 101),
     ],
 )
-async def test_page_of_a_foreign_origin_is_rejected(host: Host, allowed: str, origin: str | None, status: int) -> None:
+async def test_page_of_a_foreign_origin_is_rejected(
+    host: Host, allowed: str, origin: str | None, status: int
+) -> None:
     hosted = host(ws_port=0, ws_allowed_origins=allowed)
     assert await _status(_url(hosted), origin) == status
 
 
-@pytest.mark.parametrize(("name", "status"), [("attacker.example", 403), ("localhost", 101), ("[::1]", 101)])
+@pytest.mark.parametrize(
+    ("name", "status"), [("attacker.example", 403), ("localhost", 101), ("[::1]", 101)]
+)
 async def test_page_cannot_give_its_name_to_the_broker(host: Host, name: str, status: int) -> None:
     """The browser sends the same host name as `Origin` and as `Host`."""
     hosted = host(ws_port=0)
@@ -97,15 +104,22 @@ async def test_nats_py_works_over_websocket(start_server: MakeServer) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(2, 600_000), (40, 500_000)])
-async def test_one_message_contains_many_publications(start_server: MakeServer, count: int, size: int) -> None:
+async def test_one_message_contains_many_publications(
+    start_server: MakeServer, count: int, size: int
+) -> None:
     """A client that publishes without a pause, or has reconnected, sends its whole buffer as one WebSocket message."""
     server = start_server(ws_port=0)
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url), max_msg_size=0) as opened:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(str(server.websocket_url), max_msg_size=0) as opened,
+    ):
         await _exchange(opened, b'CONNECT {"verbose":false,"echo":false}\r\nPING\r\n', b"PONG")
         receiver = server.raw()
         receiver.sub(b"a")
         receiver.flush()
-        await _exchange(opened, (b"PUB a %d\r\n%b\r\n" % (size, bytes(size))) * count + b"PING\r\n", b"PONG")
+        await _exchange(
+            opened, (b"PUB a %d\r\n%b\r\n" % (size, bytes(size))) * count + b"PING\r\n", b"PONG"
+        )
         received = await asyncio.to_thread(receiver.flush)
         assert [len(frame.payload) for frame in received] == [size] * count
 
@@ -131,11 +145,19 @@ async def _exchange(opened: aiohttp.ClientWebSocketResponse, data: bytes, until:
 
 async def test_wrong_credentials_are_rejected(start_server: MakeServer) -> None:
     server = start_server(ws_port=0, token="t")
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as opened:
-        await _exchange(opened, b'CONNECT {"auth_token":"wrong"}\r\n', b"-ERR 'Authorization Violation'")
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(str(server.websocket_url)) as opened,
+    ):
+        await _exchange(
+            opened, b'CONNECT {"auth_token":"wrong"}\r\n', b"-ERR 'Authorization Violation'"
+        )
 
 
-@pytest.mark.parametrize("frame", [b"\x82\x05hello", b"\xf2\x80\0\0\0\0", b"\x82\xff\x7f\xff\xff\xff\xff\xff\xff\xff\0\0\0\0"])
+@pytest.mark.parametrize(
+    "frame",
+    [b"\x82\x05hello", b"\xf2\x80\0\0\0\0", b"\x82\xff\x7f\xff\xff\xff\xff\xff\xff\xff\0\0\0\0"],
+)
 async def test_invalid_frame_closes_only_its_connection(host: Host, frame: bytes) -> None:
     """The frames: without a mask, with reserved bits, and with a wrong length."""
     hosted = host(ws_port=0)
@@ -152,7 +174,9 @@ async def test_invalid_frame_closes_only_its_connection(host: Host, frame: bytes
 async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeServer) -> None:
     """All of them are processed, in order, also if the client sends nothing after them."""
     server = start_server(ws_port=0)
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2]))
+    reader, writer = await asyncio.open_connection(
+        "127.0.0.1", int(str(server.websocket_url).rpartition(":")[2])
+    )
     writer.write(UPGRADE)
     connect_frame = b'CONNECT {"verbose":false}\r\nPING\r\n'
     # the mask is zero
@@ -175,9 +199,13 @@ async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeSe
         b"GET / HTTP/1.1\r\nHost: localhost\r\nHost: a\r\nOrigin: http://a\r\n\r\n",
     ],
 )
-async def test_invalid_handshake_closes_the_connection(start_server: MakeServer, data: bytes) -> None:
+async def test_invalid_handshake_closes_the_connection(
+    start_server: MakeServer, data: bytes
+) -> None:
     server = start_server(ws_port=0)
-    with socket.create_connection(("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2])), TIMEOUT_S) as opened:
+    with socket.create_connection(
+        ("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2])), TIMEOUT_S
+    ) as opened:
         opened.sendall(data)
         received = b""
         while part := opened.recv(65536):
@@ -191,11 +219,21 @@ async def test_invalid_handshake_closes_the_connection(start_server: MakeServer,
 def _listening(pid: int) -> set[int]:
     """The ports a process listens on."""
     sockets = {str(each.readlink()) for each in Path(f"/proc/{pid}/fd").iterdir()}
-    rows = [line.split() for name in ("tcp", "tcp6") for line in Path(f"/proc/{pid}/net/{name}").read_text().splitlines()[1:]]
-    return {int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets}
+    rows = [
+        line.split()
+        for name in ("tcp", "tcp6")
+        for line in Path(f"/proc/{pid}/net/{name}").read_text().splitlines()[1:]
+    ]
+    return {
+        int(row[1].rpartition(":")[2], 16)
+        for row in rows
+        if row[3] == "0A" and f"socket:[{row[9]}]" in sockets
+    }
 
 
-@pytest.mark.skipif(not Path("/proc/self/net/tcp").exists(), reason="reads the listening ports from /proc")
+@pytest.mark.skipif(
+    not Path("/proc/self/net/tcp").exists(), reason="reads the listening ports from /proc"
+)
 def test_server_has_no_websocket_port_by_default(tmp_path: Path) -> None:
     server = ServerProcess(tmp_path).start()
     try:
@@ -222,7 +260,9 @@ def _slow_client(hosted: Hosted, first_input: bytes = b"") -> Iterator[ClientCon
     plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SMALL_BUFFER_BYTES)
     plain.connect((HOST, hosted.server.ws_port))
     url = _url(hosted)
-    with connect(url, sock=plain, max_queue=1, max_size=None, compression=None, ping_interval=None) as client:
+    with connect(
+        url, sock=plain, max_queue=1, max_size=None, compression=None, ping_interval=None
+    ) as client:
         client.send(b'CONNECT {"verbose":false,"headers":true}\r\n' + first_input + b"PING\r\n")
         received = b""
         while b"PONG" not in received:
@@ -266,8 +306,12 @@ def test_pushed_messages_wait_for_a_slow_client(hosted: Hosted) -> None:
         for _ in range(COUNT):
             # an iteration of the event loop, in which the broker could push another window
             sender.flush()
-        (session,) = [each for each in hosted.server.clients.sessions.values() if each.subscriptions]
-        assert hosted.on_loop(lambda: session.link.pending_bytes) <= 2 * (PUSH_WINDOW_BYTES + SIZE_BYTES)
+        (session,) = [
+            each for each in hosted.server.clients.sessions.values() if each.subscriptions
+        ]
+        assert hosted.on_loop(lambda: session.link.pending_bytes) <= 2 * (
+            PUSH_WINDOW_BYTES + SIZE_BYTES
+        )
         assert session.link.out_bytes < COUNT * SIZE_BYTES
         while ids[-1] < COUNT:
             ids += _ids(_read(client))
@@ -277,7 +321,10 @@ def test_pushed_messages_wait_for_a_slow_client(hosted: Hosted) -> None:
 async def test_stopping_server_sends_a_close_frame(start_server: MakeServer) -> None:
     """Without a close frame, a browser reports a broken connection."""
     server = start_server(ws_port=0)
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as opened:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(str(server.websocket_url)) as opened,
+    ):
         await _exchange(opened, b'CONNECT {"verbose":false}\r\nPING\r\n', b"PONG")
         stopping = asyncio.create_task(asyncio.to_thread(server.stop))
         while (message := await opened.receive(TIMEOUT_S)).type is aiohttp.WSMsgType.BINARY:
@@ -296,7 +343,9 @@ def test_client_can_write_after_the_close_frame(hosted: Hosted) -> None:
             frames.receive_data(plain.recv(65536))
         frames.send_binary(b"PING\r\n")
         ping = b"".join(frames.data_to_send())
-        hosted.on_loop(lambda: [session.close() for session in list(hosted.server.clients.sessions.values())])
+        hosted.on_loop(
+            lambda: [session.close() for session in list(hosted.server.clients.sessions.values())]
+        )
         while data := plain.recv(65536):
             frames.receive_data(data)
         assert frames.close_rcvd is not None

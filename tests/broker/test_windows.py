@@ -34,7 +34,9 @@ async def test_nats_py_works_in_a_window(shared_server: ServerProcess) -> None:
 
     inbox = client.new_inbox()
     await client.subscribe(inbox, cb=work)
-    await client.publish("$mq9.AI.MSG.FETCH.nats.py.window", b'{"group_name":"g","config":{"window":1}}', reply=inbox)
+    await client.publish(
+        "$mq9.AI.MSG.FETCH.nats.py.window", b'{"group_name":"g","config":{"window":1}}', reply=inbox
+    )
     for payload in (b"one", b"again", b"slow", b"last"):
         await client.request("$mq9.AI.MSG.SEND.nats.py.window", payload, timeout=30)
     async with asyncio.timeout(30):

@@ -10,7 +10,15 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from mq9.cards.download import DOCUMENT_BYTES_MAX, TIMEOUT_S, Address, _check, download, is_public, is_same_source
+from mq9.cards.download import (
+    DOCUMENT_BYTES_MAX,
+    TIMEOUT_S,
+    Address,
+    _check,
+    download,
+    is_public,
+    is_same_source,
+)
 from mq9.clock import SystemClock
 from mq9.errors import Forbidden, Mq9Error, NotFound
 from mq9.networks import is_allowed
@@ -48,7 +56,12 @@ def test_card_is_found_at_well_known_path(place: str) -> None:
 
 def test_card_is_found_at_given_url_or_below_it() -> None:
     text = json.dumps(CARD)
-    files = {"/cards/geo.json": text, "/geo/.well-known/agent-card.json": text, "/card": text, "/page": "<html>"}
+    files = {
+        "/cards/geo.json": text,
+        "/geo/.well-known/agent-card.json": text,
+        "/card": text,
+        "/page": "<html>",
+    }
     files["/page/.well-known/agent.json"] = text
     with serving(site(files)) as port:
         for path in ("cards/geo.json", "geo", "card", "page"):
@@ -74,17 +87,25 @@ def test_imports_and_webhooks_agree_with_iana() -> None:
             expected = is_assigned and not any(address in each for each in blocks)
             for prefix in ("", "::ffff:", "64:ff9b::") if address.version == 4 else ("",):
                 text = f"{prefix}{address}"
-                assert is_public(ipaddress.ip_address(text)) == is_allowed(text, ()) == expected, text
+                assert is_public(ipaddress.ip_address(text)) == is_allowed(text, ()) == expected, (
+                    text
+                )
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]", EVERYWHERE, "2130706433", "127.1", "[::ffff:127.0.0.1]"])
+@pytest.mark.parametrize(
+    "host",
+    ["127.0.0.1", "localhost", "[::1]", EVERYWHERE, "2130706433", "127.1", "[::ffff:127.0.0.1]"],
+)
 def test_private_host_is_rejected_in_every_notation(host: str) -> None:
     with pytest.raises(Forbidden, match="not a public address"):
         _check(f"http://{host}/agent.json", is_public)
 
 
 def test_private_host_is_rejected_by_default() -> None:
-    with serving(site({"/a.json": "{}"})) as port, pytest.raises(Forbidden, match="not a public address"):
+    with (
+        serving(site({"/a.json": "{}"})) as port,
+        pytest.raises(Forbidden, match="not a public address"),
+    ):
         download(f"http://127.0.0.1:{port}/a.json", CLOCK)
 
 
@@ -116,7 +137,14 @@ def test_redirect_passes_the_same_checks() -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["", "ftp://x/agent.json", "http:///agent.json", "http://user:pw@x/agent.json", "http://x:99999/a.json"]
+    "url",
+    [
+        "",
+        "ftp://x/agent.json",
+        "http:///agent.json",
+        "http://user:pw@x/agent.json",
+        "http://x:99999/a.json",
+    ],
 )
 def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(Mq9Error, match="invalid request"):
@@ -137,7 +165,10 @@ def test_same_source_has_several_spellings(url: str, other: str, *, is_same: boo
 
 
 def test_too_large_card_is_rejected() -> None:
-    with serving(site({"/a.json": "x" * (DOCUMENT_BYTES_MAX + 1)})) as port, pytest.raises(Mq9Error, match="too large"):
+    with (
+        serving(site({"/a.json": "x" * (DOCUMENT_BYTES_MAX + 1)})) as port,
+        pytest.raises(Mq9Error, match="too large"),
+    ):
         download(f"http://127.0.0.1:{port}/a.json", CLOCK, allow_private=True)
 
 

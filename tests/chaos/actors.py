@@ -17,7 +17,17 @@ from functools import partial
 from typing import Any, Final
 
 from tests.chaos.connection import ClientConnection
-from tests.chaos.history import Ack, Delete, FirstFetch, History, KeyedSend, Register, Request, Send, body_of
+from tests.chaos.history import (
+    Ack,
+    Delete,
+    FirstFetch,
+    History,
+    KeyedSend,
+    Register,
+    Request,
+    Send,
+    body_of,
+)
 
 PRIORITIES: Final = ("critical", "urgent", "normal", "normal", "low")
 
@@ -44,7 +54,8 @@ class Actor:
         connection = self.connection
         state = "closed" if connection.closed.done() else f"waits for {connection.waiting}"
         return (
-            f"{type(self).__name__} {self.label} on connection {connection.number}, {state}, last rejected {self.last_rejection}"
+            f"{type(self).__name__} {self.label} on connection {connection.number}, {state},"
+            f" last rejected {self.last_rejection}"
         )
 
     def on_connected(self, connection: ClientConnection) -> None:
@@ -57,7 +68,12 @@ class Actor:
         return self.stopping
 
     def request(
-        self, request: Request, command: str, payload: bytes, headers: dict[str, str], done: Callable[[Any], None]
+        self,
+        request: Request,
+        command: str,
+        payload: bytes,
+        headers: dict[str, str],
+        done: Callable[[Any], None],
     ) -> None:
         """Send and record a request. `done` gets the reply, or after a pause None if the server rejected the
         request. It does not run when the connection is lost."""
@@ -94,7 +110,14 @@ class Sender(Actor):
     when there was no reply, and sometimes also after a reply."""
 
     def __init__(
-        self, history: History, seed: int, mailbox: str, *, window: int, delay_s: float = 0.0, count: int = 1 << 30
+        self,
+        history: History,
+        seed: int,
+        mailbox: str,
+        *,
+        window: int,
+        delay_s: float = 0.0,
+        count: int = 1 << 30,
     ) -> None:
         """`delay_s`: maximum mq9-delay of the messages. `count`: the actor stops after so many."""
         super().__init__(history, seed)
@@ -115,7 +138,11 @@ class Sender(Actor):
 
     @property
     def idle(self) -> bool:
-        return (self.stopping or self.created >= self.count) and not self.to_resend and not self.in_flight
+        return (
+            (self.stopping or self.created >= self.count)
+            and not self.to_resend
+            and not self.in_flight
+        )
 
     def _fill(self) -> None:
         while len(self.in_flight) < self.window:
@@ -146,7 +173,9 @@ class Sender(Actor):
                 self.sent.append(name)
             self._fill()
 
-        self.request(Send(self.mailbox, name), f"MSG.SEND.{self.mailbox}", body_of(name), headers, done)
+        self.request(
+            Send(self.mailbox, name), f"MSG.SEND.{self.mailbox}", body_of(name), headers, done
+        )
 
 
 class Spreader(Actor):
@@ -197,7 +226,9 @@ class Spreader(Actor):
 class Consumer(Actor):
     """A member of a group: it fetches messages, and acknowledges them in one of the possible ways."""
 
-    def __init__(self, history: History, seed: int, mailbox: str, group: str, *, limit: int = 100) -> None:
+    def __init__(
+        self, history: History, seed: int, mailbox: str, group: str, *, limit: int = 100
+    ) -> None:
         super().__init__(history, seed)
         self.mailbox = mailbox
         self.group = group
@@ -231,7 +262,9 @@ class Consumer(Actor):
                 self._on_messages(json.loads(payload), acks_before)
                 self.on_progress()
 
-        self.connection.request(f"MSG.FETCH.{self.mailbox}", json.dumps(body).encode(), done=on_reply)
+        self.connection.request(
+            f"MSG.FETCH.{self.mailbox}", json.dumps(body).encode(), done=on_reply
+        )
 
     def _on_messages(self, reply: Any, acks_before: int) -> None:
         """The reply must not contain messages that were acknowledged before the request."""
@@ -243,7 +276,9 @@ class Consumer(Actor):
         ids = [message["msg_id"] for message in reply["messages"]]
         acked_at = self.history.acked_at[self.mailbox, self.group]
         self.redelivered += [
-            f"{self.mailbox} {self.group}: {each}" for each in ids if acked_at.get(each, acks_before) < acks_before
+            f"{self.mailbox} {self.group}: {each}"
+            for each in ids
+            if acked_at.get(each, acks_before) < acks_before
         ]
         self.received += len(ids)
         self.is_drained = not ids
@@ -271,7 +306,9 @@ class Consumer(Actor):
 
         def done(reply: Any) -> None:
             if reply is not None:
-                self.history.acked_at[self.mailbox, self.group].update(dict.fromkeys(acked, self.history.acks))
+                self.history.acked_at[self.mailbox, self.group].update(
+                    dict.fromkeys(acked, self.history.acks)
+                )
                 self.history.acks += 1
             self._fetch()
 
@@ -282,7 +319,9 @@ class Consumer(Actor):
 class Member(Actor):
     """A member of a v1 queue group: the server pushes messages to it, and it acknowledges none."""
 
-    def __init__(self, history: History, seed: int, mailbox: str, group: str, received: Counter[int]) -> None:
+    def __init__(
+        self, history: History, seed: int, mailbox: str, group: str, received: Counter[int]
+    ) -> None:
         """`received` counts by id the messages that all members of the group received."""
         super().__init__(history, seed)
         self.mailbox = mailbox
@@ -330,7 +369,13 @@ class Editor(Actor):
         elif self.number % 4 == 1 and self.stored:
             name = self.rng.choice(sorted(self.stored))
             msg_id = self.stored.pop(name)
-            self.request(Delete(self.mailbox, name), f"MSG.DELETE.{self.mailbox}.{msg_id}", b"", {}, self._next)
+            self.request(
+                Delete(self.mailbox, name),
+                f"MSG.DELETE.{self.mailbox}.{msg_id}",
+                b"",
+                {},
+                self._next,
+            )
         else:
             key = f"key{self.rng.randrange(5)}.{self.label}"
             request = KeyedSend(self.mailbox, key, self.number)
@@ -370,13 +415,26 @@ class GroupCreator(Actor):
         """Send the request of the present step. The server accepts every one of them repeatedly."""
         if self.step == self.BEFORE:
             config = {"num_msgs": 1, "max_wait_ms": 0}
-            body = {"group_name": self.group, "deliver": "latest", "encoding": "text", "config": config}
+            body = {
+                "group_name": self.group,
+                "deliver": "latest",
+                "encoding": "text",
+                "config": config,
+            }
             request: Request = FirstFetch(self.mailbox, self.group)
-            self.request(request, f"MSG.FETCH.{self.mailbox}", json.dumps(body).encode(), {}, self._on_reply)
+            self.request(
+                request, f"MSG.FETCH.{self.mailbox}", json.dumps(body).encode(), {}, self._on_reply
+            )
         elif not self.idle:
             name = f"first{self.label}.{self.step}"
             request = Send(self.mailbox, name)
-            self.request(request, f"MSG.SEND.{self.mailbox}", body_of(name), {"mq9-msg-id": name}, self._on_reply)
+            self.request(
+                request,
+                f"MSG.SEND.{self.mailbox}",
+                body_of(name),
+                {"mq9-msg-id": name},
+                self._on_reply,
+            )
 
     def _on_reply(self, reply: Any) -> None:
         self.step += 1

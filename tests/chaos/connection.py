@@ -78,7 +78,9 @@ class ClientConnection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.write(b"".join(out))
 
-    def request(self, command: str, payload: bytes, headers: dict[str, str] | None = None, *, done: OnReply) -> bytes:
+    def request(
+        self, command: str, payload: bytes, headers: dict[str, str] | None = None, *, done: OnReply
+    ) -> bytes:
         """Send a command. `done` gets the payload of the reply, or None when the connection is lost first.
         Returns the reply subject."""
         token = b"%d" % next(self._tokens)
@@ -86,10 +88,19 @@ class ClientConnection(asyncio.Protocol):
         reply_subject = self._inbox + token
         if headers:
             header = header_block(headers)
-            head = b"HPUB $mq9.AI.%b %b %d %d\r\n" % (command.encode(), reply_subject, len(header), len(header) + len(payload))
+            head = b"HPUB $mq9.AI.%b %b %d %d\r\n" % (
+                command.encode(),
+                reply_subject,
+                len(header),
+                len(header) + len(payload),
+            )
             self.write(head + header + payload + b"\r\n")
         else:
-            self.write(b"PUB $mq9.AI.%b %b %d\r\n" % (command.encode(), reply_subject, len(payload)) + payload + b"\r\n")
+            self.write(
+                b"PUB $mq9.AI.%b %b %d\r\n" % (command.encode(), reply_subject, len(payload))
+                + payload
+                + b"\r\n"
+            )
         return reply_subject
 
     def subscribe(self, subject: str, queue: str, on_push: OnPush) -> None:

@@ -143,7 +143,10 @@ class Guarantees:
                     self.first_ids[request] = reply["messages"][0]["msg_id"]
             case KeyedSend():
                 acknowledged, _ = self.keys.get(request[:2], (0, 0))
-                self.keys[request[:2]] = (acknowledged if reply is None else request.number, request.number)
+                self.keys[request[:2]] = (
+                    acknowledged if reply is None else request.number,
+                    request.number,
+                )
             case Delete():
                 (self.maybe_deleted if reply is None else self.deleted).add(request)
             case Register():
@@ -178,7 +181,9 @@ def compare(guarantees: Guarantees, content: Content) -> Result:
         mailbox, _, name = place.partition(" ")
         ids = guarantees.sends[mailbox][name]
         if msg_id not in ids:
-            result.add_error("duplicated", f"{place} had the id {ids}, and {msg_id} when it was sent again")
+            result.add_error(
+                "duplicated", f"{place} had the id {ids}, and {msg_id} when it was sent again"
+            )
     if content.agents is not None:
         _compare_agents(result, guarantees, set(content.agents))
     return result
@@ -196,18 +201,24 @@ def groups_that_miss_messages(guarantees: Guarantees, content: Content) -> list[
     return found
 
 
-def _compare_mailbox(result: Result, guarantees: Guarantees, mailbox: str, rows: Iterable[tuple[int, str]]) -> None:
+def _compare_mailbox(
+    result: Result, guarantees: Guarantees, mailbox: str, rows: Iterable[tuple[int, str]]
+) -> None:
     sends = guarantees.sends[mailbox]
     ids: dict[str, int] = {}
     numbers: dict[str, int] = {}  # by mq9-key
     for msg_id, body in rows:
         name = body.partition(" ")[0]
         if body.encode() != body_of(name):
-            result.add_error("unexpected", f"{mailbox} {msg_id}: no client sent this body: {body[:60]!r}")
+            result.add_error(
+                "unexpected", f"{mailbox} {msg_id}: no client sent this body: {body[:60]!r}"
+            )
         elif (mailbox, name.partition("#")[0]) in guarantees.keys:
             key, _, number = name.partition("#")
             if key in numbers:
-                result.add_error("duplicated", f"{mailbox}: key {key} has {numbers[key]} and {number}")
+                result.add_error(
+                    "duplicated", f"{mailbox}: key {key} has {numbers[key]} and {number}"
+                )
             numbers[key] = int(number)
         elif name not in sends:
             result.add_error("unexpected", f"{mailbox} {msg_id}: {name} was not sent here")
@@ -218,10 +229,15 @@ def _compare_mailbox(result: Result, guarantees: Guarantees, mailbox: str, rows:
     _compare_sends(result, guarantees, mailbox, ids)
     for (key_mailbox, key), (acknowledged, last) in guarantees.keys.items():
         if key_mailbox == mailbox and not acknowledged <= numbers.get(key, 0) <= last:
-            result.add_error("lost", f"{mailbox}: key {key} is at {numbers.get(key, 0)}, {acknowledged} was acknowledged")
+            result.add_error(
+                "lost",
+                f"{mailbox}: key {key} is at {numbers.get(key, 0)}, {acknowledged} was acknowledged",
+            )
 
 
-def _compare_sends(result: Result, guarantees: Guarantees, mailbox: str, found_ids: Mapping[str, int]) -> None:
+def _compare_sends(
+    result: Result, guarantees: Guarantees, mailbox: str, found_ids: Mapping[str, int]
+) -> None:
     for name, ids in guarantees.sends[mailbox].items():
         result.attempted += 1
         result.acknowledged += bool(ids)
@@ -229,13 +245,22 @@ def _compare_sends(result: Result, guarantees: Guarantees, mailbox: str, found_i
         place = (mailbox, name)
         if place in guarantees.deleted and name in found_ids:
             result.add_error("unexpected", f"{mailbox}: {name} was deleted and still exists")
-        elif ids and name not in found_ids and place not in guarantees.deleted | guarantees.maybe_deleted:
+        elif (
+            ids
+            and name not in found_ids
+            and place not in guarantees.deleted | guarantees.maybe_deleted
+        ):
             result.add_error("lost", f"{mailbox}: {name}, acknowledged as {ids}")
         elif ids - {-1, found_ids.get(name)} and name in found_ids:
-            result.add_error("duplicated", f"{mailbox}: {name} was acknowledged as {ids} and is {found_ids[name]}")
+            result.add_error(
+                "duplicated",
+                f"{mailbox}: {name} was acknowledged as {ids} and is {found_ids[name]}",
+            )
 
 
-def _compare_group(result: Result, guarantees: Guarantees, content: Content, place: str, offered: Iterable[int]) -> None:
+def _compare_group(
+    result: Result, guarantees: Guarantees, content: Content, place: str, offered: Iterable[int]
+) -> None:
     mailbox, _, name = place.partition(" ")
     group = (mailbox, name)
     acked = guarantees.acked[group]
@@ -248,7 +273,9 @@ def _compare_group(result: Result, guarantees: Guarantees, content: Content, pla
         first_id = min(known, default=0)
     for msg_id in offered:
         if msg_id < first_id:
-            result.add_error("redelivered", f"{place}: it began at {first_id} and now gets {msg_id}")
+            result.add_error(
+                "redelivered", f"{place}: it began at {first_id} and now gets {msg_id}"
+            )
     for msg_id, _ in content.messages.get(mailbox, ()):
         if msg_id >= first_id and msg_id not in known:
             result.add_error("missed", f"{place}: {msg_id}")

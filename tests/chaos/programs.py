@@ -46,12 +46,20 @@ class Reply(msgspec.Struct):
 
 
 def read_directory(task: Task) -> Content:
-    broker = InProcessBroker(task.directory, clock=ManualClock(task.wall_ms), dedup_window_s=DAY_S, embedding="none", sync=False)
+    broker = InProcessBroker(
+        task.directory,
+        clock=ManualClock(task.wall_ms),
+        dedup_window_s=DAY_S,
+        embedding="none",
+        sync=False,
+    )
     try:
         client = broker.client()
 
         def call(command: str, body: Any, headers: dict[str, str] | None) -> dict[str, Any]:
-            return client.command(command, b"" if body is None else body, header_block(headers) if headers else b"")
+            return client.command(
+                command, b"" if body is None else body, header_block(headers) if headers else b""
+            )
 
         content = read_back(call, task.mailboxes, task.groups, agents=task.agents)
         resend(call, task.resends, content)
@@ -78,13 +86,20 @@ class ReaderProcess:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._stop()
 
     def read(self, task: Task) -> Reply:
         if self._process is None:
             command = [sys.executable, "-m", "tests.chaos.programs"]
-            self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            self._process = subprocess.Popen(
+                command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(msgspec.json.encode(task) + b"\n")

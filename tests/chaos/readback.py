@@ -19,7 +19,12 @@ LEASE_S = 30  # of a FETCH without `ack_wait_ms`
 
 
 def read_back(
-    call: Call, mailboxes: Iterable[str], groups: Iterable[tuple[str, str]], *, agents: bool = False, reader: str = READER
+    call: Call,
+    mailboxes: Iterable[str],
+    groups: Iterable[tuple[str, str]],
+    *,
+    agents: bool = False,
+    reader: str = READER,
 ) -> Content:
     """All messages in `mailboxes`, the messages that `groups` still get, and with `agents` the registered
     agents.
@@ -28,7 +33,9 @@ def read_back(
     """
     content = Content()
     for mailbox, group in groups:
-        content.offered[f"{mailbox} {group}"] = [msg_id for msg_id, _ in _fetch_all(call, mailbox, group, content)]
+        content.offered[f"{mailbox} {group}"] = [
+            msg_id for msg_id, _ in _fetch_all(call, mailbox, group, content)
+        ]
     for mailbox in mailboxes:
         content.messages[mailbox] = _fetch_all(call, mailbox, reader, content)
     if agents:
@@ -49,7 +56,9 @@ def sample_sends(guarantees: Guarantees, mailboxes: Iterable[str]) -> list[tuple
     chosen = []
     for mailbox in mailboxes:
         acknowledged = [name for name, ids in guarantees.sends[mailbox].items() if ids]
-        chosen += [(mailbox, name) for name in acknowledged[:: max(1, len(acknowledged) // RESENDS)]]
+        chosen += [
+            (mailbox, name) for name in acknowledged[:: max(1, len(acknowledged) // RESENDS)]
+        ]
     return chosen
 
 
@@ -63,7 +72,9 @@ def resend(call: Call, names: Iterable[tuple[str, str]], content: Content) -> No
             assert reply["code"] == "MAILBOX_NOT_FOUND", reply  # then its messages count as lost
 
 
-def _fetch_all(call: Call, mailbox: str, group: str, content: Content, *, wait_ms: int = 0) -> list[tuple[int, str]]:
+def _fetch_all(
+    call: Call, mailbox: str, group: str, content: Content, *, wait_ms: int = 0
+) -> list[tuple[int, str]]:
     """Fetch and acknowledge everything that the group gets. An error ends it and is stored in `content`.
 
     The error DELIVERY_LOST is none: the leader of the mailbox has changed, and the group gets the messages of this FETCH again.
@@ -73,7 +84,9 @@ def _fetch_all(call: Call, mailbox: str, group: str, content: Content, *, wait_m
     config = {"num_msgs": 1000, "max_wait_ms": wait_ms}
     while True:
         reply = call(
-            f"MSG.FETCH.{mailbox}", {"group_name": group, "deliver": "earliest", "encoding": "text", "config": config}, None
+            f"MSG.FETCH.{mailbox}",
+            {"group_name": group, "deliver": "earliest", "encoding": "text", "config": config},
+            None,
         )
         if reply["error"]:
             content.rejected[f"{mailbox} {group}"] = reply["code"]
@@ -81,8 +94,14 @@ def _fetch_all(call: Call, mailbox: str, group: str, content: Content, *, wait_m
         messages = reply["messages"]
         if not messages:
             return rows
-        rows += [(message["msg_id"], message["payload"]) for message in messages if message["msg_id"] not in again]
-        ack_reply = call(f"MSG.ACK.{mailbox}", {"group_name": group, "msg_id": messages[-1]["msg_id"]}, None)
+        rows += [
+            (message["msg_id"], message["payload"])
+            for message in messages
+            if message["msg_id"] not in again
+        ]
+        ack_reply = call(
+            f"MSG.ACK.{mailbox}", {"group_name": group, "msg_id": messages[-1]["msg_id"]}, None
+        )
         if ack_reply.get("code") == "DELIVERY_LOST":
             again = {message["msg_id"] for message in messages}
         elif ack_reply["error"]:

@@ -24,11 +24,15 @@ class RecordingClient:
     def of(cls, server: ServerProcess, history: History) -> RecordingClient:
         return cls(server.raw(), history)
 
-    def request(self, command: str, body: Any = None, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    def request(
+        self, command: str, body: Any = None, headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
         """A command that is not recorded."""
         return self.client.call(b"$mq9.AI." + command.encode(), body, headers=headers)
 
-    def record(self, request: Request, command: str, body: Any, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    def record(
+        self, request: Request, command: str, body: Any, headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
         reply_subject = b"recorded.%d.%d" % (id(self), next(self._numbers))
         self.history.on_request(reply_subject, request)
         reply = self.request(command, body, headers)
@@ -42,12 +46,16 @@ class RecordingClient:
 
     def send(self, mailbox: str, name: str) -> dict[str, Any]:
         """A SEND with the mq9-msg-id `name`."""
-        return self.record(Send(mailbox, name), f"MSG.SEND.{mailbox}", body_of(name), {"mq9-msg-id": name})
+        return self.record(
+            Send(mailbox, name), f"MSG.SEND.{mailbox}", body_of(name), {"mq9-msg-id": name}
+        )
 
     def fetch(self, mailbox: str, group: str, limit: int = 100, wait_ms: int = 0) -> list[int]:
         """The ids of the next messages for a group."""
         config = {"num_msgs": limit, "max_wait_ms": wait_ms}
-        reply = self.request(f"MSG.FETCH.{mailbox}", {"group_name": group, "deliver": "earliest", "config": config})
+        reply = self.request(
+            f"MSG.FETCH.{mailbox}", {"group_name": group, "deliver": "earliest", "config": config}
+        )
         assert not reply["error"], reply
         return [message["msg_id"] for message in reply["messages"]]
 
@@ -61,4 +69,6 @@ class RecordingClient:
     def wait(self, milliseconds: int) -> None:
         """Give the server time: a long FETCH from an empty mailbox that only this client uses."""
         self.request("MAILBOX.CREATE", {"name": "nothing", "exist_ok": True, "storage": "memory"})
-        self.request("MSG.FETCH.nothing", {"deliver": "latest", "config": {"max_wait_ms": milliseconds}})
+        self.request(
+            "MSG.FETCH.nothing", {"deliver": "latest", "config": {"max_wait_ms": milliseconds}}
+        )

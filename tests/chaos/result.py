@@ -45,7 +45,11 @@ class Result:
         return any(getattr(self, column) for column in self.ERRORS)
 
     def __str__(self) -> str:
-        numbers = ", ".join(f"{each.name} {getattr(self, each.name):,}" for each in fields(self) if each.name != "details")
+        numbers = ", ".join(
+            f"{each.name} {getattr(self, each.name):,}"
+            for each in fields(self)
+            if each.name != "details"
+        )
         return "\n    ".join([numbers, *self.details])
 
     def check(self) -> None:

@@ -40,18 +40,24 @@ class Load:
         """Many messages at once, which the broker stores together."""
         async with mq9.connect(self._url) as client:
             while True:
-                self.sent += len(await asyncio.gather(*(client.send(BOX, "run") for _ in range(100))))
+                self.sent += len(
+                    await asyncio.gather(*(client.send(BOX, "run") for _ in range(100)))
+                )
 
     async def work(self) -> None:
         async with mq9.connect(self._url) as client:
             while True:
-                messages = await client.fetch(BOX, group_name=GROUP, deliver="earliest", num_msgs=50, max_wait_s=1)
+                messages = await client.fetch(
+                    BOX, group_name=GROUP, deliver="earliest", num_msgs=50, max_wait_s=1
+                )
                 if messages:
                     await client.ack(BOX, GROUP, [message.msg_id for message in messages])
 
     async def run(self, server: ServerProcess) -> None:
         """Kill the server again and again."""
-        tasks = [asyncio.create_task(job()) for job in (self.send, self.send, self.send_runs, self.work)]
+        tasks = [
+            asyncio.create_task(job()) for job in (self.send, self.send, self.send_runs, self.work)
+        ]
         for count in range(1, ROUNDS + 1):
             while self.sent < count * SENDS_PER_ROUND:
                 done, _ = await asyncio.wait(tasks, timeout=0.01)
@@ -72,8 +78,14 @@ def read_log(client: RawClient) -> list[dict[str, Any]]:
 
 def ids(events: list[dict[str, Any]], command: str) -> Counter[int]:
     """How many events of this command contain each message."""
-    ranges = [each.get("msg_ids", []) for each in events if each["command"] == command and each.get("detail") != "duplicate"]
-    return Counter(msg_id for event in ranges for first, last in event for msg_id in range(first, last + 1))
+    ranges = [
+        each.get("msg_ids", [])
+        for each in events
+        if each["command"] == command and each.get("detail") != "duplicate"
+    ]
+    return Counter(
+        msg_id for event in ranges for first, last in event for msg_id in range(first, last + 1)
+    )
 
 
 def stored_ids(client: RawClient, **options: object) -> set[int]:
@@ -100,7 +112,9 @@ def test_kill_keeps_changes_and_events_together(start_server: MakeServer) -> Non
     client.flush()
     events = [event for event in read_log(client) if event["result"] == "ok"]
     assert [event["offset"] for event in events] == sorted({event["offset"] for event in events})
-    sent, deleted, acknowledged = (ids(events, command) for command in ("MSG.SEND", "MSG.DELETE", "MSG.ACK"))
+    sent, deleted, acknowledged = (
+        ids(events, command) for command in ("MSG.SEND", "MSG.DELETE", "MSG.ACK")
+    )
     assert len(sent) >= ROUNDS * SENDS_PER_ROUND
     assert set(sent.values()) == set(deleted.values()) == {1}, "no event is there twice"
     messages = stored_ids(client)

@@ -109,10 +109,15 @@ def rounds(server: ServerProcess, history: History, count: int, seed: int) -> Co
             second = serve(server, history)
             assert second == "rejected", "after a crash, the start verifies the data"
         verify = subprocess.run(
-            [sys.executable, "-m", "mq9.cli", "verify", str(server.data_dir)], capture_output=True, text=True, check=False
+            [sys.executable, "-m", "mq9.cli", "verify", str(server.data_dir)],
+            capture_output=True,
+            text=True,
+            check=False,
         )
         assert verify.returncode in (0, 1), verify.stderr
-        assert verify.returncode == 1 or outcome == "intact", f"{outcome}, but verify reports {verify.stdout}"
+        assert verify.returncode == 1 or outcome == "intact", (
+            f"{outcome}, but verify reports {verify.stdout}"
+        )
         outcomes[outcome] += 1
     shutil.rmtree(server.data_dir)
     shutil.copytree(backup, server.data_dir)
@@ -154,14 +159,21 @@ def test_flipped_bits_are_reported_and_not_served(filled: tuple[ServerProcess, H
 
 @pytest.mark.slow
 def test_server_on_flipped_bits_sends_no_wrong_data(filled: tuple[ServerProcess, History]) -> None:
-    report(f"real server on flipped bits, {ROUNDS} rounds of 5", dict(rounds(*filled, ROUNDS, seed=1)))
+    report(
+        f"real server on flipped bits, {ROUNDS} rounds of 5", dict(rounds(*filled, ROUNDS, seed=1))
+    )
 
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
-def test_many_flipped_bits_are_reported_and_not_served(filled: tuple[ServerProcess, History]) -> None:
+def test_many_flipped_bits_are_reported_and_not_served(
+    filled: tuple[ServerProcess, History],
+) -> None:
     report(f"bit flips, {LONG_FLIPS}", dict(flips(*filled, LONG_FLIPS, seed=2)))
-    report(f"real server on flipped bits, {LONG_ROUNDS} rounds of 5", dict(rounds(*filled, LONG_ROUNDS, seed=2)))
+    report(
+        f"real server on flipped bits, {LONG_ROUNDS} rounds of 5",
+        dict(rounds(*filled, LONG_ROUNDS, seed=2)),
+    )
 
 
 @pytest.mark.slow

@@ -53,12 +53,25 @@ def fetch(connection: ClientConnection, done: Callable[[bytes | None], None], **
 def wait(connection: ClientConnection, done: Callable[[bytes | None], None]) -> None:
     """Start two long polls, with a group and without one. Neither gets a reply."""
     for group in ("", "waiting"):
-        fetch(connection, ignore_reply, group_name=group, deliver="latest", tags=["none"], config={"max_wait_ms": 60_000})
+        fetch(
+            connection,
+            ignore_reply,
+            group_name=group,
+            deliver="latest",
+            tags=["none"],
+            config={"max_wait_ms": 60_000},
+        )
     connection.request("MAILBOX.INFO.box", b"", done=done)
 
 
 def lease(connection: ClientConnection, done: Callable[[bytes | None], None]) -> None:
-    fetch(connection, done, group_name="workers", deliver="earliest", config={"num_msgs": 10, "max_wait_ms": 0})
+    fetch(
+        connection,
+        done,
+        group_name="workers",
+        deliver="earliest",
+        config={"num_msgs": 10, "max_wait_ms": 0},
+    )
 
 
 def stream(connection: ClientConnection, done: Callable[[bytes | None], None]) -> None:
@@ -72,7 +85,11 @@ def replay(connection: ClientConnection, done: Callable[[bytes | None], None]) -
 
 
 def replay_to_group(connection: ClientConnection, done: Callable[[bytes | None], None]) -> None:
-    connection.subscribe("$mq9.AI.MAILBOX.MSG.busy.*", f"crew{connection.number % 20}", lambda header, payload: done(payload))
+    connection.subscribe(
+        "$mq9.AI.MAILBOX.MSG.busy.*",
+        f"crew{connection.number % 20}",
+        lambda header, payload: done(payload),
+    )
     connection.request("MSG.SEND.busy", b"more", {"mq9-ttl": "1"}, done=ignore_reply)
 
 
@@ -94,7 +111,16 @@ def ignore_reply(payload: bytes | None) -> None:
     """The client disconnects before this reply."""
 
 
-TASKS = (wait, lease, stream, replay, replay_to_group, send_and_leave, watch_directory, send_partial_frame)
+TASKS = (
+    wait,
+    lease,
+    stream,
+    replay,
+    replay_to_group,
+    send_and_leave,
+    watch_directory,
+    send_partial_frame,
+)
 
 
 async def connect_and_leave(port: int, number: int) -> None:
@@ -111,7 +137,12 @@ async def connect_and_leave(port: int, number: int) -> None:
 async def churn(host: Hosted, clients: int) -> None:
     """The clock advances with each wave, so that messages expire."""
     for begin in range(0, clients, WAVE):
-        await asyncio.gather(*(connect_and_leave(host.port, number) for number in range(begin, min(begin + WAVE, clients))))
+        await asyncio.gather(
+            *(
+                connect_and_leave(host.port, number)
+                for number in range(begin, min(begin + WAVE, clients))
+            )
+        )
         await asyncio.to_thread(host.pass_time, WAVE_S)
 
 
@@ -127,7 +158,8 @@ def leftovers(host: Hosted) -> dict[str, int]:
         "stalled": len(hub.stalled),
         "routes": len(broker.core.sublist),
         "waiting": part.fetcher.long_poll_count,
-        "waiters": len(part.fetcher.long_polls_of) + sum(len(mailbox.waiters.long_polls) for mailbox in mailboxes),
+        "waiters": len(part.fetcher.long_polls_of)
+        + sum(len(mailbox.waiters.long_polls) for mailbox in mailboxes),
         "places": len(part.fetcher.leases.groups_of),
         "leases": sum(len(group.leases) for group in groups),
         "pushes": len(part.push_dispatcher.by_client) + len(part.push_dispatcher.by_mailbox),
@@ -138,7 +170,10 @@ def leftovers(host: Hosted) -> dict[str, int]:
 def wait_for_cleanup(host: Hosted) -> dict[str, int]:
     """Return the `leftovers` after the server has noticed the disconnects; wait at most half a minute."""
     deadline = time.monotonic() + 30
-    while any((remaining := host.on_loop(lambda: leftovers(host))).values()) and time.monotonic() < deadline:
+    while (
+        any((remaining := host.on_loop(lambda: leftovers(host))).values())
+        and time.monotonic() < deadline
+    ):
         pass  # each call waits for one turn of the server's loop
     return remaining
 
@@ -150,7 +185,9 @@ def objects() -> dict[str, int]:
 
 
 def resident_kib() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * (os.sysconf("SC_PAGESIZE") // 1024)
+    return int(Path("/proc/self/statm").read_text().split()[1]) * (
+        os.sysconf("SC_PAGESIZE") // 1024
+    )
 
 
 def descriptors() -> int:
@@ -161,14 +198,30 @@ def check_churn(host: Hosted, clients: int) -> None:
     objects_before = objects()  # earlier tests of this process may have remaining some
     asyncio.run(churn(host, clients // 4))
     assert not any(wait_for_cleanup(host).values()), wait_for_cleanup(host)
-    before = descriptors(), resident_kib(), host.on_loop(lambda: len(host.server.broker.partition.mailboxes.timers))
+    before = (
+        descriptors(),
+        resident_kib(),
+        host.on_loop(lambda: len(host.server.broker.partition.mailboxes.timers)),
+    )
     asyncio.run(churn(host, clients - clients // 4))
     remaining = wait_for_cleanup(host)
-    after = descriptors(), resident_kib(), host.on_loop(lambda: len(host.server.broker.partition.mailboxes.timers))
+    after = (
+        descriptors(),
+        resident_kib(),
+        host.on_loop(lambda: len(host.server.broker.partition.mailboxes.timers)),
+    )
     objects_after = objects()
-    report(f"churn of {clients} clients: descriptors, resident KiB, timers", f"{before} -> {after}", remaining, objects_after)
+    report(
+        f"churn of {clients} clients: descriptors, resident KiB, timers",
+        f"{before} -> {after}",
+        remaining,
+        objects_after,
+    )
     assert not any(remaining.values()), remaining
-    assert all(objects_after[kind] <= objects_before[kind] for kind in objects_after), (objects_before, objects_after)
+    assert all(objects_after[kind] <= objects_before[kind] for kind in objects_after), (
+        objects_before,
+        objects_after,
+    )
     assert after[0] <= before[0]
     assert after[2] <= before[2]
     assert after[1] <= before[1] * 1.1 + 16 * 1024

@@ -130,7 +130,10 @@ def test_clock_jump_keeps_ids_times_and_deduplication(node: BrokerOnMachine, jum
     node.pass_time(60)
     assert node.client.send("box", b"one", msg_id="a") == {**first, "duplicate": True}
     assert node.client.send("box", b"two")["msg_id"] == 2
-    times = [message["create_time_ms"] for message in node.client.command("MSG.QUERY.box", {})["messages"]]
+    times = [
+        message["create_time_ms"]
+        for message in node.client.command("MSG.QUERY.box", {})["messages"]
+    ]
     assert times == sorted(times)
 
 
@@ -155,10 +158,21 @@ def test_restart_after_clock_jump_keeps_ids_and_order(node: BrokerOnMachine, jum
     client = broker.client()
     ids += [client.send("box", b"after")["msg_id"]]
     messages = client.command("MSG.QUERY.box", {"encoding": "text"})["messages"]
-    assert [message["msg_id"] for message in messages] == sorted({message["msg_id"] for message in messages})
-    delayed = [message["payload"] for message in messages if message["payload"].startswith("delayed")]
+    assert [message["msg_id"] for message in messages] == sorted(
+        {message["msg_id"] for message in messages}
+    )
+    delayed = [
+        message["payload"] for message in messages if message["payload"].startswith("delayed")
+    ]
     assert sorted(delayed) == [f"delayed {number}" for number in range(4)]
-    assert [each for each in delayed if each != "delayed 3"] == ["delayed 0", "delayed 1", "delayed 2"]
+    assert [each for each in delayed if each != "delayed 3"] == [
+        "delayed 0",
+        "delayed 1",
+        "delayed 2",
+    ]
     assert ids == sorted(set(ids))
-    assert all(message["create_time_ms"] <= later["create_time_ms"] for message, later in pairwise(messages))
+    assert all(
+        message["create_time_ms"] <= later["create_time_ms"]
+        for message, later in pairwise(messages)
+    )
     broker.close()

@@ -56,7 +56,9 @@ def filled(place: Path) -> Iterator[None]:
     filler.unlink()
 
 
-def send_until_rejected(client: RecordingClient, names: Iterator[str]) -> tuple[list[tuple[str, int]], str]:
+def send_until_rejected(
+    client: RecordingClient, names: Iterator[str]
+) -> tuple[list[tuple[str, int]], str]:
     """Send until an error. Returns (name, id) of the accepted messages, and the error code."""
     sent: list[tuple[str, int]] = []
     for name in names:
@@ -93,25 +95,33 @@ def use_while_full(client: RecordingClient, sent: list[tuple[str, int]]) -> None
     assert client.request(f"MSG.QUERY.{BOX}", {"limit": 5})["messages"]
 
 
-def restart_and_check(server: ServerProcess, history: History, title: str, *figures: object) -> None:
+def restart_and_check(
+    server: ServerProcess, history: History, title: str, *figures: object
+) -> None:
     """Restart the server and compare its content with the history."""
     server.close_clients()
     server.restart()
     call = caller(server.raw())
-    result = compare(history.guarantees(), read_back(call, [BOX], [(BOX, GROUP), (BOX, "newcomers")]))
+    result = compare(
+        history.guarantees(), read_back(call, [BOX], [(BOX, GROUP), (BOX, "newcomers")])
+    )
     report(title, result, dict(history.rejections), *figures)
     result.check()
 
 
 @pytest.mark.slow
-def test_server_recovers_when_full_disk_gets_free_space(small_disk: Path, start_server: MakeServer) -> None:
+def test_server_recovers_when_full_disk_gets_free_space(
+    small_disk: Path, start_server: MakeServer
+) -> None:
     server = start_server(data_dir=str(small_disk / "data"), monitor_port=0)
     check = ("check", "server", "--monitor", f"http://127.0.0.1:{server.ready.monitor_port}")
     assert Cli(None)(*check).code == 0
     history = History()
     client = RecordingClient.of(server, history)
     client.request("MAILBOX.CREATE", {"name": BOX, "retention": "forever"})
-    sent = [(f"early{number}", client.send(BOX, f"early{number}")["msg_id"]) for number in range(50)]
+    sent = [
+        (f"early{number}", client.send(BOX, f"early{number}")["msg_id"]) for number in range(50)
+    ]
     assert client.ack(BOX, GROUP, client.fetch(BOX, GROUP, 10))["error"] == ""
     with filled(small_disk):
         more, code = send_until_rejected(client, names("full", 900))
@@ -121,11 +131,18 @@ def test_server_recovers_when_full_disk_gets_free_space(small_disk: Path, start_
         found = Cli(None)(*check)
         assert (found.code, "the disk is full" in found.out) == (2, True)
     tries = retry_send(client)
-    restart_and_check(server, history, "disk filled by another file", f"{tries} sends rejected after it had space again")
+    restart_and_check(
+        server,
+        history,
+        "disk filled by another file",
+        f"{tries} sends rejected after it had space again",
+    )
 
 
 @pytest.mark.slow
-def test_deletes_make_room_on_disk_filled_by_mailbox(small_disk: Path, start_server: MakeServer) -> None:
+def test_deletes_make_room_on_disk_filled_by_mailbox(
+    small_disk: Path, start_server: MakeServer
+) -> None:
     server = start_server(data_dir=str(small_disk / "data"))
     history = History()
     client = RecordingClient.of(server, history)
@@ -171,13 +188,17 @@ def test_archive_moves_to_s3_when_the_disk_is_full(
 
 
 @pytest.mark.slow
-def test_killed_server_starts_again_on_full_disk(small_disk: Path, start_server: MakeServer) -> None:
+def test_killed_server_starts_again_on_full_disk(
+    small_disk: Path, start_server: MakeServer
+) -> None:
     """It serves clients on the full disk, and recovers when there is free space."""
     server = start_server(data_dir=str(small_disk / "data"))
     history = History()
     client = RecordingClient.of(server, history)
     client.request("MAILBOX.CREATE", {"name": BOX, "retention": "forever"})
-    sent = [(f"early{number}", client.send(BOX, f"early{number}")["msg_id"]) for number in range(50)]
+    sent = [
+        (f"early{number}", client.send(BOX, f"early{number}")["msg_id"]) for number in range(50)
+    ]
     with filled(small_disk):
         send_until_rejected(client, names("full", 900))
         server.kill()
@@ -186,7 +207,9 @@ def test_killed_server_starts_again_on_full_disk(small_disk: Path, start_server:
         client = RecordingClient.of(server, history)
         use_while_full(client, sent)
     tries = retry_send(client)
-    restart_and_check(server, history, "killed on a full disk", f"{tries} sends rejected after it had space again")
+    restart_and_check(
+        server, history, "killed on a full disk", f"{tries} sends rejected after it had space again"
+    )
 
 
 # --- A disk that fails, or is slow --------------------------------------------------------------------------------------
@@ -212,7 +235,9 @@ def injected(tmp_path: Path) -> Iterator[Any]:
         options = [word for expression in expressions for word in ("-e", f"inject={expression}")]
         strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "signal=none", *options]
         values = {"monitor_port": -1, "embedding": "none", **settings}
-        server = ServerProcess(tmp_path / f"injected{len(servers)}", command=[*strace, *COMMAND], **values)
+        server = ServerProcess(
+            tmp_path / f"injected{len(servers)}", command=[*strace, *COMMAND], **values
+        )
         servers.append(server)
         return server.start()
 
@@ -236,7 +261,9 @@ def injected(tmp_path: Path) -> Iterator[Any]:
     ],
 )
 @pytest.mark.slow
-def test_server_acknowledges_nothing_after_disk_failure(injected: Any, call: str, first: int, commit: str) -> None:
+def test_server_acknowledges_nothing_after_disk_failure(
+    injected: Any, call: str, first: int, commit: str
+) -> None:
     server = injected(f"{call}:error=EIO:when={first}+", commit=commit, monitor_port=0)
     history = History()
     client = RecordingClient.of(server, history)
@@ -261,7 +288,11 @@ def test_server_acknowledges_nothing_after_disk_failure(injected: Any, call: str
     healthy.start()
     try:
         result = compare(history.guarantees(), read_back(caller(healthy.raw()), [BOX], []))
-        report(f"{call} fails from its {first}th call, commits {commit}", result, dict(history.rejections))
+        report(
+            f"{call} fails from its {first}th call, commits {commit}",
+            result,
+            dict(history.rejections),
+        )
         result.check()
     finally:
         healthy.close_clients()

@@ -21,12 +21,19 @@ LONG_ROUNDS = 60
 DAY_S = 86_400
 
 
-async def stop_under_load(server: ServerProcess, rounds: int, received: Counter[int]) -> tuple[Scenario, list[float]]:
+async def stop_under_load(
+    server: ServerProcess, rounds: int, received: Counter[int]
+) -> tuple[Scenario, list[float]]:
     scenario = Scenario(server)
     history = scenario.history
     for seed in range(4):
-        scenario.add(Sender(history, seed, "work", window=32), Consumer(history, seed, "work", "builders"))
-    scenario.add(Sender(history, 10, "jobs", window=8), *(Member(history, seed, "jobs", "crew", received) for seed in range(3)))
+        scenario.add(
+            Sender(history, seed, "work", window=32), Consumer(history, seed, "work", "builders")
+        )
+    scenario.add(
+        Sender(history, 10, "jobs", window=8),
+        *(Member(history, seed, "jobs", "crew", received) for seed in range(3)),
+    )
     scenario.add(Editor(history, 20, "notes"), Registrar(history, 30))
     await scenario.connect()
     times_s = []
@@ -56,7 +63,13 @@ def check_stops(server: ServerProcess, rounds: int) -> None:
     duplicates = sum(received[msg_id] > 1 for msg_id in ids)
     figures = f"queue group: {len(ids):,} messages, {undelivered} not pushed, {duplicates} pushed duplicates"
     times = f"SIGTERM to exit: median {median(times_s):.2f} s, longest {max(times_s):.2f} s"
-    report(f"SIGTERM under load, {rounds} rounds", result, figures, times, dict(scenario.history.rejections))
+    report(
+        f"SIGTERM under load, {rounds} rounds",
+        result,
+        figures,
+        times,
+        dict(scenario.history.rejections),
+    )
     result.check()
     assert scenario.history.rejections.keys() <= {"UNAVAILABLE"}, dict(scenario.history.rejections)
     assert duplicates == 0

@@ -5,7 +5,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.chaos.history import Ack, Content, Delete, FirstFetch, History, KeyedSend, Register, Send, body_of, compare
+from tests.chaos.history import (
+    Ack,
+    Content,
+    Delete,
+    FirstFetch,
+    History,
+    KeyedSend,
+    Register,
+    Send,
+    body_of,
+    compare,
+)
 
 
 @pytest.fixture
@@ -75,7 +86,9 @@ def test_message_without_reply_may_exist(history: History) -> None:
         ("unexpected", "notes", [(1, text("key#7")), (2, text("plain"))]),
     ],
 )
-def test_violation_in_mailbox_is_detected(history: History, column: str, place: str, value: list[tuple[int, str]]) -> None:
+def test_violation_in_mailbox_is_detected(
+    history: History, column: str, place: str, value: list[tuple[int, str]]
+) -> None:
     content = correct_content()
     content.messages[place] = value
     assert getattr(compare(history.guarantees(), content), column) >= 1
@@ -83,9 +96,15 @@ def test_violation_in_mailbox_is_detected(history: History, column: str, place: 
 
 @pytest.mark.parametrize(
     ("column", "place", "value"),
-    [("redelivered", "box group", [1, 2]), ("missed", "box group", []), ("redelivered", "late group", [4, 5])],
+    [
+        ("redelivered", "box group", [1, 2]),
+        ("missed", "box group", []),
+        ("redelivered", "late group", [4, 5]),
+    ],
 )
-def test_violation_in_group_is_detected(history: History, column: str, place: str, value: list[int]) -> None:
+def test_violation_in_group_is_detected(
+    history: History, column: str, place: str, value: list[int]
+) -> None:
     content = correct_content()
     content.offered[place] = value
     assert getattr(compare(history.guarantees(), content), column) == 1

@@ -33,14 +33,29 @@ def populate(scenario: Scenario, received: Counter[int]) -> None:
     """Add senders and consumers of every kind."""
     history = scenario.history
     for seed, mailbox in enumerate(WORK):
-        scenario.add(Sender(history, seed, mailbox, window=32), Sender(history, 50 + seed, mailbox, window=1))
-        scenario.add(*(Consumer(history, seed, mailbox, group) for group in GROUPS for _ in range(2)))
-    scenario.add(Sender(history, 100, LATER, window=8, delay_s=3.0), Consumer(history, 101, LATER, GROUPS[0]))
-    scenario.add(Sender(history, 200, JOBS, window=8), *(Member(history, seed, JOBS, "crew", received) for seed in range(3)))
-    scenario.add(Editor(history, 300, NOTES), Registrar(history, 400), GroupCreator(history, 500, CREATED, "late"))
+        scenario.add(
+            Sender(history, seed, mailbox, window=32), Sender(history, 50 + seed, mailbox, window=1)
+        )
+        scenario.add(
+            *(Consumer(history, seed, mailbox, group) for group in GROUPS for _ in range(2))
+        )
+    scenario.add(
+        Sender(history, 100, LATER, window=8, delay_s=3.0), Consumer(history, 101, LATER, GROUPS[0])
+    )
+    scenario.add(
+        Sender(history, 200, JOBS, window=8),
+        *(Member(history, seed, JOBS, "crew", received) for seed in range(3)),
+    )
+    scenario.add(
+        Editor(history, 300, NOTES),
+        Registrar(history, 400),
+        GroupCreator(history, 500, CREATED, "late"),
+    )
 
 
-async def load(server: ServerProcess, rounds: int, seed: int) -> tuple[Scenario, list[float], Counter[int]]:
+async def load(
+    server: ServerProcess, rounds: int, seed: int
+) -> tuple[Scenario, list[float], Counter[int]]:
     rng = random.Random(seed)
     scenario = Scenario(server)
     received: Counter[int] = Counter()
@@ -66,7 +81,12 @@ def check(scenario: Scenario, received: Counter[int]) -> tuple[Result, str]:
     client = scenario.server.raw()
     call = caller(client)
     wait_until_due(call)
-    redelivered = [each for actor in scenario.actors if isinstance(actor, Consumer) for each in actor.redelivered]
+    redelivered = [
+        each
+        for actor in scenario.actors
+        if isinstance(actor, Consumer)
+        for each in actor.redelivered
+    ]
     groups = [(mailbox, group) for mailbox in WORK for group in GROUPS]
     groups += [(LATER, GROUPS[0]), (CREATED, "late")]
     content = read_back(call, (*WORK, LATER, JOBS, NOTES, CREATED), groups, agents=True)
@@ -78,7 +98,10 @@ def check(scenario: Scenario, received: Counter[int]) -> tuple[Result, str]:
     ids = [msg_id for msg_id, _ in content.messages[JOBS]]
     undelivered = sum(received[msg_id] == 0 for msg_id in ids)
     duplicates = sum(received[msg_id] > 1 for msg_id in ids)
-    return result, f"queue group: {len(ids):,} messages, {undelivered} not pushed, {duplicates} pushed twice"
+    return (
+        result,
+        f"queue group: {len(ids):,} messages, {undelivered} not pushed, {duplicates} pushed twice",
+    )
 
 
 def kill_rounds(server: ServerProcess, rounds: int, seed: int) -> None:

@@ -70,7 +70,14 @@ def record(directory: Path, sends: int, **settings: Any) -> Run:
     """Load a server under strace, and stop it."""
     trace_file = directory / "trace"
     command = powercut.strace_command(COMMAND, trace_file)
-    server = TracedServer(directory, command=command, monitor_port=-1, dedup_window_s=DAY_S, embedding="none", **settings)
+    server = TracedServer(
+        directory,
+        command=command,
+        monitor_port=-1,
+        dedup_window_s=DAY_S,
+        embedding="none",
+        **settings,
+    )
     history = History()
     server.start()
     try:
@@ -80,19 +87,29 @@ def record(directory: Path, sends: int, **settings: Any) -> Run:
         code = server.stop()
     assert code == 0, server.log
     server.check_log()
-    return Run(history, Trace.parse(trace_file, server.data_dir), server.data_dir, int(time.time() * 1000))
+    return Run(
+        history, Trace.parse(trace_file, server.data_dir), server.data_dir, int(time.time() * 1000)
+    )
 
 
 async def load(scenario: Scenario, sends: int) -> None:
     history = scenario.history
     create_mailboxes(scenario.server, *MAILBOXES)
-    scenario.add(Sender(history, 1, "work", window=8, count=2 * sends), Sender(history, 2, "work", window=1, count=sends))
+    scenario.add(
+        Sender(history, 1, "work", window=8, count=2 * sends),
+        Sender(history, 2, "work", window=1, count=sends),
+    )
     scenario.add(*(Consumer(history, seed, "work", "builders", limit=10) for seed in (3, 4)))
-    scenario.add(Sender(history, 5, "later", window=2, delay_s=1.0, count=sends // 2), Consumer(history, 6, "later", "builders"))
+    scenario.add(
+        Sender(history, 5, "later", window=2, delay_s=1.0, count=sends // 2),
+        Consumer(history, 6, "later", "builders"),
+    )
     scenario.add(Editor(history, 7, "notes", count=sends), Registrar(history, 8, count=sends // 3))
     scenario.add(GroupCreator(history, 9, "created", "late"))
     await scenario.connect()
-    await scenario.until(lambda: all(actor.idle for actor in scenario.actors if not isinstance(actor, Consumer)))
+    await scenario.until(
+        lambda: all(actor.idle for actor in scenario.actors if not isinstance(actor, Consumer))
+    )
     await scenario.finish()
 
 
@@ -103,15 +120,23 @@ def replies_before(run: Run, cut: Cut) -> dict[bytes, Any]:
     for match in REPLY.finditer(output):
         reply_subject = match[1]
         if reply_subject in run.history.replies:
-            replies[reply_subject] = msgspec.json.decode(output[match.end() : match.end() + int(match[2])])
+            replies[reply_subject] = msgspec.json.decode(
+                output[match.end() : match.end() + int(match[2])]
+            )
     return replies
 
 
 def power_cuts(run: Run, count: int, seed: int) -> Iterator[Cut]:
     """Most of the cuts happen while the server serves clients, and some while it starts."""
-    ready = next(event for event in run.trace.events if isinstance(event.change, Output) and b" ready nats:" in event.change.data)
+    ready = next(
+        event
+        for event in run.trace.events
+        if isinstance(event.change, Output) and b" ready nats:" in event.change.data
+    )
     yield from powercut.power_cuts(run.trace, run.root, count // 10, seed)
-    yield from powercut.power_cuts(run.trace, run.root, count - count // 10, seed, first_moment=ready.end)
+    yield from powercut.power_cuts(
+        run.trace, run.root, count - count // 10, seed, first_moment=ready.end
+    )
 
 
 def replay(run: Run, directory: Path, cuts: int, seed: int) -> tuple[Result, Counter[str]]:
@@ -124,7 +149,14 @@ def replay(run: Run, directory: Path, cuts: int, seed: int) -> tuple[Result, Cou
             guarantees = run.history.guarantees(replies_before(run, cut))
             cut.write_to(after)
             wall_ms = run.ended_ms + 3_600_000  # all delayed messages are due by then
-            task = Task(str(after), list(MAILBOXES), list(GROUPS), wall_ms, True, sample_sends(guarantees, ("work", "later")))
+            task = Task(
+                str(after),
+                list(MAILBOXES),
+                list(GROUPS),
+                wall_ms,
+                True,
+                sample_sends(guarantees, ("work", "later")),
+            )
             reply = reader.read(task)
             if reply.content is None:
                 outcomes[f"rejected: {reply.error.partition(' ')[0]}"] += 1

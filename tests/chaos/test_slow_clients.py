@@ -66,7 +66,9 @@ def connect_readers_that_stall(server: ServerProcess) -> list[RawClient]:
         else:
             inbox = b"_INBOX.slow_clients%d" % number
             client.sub(inbox)
-            body = json.dumps({"deliver": "from_id", "from_id": 1, "config": {"num_msgs": 1000}}).encode()
+            body = json.dumps(
+                {"deliver": "from_id", "from_id": 1, "config": {"num_msgs": 1000}}
+            ).encode()
             for _ in range(50):
                 client.pub(b"$mq9.AI.MSG.FETCH.big", body, reply=inbox)
         clients.append(client)

@@ -52,7 +52,10 @@ def work(client: RawClient) -> None:
         fence = call("MSG.FETCH.in", fetch)["messages"][0]["fence"]
         call(f"TASK.UPDATE.in.{task}", {"fence": fence, "event": number, "snapshot": number})
         sends = [{"to": "out", "payload": str(number)}]
-        call(f"TASK.UPDATE.in.{task}", {"fence": fence, "state": "completed", "result": number, "sends": sends})
+        call(
+            f"TASK.UPDATE.in.{task}",
+            {"fence": fence, "state": "completed", "result": number, "sends": sends},
+        )
 
 
 def check(cut: Cut, directory: Path, wall_ms: int) -> None:
@@ -70,7 +73,9 @@ def check(cut: Cut, directory: Path, wall_ms: int) -> None:
         saved = 0
         for task in tasks:
             events = client.command(f"TASK.GET.in.{task['task']}")["events"]
-            assert [event["generation"] for event in events] == list(range(1, task["generation"] + 1))
+            assert [event["generation"] for event in events] == list(
+                range(1, task["generation"] + 1)
+            )
             saved += any("event" in event for event in events)
         assert saved >= output.count(SAVED)
     finally:
@@ -81,7 +86,9 @@ def check(cut: Cut, directory: Path, wall_ms: int) -> None:
 def test_power_cut_keeps_tasks_and_outputs_together(directory: Path) -> None:
     trace_file = directory / "trace"
     command = powercut.strace_command(COMMAND, trace_file)
-    server = TracedServer(directory, command=command, monitor_port=-1, embedding="none", commit="inline")
+    server = TracedServer(
+        directory, command=command, monitor_port=-1, embedding="none", commit="inline"
+    )
     server.start()
     try:
         with server.raw() as client:

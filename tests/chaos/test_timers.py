@@ -118,7 +118,11 @@ def leased(count: int) -> None:
             client.publish(f"MSG.SEND.{name}", b"work")
         node.broker.loop.run()
         for owner in owners:
-            body = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 10, "max_wait_ms": 0}}
+            body = {
+                "group_name": "g",
+                "deliver": "earliest",
+                "config": {"num_msgs": 10, "max_wait_ms": 0},
+            }
             owner.publish(f"MSG.FETCH.{name}", body)
 
     node.in_each_mailbox(lease)
@@ -143,7 +147,10 @@ def waiting(count: int) -> None:
     node.check("long polls expired", count, RUN_MAX)
 
 
-@pytest.mark.parametrize("run", [leased, *(pytest.param(run, marks=pytest.mark.slow) for run in (delayed, expiring, waiting))])
+@pytest.mark.parametrize(
+    "run",
+    [leased, *(pytest.param(run, marks=pytest.mark.slow) for run in (delayed, expiring, waiting))],
+)
 def test_many_timers_at_once_cost_bounded_turns(run: Callable[[int], None]) -> None:
     run(DUE)
 

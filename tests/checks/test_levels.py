@@ -15,11 +15,17 @@ from tests.support.server import ROOT
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 def test_table_has_each_folder() -> None:
-    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False)
+    listed = subprocess.run(
+        ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
     if not listed.stdout:
         pytest.skip("only git knows which folders belong to the project")
-    folders = {folder for file in listed.stdout.split("\0")[:-1] for folder in Path(file).parents[:-1]}
-    outer = {folder.as_posix() for folder in folders if folder.parent.as_posix() in (".", "tests", "sdk")}
+    folders = {
+        folder for file in listed.stdout.split("\0")[:-1] for folder in Path(file).parents[:-1]
+    }
+    outer = {
+        folder.as_posix() for folder in folders if folder.parent.as_posix() in (".", "tests", "sdk")
+    }
     assert outer - FOLDERS.keys() == {"tests"}
 
 
@@ -57,10 +63,21 @@ def root(tmp_path: Path) -> Path:
         ("broker_node/protocols/new/server.py", TESTS),
         ("Makefile", TESTS),
         ("tests/conftest.py", TESTS),
-        ("broker_node/protocols/kafka/server.py", {"tests/nats/test_a.py", "tests/protocols/kafka/new/test_a.py"}),
+        (
+            "broker_node/protocols/kafka/server.py",
+            {"tests/nats/test_a.py", "tests/protocols/kafka/new/test_a.py"},
+        ),
         ("tests/meta/test_b.py", {"tests/meta/test_b.py"}),
         ("tests/meta/fixtures/old.bin", {"tests/meta/test_a.py", "tests/meta/test_b.py"}),
-        ("tests/meta/cluster.py", {"tests/meta/test_a.py", "tests/meta/test_b.py", "tests/cli/test_a.py", "tests/v1/test_a.py"}),
+        (
+            "tests/meta/cluster.py",
+            {
+                "tests/meta/test_a.py",
+                "tests/meta/test_b.py",
+                "tests/cli/test_a.py",
+                "tests/v1/test_a.py",
+            },
+        ),
         ("deploy/alerts.yml", {"tests/meta/test_b.py"}),
         ("CHANGELOG.md", set()),
     ],
@@ -72,7 +89,11 @@ def test_change_selects_its_tests(root: Path, changed: str, affected: set[str]) 
 def test_change_of_a_client_selects_its_language(root: Path) -> None:
     def languages(*files: str) -> list[str]:
         change = Change(root, files)
-        return [each for each in ("", "python", "go", "js") if change.affects("sdk/conformance/test_new.py", each)]
+        return [
+            each
+            for each in ("", "python", "go", "js")
+            if change.affects("sdk/conformance/test_new.py", each)
+        ]
 
     assert languages("sdk/go/client.go") == ["", "go"]
     assert languages("sdk/go/client.go", "sdk/js/src/client.ts") == ["", "go", "js"]
@@ -83,7 +104,10 @@ def test_change_of_a_client_selects_its_language(root: Path) -> None:
 def test_changes_include_commits_edits_and_new_files(root: Path) -> None:
     def git(*arguments: str) -> None:
         subprocess.run(
-            ["git", "-c", "user.name=a", "-c", "user.email=a@b", *arguments], cwd=root, capture_output=True, check=True
+            ["git", "-c", "user.name=a", "-c", "user.email=a@b", *arguments],
+            cwd=root,
+            capture_output=True,
+            check=True,
         )
 
     git("init")
@@ -94,7 +118,12 @@ def test_changes_include_commits_edits_and_new_files(root: Path) -> None:
     git("commit", "-m", "second")
     (root / "tests/v1/test_a.py").write_text("")
     (root / "ein größerer Name").touch()
-    expected = ["ein größerer Name", "tests/cli/conftest.py", "tests/cli/moved.py", "tests/v1/test_a.py"]
+    expected = [
+        "ein größerer Name",
+        "tests/cli/conftest.py",
+        "tests/cli/moved.py",
+        "tests/v1/test_a.py",
+    ]
     assert sorted(changed_files(root, "base")) == expected
     with pytest.raises(pytest.UsageError, match=r"BASE=.*missing"):
         changed_files(root, "missing")

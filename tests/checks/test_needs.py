@@ -43,7 +43,11 @@ def _with_other_command(cluster: Cluster) -> object:
 
 
 def test_helpers_pass_their_needs_on() -> None:
-    found = {name: marks_of(each) for name, each in globals().items() if name.startswith(("_by_", "_with_"))}
+    found = {
+        name: marks_of(each)
+        for name, each in globals().items()
+        if name.startswith(("_by_", "_with_"))
+    }
     assert found == {
         **dict.fromkeys(("_by_subclass", "_by_helper", "_by_module", "_by_command"), CLUSTER),
         "_with_s3": {"slow"},

@@ -31,7 +31,9 @@ def run(directory: Path, tests: str, *arguments: str) -> subprocess.CompletedPro
     plugins = ["--disable-plugin-autoload", "-p", "tests.support.parallel"]
     command = [sys.executable, "-m", "pytest", *plugins, "--processes=3", "-ra", *arguments]
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=100, check=False)
+    return subprocess.run(
+        command, cwd=directory, env=env, capture_output=True, text=True, timeout=100, check=False
+    )
 
 
 def pids(path: Path) -> list[str]:
@@ -57,7 +59,11 @@ def test_cluster(number):
 """
     done = run(tmp_path, tests)
     assert (done.returncode, " 40 passed in " in done.stdout) == (0, True), done.stdout
-    assert [len(pids(tmp_path / name)) for name in ("collections", "others", "clusters")] == [1, 30, 10]
+    assert [len(pids(tmp_path / name)) for name in ("collections", "others", "clusters")] == [
+        1,
+        30,
+        10,
+    ]
     assert len(set(pids(tmp_path / "clusters"))) == 1
     assert len(set(pids(tmp_path / "setups"))) == 3
     assert sorted(pids(tmp_path / "setups")) == sorted(pids(tmp_path / "teardowns"))
@@ -80,7 +86,10 @@ def test_warns():
     assert done.returncode == 1
     assert "6 failed, 1 passed, 1 skipped, 1 warning" in done.stdout
     assert all(f"-\noutput of {number}.\n" in done.stdout for number in range(6))
-    assert all(text in done.stdout for text in ("assert 5 < 0", "the reason", "DeprecationWarning: the warning"))
+    assert all(
+        text in done.stdout
+        for text in ("assert 5 < 0", "the reason", "DeprecationWarning: the warning")
+    )
 
 
 def test_crash_fails_only_its_test(tmp_path: Path) -> None:

@@ -47,8 +47,12 @@ def test_matrix_with_too_many_pairs_keeps_each_value() -> None:
 def test_expensive_test_exists_and_keeps_different_values(name: str) -> None:
     path, _, function = name.partition("::")
     assert f"def {function}" in (Path(__file__).parents[2] / path).read_text()
-    selected = sample(Case(f"{path}::{function}[{values}]", values) for values in product(range(8), repeat=2))
-    assert len(selected) == len(columns(selected, 0)) == len(columns(selected, 1)) == CASES_MAX[name]
+    selected = sample(
+        Case(f"{path}::{function}[{values}]", values) for values in product(range(8), repeat=2)
+    )
+    assert (
+        len(selected) == len(columns(selected, 0)) == len(columns(selected, 1)) == CASES_MAX[name]
+    )
 
 
 @pytest.mark.parametrize(("path", "functions"), LEFT_OUT.items(), ids=list(LEFT_OUT))
@@ -56,20 +60,36 @@ def test_only_the_listed_functions_are_left_out(path: str, functions: tuple[str,
     source = (Path(__file__).parents[2] / path).read_text()
     assert [each for each in functions if f"def {each}(" not in source] == []
     other = Case(f"{path}::test_other")
-    assert sample([other, *(Case(f"{path}::{each}[1]", (1,)) for each in functions)]) == ({other} if functions else set())
+    assert sample([other, *(Case(f"{path}::{each}[1]", (1,)) for each in functions)]) == (
+        {other} if functions else set()
+    )
 
 
 @pytest.mark.slow
 def test_each_test_is_in_one_lane(tmp_path: Path) -> None:
     tests = "@pytest.mark.real_cluster\ndef test_cluster(): pass\ndef test_plain(): pass\n"
     (tmp_path / "tests/cli").mkdir(parents=True)
-    (tmp_path / "tests/cli/test_cli.py").write_text("import pytest\n@pytest.mark.real_cluster\ndef test_command(): pass\n")
+    (tmp_path / "tests/cli/test_cli.py").write_text(
+        "import pytest\n@pytest.mark.real_cluster\ndef test_command(): pass\n"
+    )
 
     def selected(lane: str) -> set[str]:
-        done = run(tmp_path, tests, "-p", "tests.support.levels", "--collect-only", "-q", "--sample", f"--lane={lane}")
+        done = run(
+            tmp_path,
+            tests,
+            "-p",
+            "tests.support.levels",
+            "--collect-only",
+            "-q",
+            "--sample",
+            f"--lane={lane}",
+        )
         return {line.partition("::")[2] for line in done.stdout.splitlines() if "::" in line}
 
-    assert (selected("clusters"), selected("rest")) == ({"test_cluster"}, {"test_plain", "test_command"})
+    assert (selected("clusters"), selected("rest")) == (
+        {"test_cluster"},
+        {"test_plain", "test_command"},
+    )
 
 
 def test_other_functions_have_no_effect() -> None:
@@ -79,13 +99,19 @@ def test_other_functions_have_no_effect() -> None:
 
 def test_fewer_languages_keep_python_and_share_the_others() -> None:
     languages = {"go", "js", "python", "rust"}
-    cases = [Case(f"a.py::test_{number}[{each}]", (each,), each) for number in range(20) for each in languages]
+    cases = [
+        Case(f"a.py::test_{number}[{each}]", (each,), each)
+        for number in range(20)
+        for each in languages
+    ]
     selected = [case.language for case in sample(cases, languages_max=2)]
     assert (len(selected), selected.count("python"), set(selected)) == (40, 20, languages)
 
 
 @pytest.mark.slow
-def test_seeds_and_order_do_not_change_the_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeds_and_order_do_not_change_the_set(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tests = """
 @pytest.fixture(params=[[], {}, object()])
 def first():

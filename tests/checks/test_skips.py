@@ -43,9 +43,17 @@ def test_listed_skip_passes_with_its_reason(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("options", "code"), [([], 0), (["--strict-skips"], 1), (["--strict-skips", "--processes=1"], 1)])
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [([], 0), (["--strict-skips"], 1), (["--strict-skips", "--processes=1"], 1)],
+)
 def test_each_kind_of_unlisted_skip_is_found(tmp_path: Path, options: list[str], code: int) -> None:
-    (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('nothing_like_this')")
+    (tmp_path / "test_module.py").write_text(
+        "import pytest\npytest.importorskip('nothing_like_this')"
+    )
     done = run(tmp_path, LISTED + UNLISTED, *PLUGIN, *options)
     found = re.findall(r"UNLISTED SKIP (?:test_all.py::)?(\w+)", done.stdout)
-    assert (done.returncode, set(found)) == (code, {"test_module", *re.findall(r"test_\w+", UNLISTED)})
+    assert (done.returncode, set(found)) == (
+        code,
+        {"test_module", *re.findall(r"test_\w+", UNLISTED)},
+    )

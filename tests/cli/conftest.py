@@ -26,7 +26,11 @@ TIMEOUT_S = 60  # only a failing test reaches it
 
 def environment(**values: str) -> dict[str, str]:
     """The environment of this process without MQ9_ and NATS_ variables, and with `values`."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith((ENV_PREFIX, "NATS_"))}
+    env = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith((ENV_PREFIX, "NATS_"))
+    }
     own = {
         "PYTHONPATH": str(ROOT),
         "PYTHONWARNINGS": "error",
@@ -69,7 +73,12 @@ class Cli:
         # Python reads some variables only when it starts, and secrets need a restart
         if env or split_secrets(arguments)[1]:
             done = subprocess.run(
-                [*COMMAND, *arguments], input=data, capture_output=True, env={**self.env, **env}, timeout=TIMEOUT_S, check=False
+                [*COMMAND, *arguments],
+                input=data,
+                capture_output=True,
+                env={**self.env, **env},
+                timeout=TIMEOUT_S,
+                check=False,
             )
             code, out, err = done.returncode, done.stdout, done.stderr
         else:

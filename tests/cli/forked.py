@@ -17,14 +17,24 @@ from mq9.cli.root import MODULES
 PROCESSES = multiprocessing.get_context("forkserver")
 # Commands import these when they need them. test_client_install.py runs commands in new processes.
 LATE_MODULES = (
-    "mq9.client.client", "mq9.client.data.keys", "mq9.access.policy", "mq9.cards.download", "mq9.cli.agent_load",
-    "mq9.cli.message_import", "anyio._backends._asyncio", "encodings.idna",
+    "mq9.client.client",
+    "mq9.client.data.keys",
+    "mq9.access.policy",
+    "mq9.cards.download",
+    "mq9.cli.agent_load",
+    "mq9.cli.message_import",
+    "anyio._backends._asyncio",
+    "encodings.idna",
 )
-PROCESSES.set_forkserver_preload([__name__, *(f"mq9.cli.{module}" for module in MODULES.values()), *LATE_MODULES])
+PROCESSES.set_forkserver_preload(
+    [__name__, *(f"mq9.cli.{module}" for module in MODULES.values()), *LATE_MODULES]
+)
 STREAMS = ("stdin", "stdout", "stderr")
 
 
-def run(arguments: Sequence[str], data: bytes, env: Mapping[str, str], timeout_s: float) -> tuple[int, bytes, bytes]:
+def run(
+    arguments: Sequence[str], data: bytes, env: Mapping[str, str], timeout_s: float
+) -> tuple[int, bytes, bytes]:
     """Run `mq9` with these arguments, input and environment. Returns its exit code, its output and its errors."""
     with TemporaryDirectory() as folder:
         stdin, stdout, stderr = (Path(folder, name) for name in STREAMS)

@@ -39,7 +39,10 @@ def test_changes_keep_comments_and_order(operator: Cli, document: Path) -> None:
     operator.ok("grant", "add", "anna  may manage $access")
     operator.ok("grant", "add", "anna may send, receive jobs.>")  # is there already
     operator.ok("user", "add", "bert", "--certificate", "bert.example.org", "--group", "eu")
-    assert document.read_text() == before + "anna may manage $access\nuser bert groups=eu certificate=bert.example.org\n"
+    assert (
+        document.read_text()
+        == before + "anna may manage $access\nuser bert groups=eu certificate=bert.example.org\n"
+    )
     operator.ok("grant", "add", "anna may send a\nanna may send b")
     operator.ok("grant", "add", "anna may send b", "anna may send c")
     assert document.read_text().endswith("\nanna may send a\nanna may send b\nanna may send c\n")
@@ -58,18 +61,31 @@ def test_change_keeps_what_an_editor_has_changed(operator: Cli, document: Path) 
 
 
 @pytest.mark.slow
-def test_new_credentials_admit_the_user(operator: Cli, server: ServerProcess, document: Path) -> None:
+def test_new_credentials_admit_the_user(
+    operator: Cli, server: ServerProcess, document: Path
+) -> None:
     key = operator.ok("user", "add", "bert", "--key", "--group", "eu").out.strip()
     for password in ("first", "second"):
         operator.ok("user", "add", "bert", "--new-password", stdin=f"{password}\n")
-    assert [line.split()[:3] for line in document.read_text().splitlines()[-2:]] == [["user", "bert", "groups=eu"]] * 2
+    assert [line.split()[:3] for line in document.read_text().splitlines()[-2:]] == [
+        ["user", "bert", "groups=eu"]
+    ] * 2
     bert = Cli(server.url)
-    assert "bert may not manage $access (FORBIDDEN)\nConnect as" in bert("grant", "list", MQ9_TOKEN=key).err
+    assert (
+        "bert may not manage $access (FORBIDDEN)\nConnect as"
+        in bert("grant", "list", MQ9_TOKEN=key).err
+    )
     assert "bert may not" in bert("grant", "list", MQ9_USER="bert", MQ9_PASSWORD="second").err
-    assert "rejected these credentials" in bert("grant", "list", MQ9_USER="bert", MQ9_PASSWORD="first").err
+    assert (
+        "rejected these credentials"
+        in bert("grant", "list", MQ9_USER="bert", MQ9_PASSWORD="first").err
+    )
 
     key_id = f"key={key.split('_')[1]}"
-    assert operator.ok("user", "list").lines == ["anna\t-\tcertificate=anna.example.org", f"bert\teu\t{key_id},password"]
+    assert operator.ok("user", "list").lines == [
+        "anna\t-\tcertificate=anna.example.org",
+        f"bert\teu\t{key_id},password",
+    ]
     operator.ok("user", "remove", "bert", key_id)
     assert "rejected these credentials" in bert("grant", "list", MQ9_TOKEN=key).err
     users = operator.ok("user", "list", "--json").json["users"]
@@ -82,18 +98,27 @@ def test_passwords_from_windows(operator: Cli, server: ServerProcess, encoding: 
     operator.ok("user", "add", "bert", "--new-password", stdin="gehe\u00efm\r\n".encode(encoding))
     bert = Cli(server.url)
     assert "bert may not" in bert("grant", "list", MQ9_USER="bert", MQ9_PASSWORD="gehe\u00efm").err
-    assert "the password is empty" in operator("user", "add", "bert", "--new-password", stdin="\r\n".encode(encoding)).err
+    assert (
+        "the password is empty"
+        in operator("user", "add", "bert", "--new-password", stdin="\r\n".encode(encoding)).err
+    )
 
 
 @pytest.mark.slow
 def test_list_and_explain_use_the_groups_of_the_user(operator: Cli) -> None:
     operator.ok("user", "add", "bert", "--certificate", "bert.example.org", "--group", "eu")
-    never, mail = "anyone never send jobs.hr max-bytes=1KiB", "group:eu may send mail.eu from=10.0.0.0/8"
+    never, mail = (
+        "anyone never send jobs.hr max-bytes=1KiB",
+        "group:eu may send mail.eu from=10.0.0.0/8",
+    )
     assert operator.ok("grant", "list", "bert").lines == [never, mail]
     assert operator.ok("grant", "list", "group:eu").lines == [never, mail]
     explain = ("grant", "explain")
     assert operator.ok(*explain, "bert", "send", "mail.eu").out == "forbidden: no line permits it\n"
-    assert operator.ok(*explain, "bert", "send", "mail.eu", "--ip", "10.1.2.3").out == f"permitted: {mail}\n"
+    assert (
+        operator.ok(*explain, "bert", "send", "mail.eu", "--ip", "10.1.2.3").out
+        == f"permitted: {mail}\n"
+    )
     anna = operator.ok(*explain, "anna", "send", "jobs.hr")
     assert anna.lines == ["permitted: anna may send, receive jobs.>", f"except: {never}"]
     assert (
@@ -124,13 +149,19 @@ def test_errors_say_what_to_do(operator: Cli, document: Path) -> None:
 def test_operator_learns_that_access_control_is_off(cli: Cli) -> None:
     done = cli("user", "list")
     assert (done.code, done.err) == (
-        4, "error: not allowed: access control is off; docs/run/access.md explains how to turn it on (FORBIDDEN)\n"
+        4,
+        "error: not allowed: access control is off; docs/run/access.md explains how to turn it on (FORBIDDEN)\n",
     )
 
 
 def test_topic_in_a_grant_warns(operator: Cli) -> None:
-    topics, subjects = ("#", "home/#", "home/+/lamp", "home/lamp"), ("home.>", "home.v1//2", "/.home.living/_room")
-    notes = operator.ok("grant", "add", *(f"anna may publish {where}" for where in (*topics, *subjects))).err.splitlines()
+    topics, subjects = (
+        ("#", "home/#", "home/+/lamp", "home/lamp"),
+        ("home.>", "home.v1//2", "/.home.living/_room"),
+    )
+    notes = operator.ok(
+        "grant", "add", *(f"anna may publish {where}" for where in (*topics, *subjects))
+    ).err.splitlines()
     assert tuple(note.partition(" looks like an MQTT topic")[0] for note in notes) == topics
 
 
@@ -141,7 +172,9 @@ def test_removal_of_the_last_user_warns(operator: Cli) -> None:
     ]
 
 
-def test_change_is_repeated_if_another_one_was_faster(server: ServerProcess, document: Path) -> None:
+def test_change_is_repeated_if_another_one_was_faster(
+    server: ServerProcess, document: Path
+) -> None:
     before = document.read_text()
     with mq9.connect_sync(server.url, token=TOKEN) as other:
         seen: list[int] = []

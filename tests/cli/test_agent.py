@@ -17,7 +17,11 @@ from mq9.protocol.agent_names import address_of
 from tests.cli.conftest import Cli
 from tests.support.server import ServerProcess
 
-CARD = {"name": "cli.card.agent", "description": "paints aquarelles", "skills": [{"id": "paint", "name": "Paint"}]}
+CARD = {
+    "name": "cli.card.agent",
+    "description": "paints aquarelles",
+    "skills": [{"id": "paint", "name": "Paint"}],
+}
 
 
 def _names(cli: Cli, *arguments: str) -> list[str]:
@@ -26,17 +30,39 @@ def _names(cli: Cli, *arguments: str) -> list[str]:
 
 @pytest.mark.slow
 def test_register_report_discover_unregister(cli: Cli) -> None:
-    options = ["--description", "juggles chainsaws", "--tag", "cli-test", "--mailbox", "cli.agent.box"]
+    options = [
+        "--description",
+        "juggles chainsaws",
+        "--tag",
+        "cli-test",
+        "--mailbox",
+        "cli.agent.box",
+    ]
     cli.ok("agent", "register", "cli.agent", *options)
-    cli.ok("agent", "report", "cli.agent", "--status", "busy", "--info", "3 in the air", "--field", "load=0.7")
+    cli.ok(
+        "agent",
+        "report",
+        "cli.agent",
+        "--status",
+        "busy",
+        "--info",
+        "3 in the air",
+        "--field",
+        "load=0.7",
+    )
     assert _names(cli, "discover", "chainsaws", "--keywords") == ["cli.agent"]
     assert "cli.agent" in _names(cli, "discover", "somebody who can juggle")
-    assert cli.ok("agent", "discover", "chainsaws", "--keywords", "--explain").lines[0].split("\t")[-1] == "chainsaws"
+    assert (
+        cli.ok("agent", "discover", "chainsaws", "--keywords", "--explain").lines[0].split("\t")[-1]
+        == "chainsaws"
+    )
     line = cli.ok("agent", "discover", "chainsaws", "--keywords").lines[0].split("\t")
     assert line[:3] == ["cli.agent", "cli.agent.box", "busy"]
     assert line[-1] == "juggles chainsaws"
     assert "cli.agent" in _names(cli, "ls", "--tag", "cli-test")
-    assert cli.ok("agent", "unregister", "cli.agent", "--json").json == {"unregistered": "cli.agent"}
+    assert cli.ok("agent", "unregister", "cli.agent", "--json").json == {
+        "unregistered": "cli.agent"
+    }
     assert cli("agent", "unregister", "cli.agent").code == 5
     assert cli("agent", "report", "cli.agent").code == 5
 
@@ -46,7 +72,14 @@ def test_register_with_a_card(cli: Cli, tmp_path: Path) -> None:
     file.write_text(json.dumps(CARD))
     cli.ok("agent", "register", "cli.card.agent", "--card", str(file))
     assert _names(cli, "discover", "aquarelles", "--keywords") == ["cli.card.agent"]
-    cli.ok("agent", "register", "cli.card.agent", "--card", "-", stdin=json.dumps({**CARD, "description": "paints frescoes"}))
+    cli.ok(
+        "agent",
+        "register",
+        "cli.card.agent",
+        "--card",
+        "-",
+        stdin=json.dumps({**CARD, "description": "paints frescoes"}),
+    )
     assert _names(cli, "discover", "aquarelles", "--keywords") == []
     cli.ok("agent", "unregister", "cli.card.agent")
 
@@ -54,7 +87,10 @@ def test_register_with_a_card(cli: Cli, tmp_path: Path) -> None:
 @pytest.mark.parametrize("form", ["lines", "array"])
 @pytest.mark.slow
 def test_load_registers_all_agents_of_a_file(cli: Cli, tmp_path: Path, form: str) -> None:
-    agents = [{"name": f"cli.load.{form}.{number}", "payload": f"loads cargo{form}"} for number in range(150)]
+    agents = [
+        {"name": f"cli.load.{form}.{number}", "payload": f"loads cargo{form}"}
+        for number in range(150)
+    ]
     file = tmp_path / "agents.json"
     file.write_text("\n".join(map(json.dumps, agents)) if form == "lines" else json.dumps(agents))
     assert cli.ok("agent", "load", str(file), "--ttl", "1h", "--json").json == {"registered": 150}
@@ -63,11 +99,15 @@ def test_load_registers_all_agents_of_a_file(cli: Cli, tmp_path: Path, form: str
 
 def test_bad_agent_has_its_place_and_others_register(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "agents.jsonl"
-    file.write_text('{"name": "cli.good.1"}\n{"name": \n{"name": "cli.bad", "ttl": "1h"}\n{"name": "cli.good.2"}\n')
+    file.write_text(
+        '{"name": "cli.good.1"}\n{"name": \n{"name": "cli.bad", "ttl": "1h"}\n{"name": "cli.good.2"}\n'
+    )
     done = cli("agent", "load", str(file))
     assert (done.code, done.out) == (1, "2 registered\n")
     assert f"error: {file}, line 2: " in done.err
-    assert f"error: {file}, line 3 (cli.bad): invalid request: ttl must be a whole number" in done.err
+    assert (
+        f"error: {file}, line 3 (cli.bad): invalid request: ttl must be a whole number" in done.err
+    )
     assert {"cli.good.1", "cli.good.2"} <= set(_names(cli, "ls"))
     done = cli("agent", "load", str(file), "--json")
     assert (done.code, done.json["registered"]) == (1, 2)
@@ -91,7 +131,11 @@ def test_file_that_nobody_can_read_is_a_wrong_argument(cli: Cli, tmp_path: Path)
 
 
 def test_load_reads_a_folder_with_all_kinds_of_files(cli: Cli, tmp_path: Path) -> None:
-    card = {"protocolVersion": "0.3.0", "name": "Wetter für Köln", "description": "forecasts Rhineland hail"}
+    card = {
+        "protocolVersion": "0.3.0",
+        "name": "Wetter für Köln",
+        "description": "forecasts Rhineland hail",
+    }
     files = {
         "card.json": json.dumps(card).encode("utf-16"),
         "claude/reviewer.md": b"\xef\xbb\xbf---\r\ndescription: reviews heraldry\r\n---\r\n",
@@ -112,7 +156,9 @@ def test_load_reads_a_folder_with_all_kinds_of_files(cli: Cli, tmp_path: Path) -
 
 def test_text_with_a_line_separator_is_one_line(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "agents.jsonl"
-    file.write_text('{"name": "cli.separator", "description": "first\u2028second"}\n\n', encoding="utf-8")
+    file.write_text(
+        '{"name": "cli.separator", "description": "first\u2028second"}\n\n', encoding="utf-8"
+    )
     assert cli.ok("agent", "load", str(file)).out == "1 registered\n"
     assert _descriptions(cli, "cli.separator") == ["first\u2028second"]
     cli.ok("agent", "unregister", "cli.separator")
@@ -120,11 +166,18 @@ def test_text_with_a_line_separator_is_one_line(cli: Cli, tmp_path: Path) -> Non
 
 def test_second_agent_with_a_name_replaces_nothing(cli: Cli, tmp_path: Path) -> None:
     for company in ("first", "second"):
-        card = {"protocolVersion": "0.3.0", "name": "Hotel Agent", "description": f"books for the {company} company"}
+        card = {
+            "protocolVersion": "0.3.0",
+            "name": "Hotel Agent",
+            "description": f"books for the {company} company",
+        }
         (tmp_path / f"{company}.json").write_text(json.dumps(card))
     done = cli("agent", "load", str(tmp_path))
     assert (done.code, done.out) == (1, "1 registered\n")
-    assert f"{tmp_path}/second.json (Hotel Agent): invalid request: {tmp_path}/first.json has the same name" in done.err
+    assert (
+        f"{tmp_path}/second.json (Hotel Agent): invalid request: {tmp_path}/first.json has the same name"
+        in done.err
+    )
     assert _descriptions(cli, "Hotel Agent") == ["books for the first company"]
     done = cli("agent", "load", str(tmp_path / "second.json"))  # the user wants this file
     assert (done.code, done.err) == (0, "replaced an earlier registration: Hotel Agent\n")
@@ -135,12 +188,20 @@ def test_second_agent_with_a_name_replaces_nothing(cli: Cli, tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_import_replaces_only_an_agent_from_the_same_url(cli: Cli) -> None:
-    cards = {company: {"name": "Spa Agent", "description": company, "protocolVersion": "0.3.0"} for company in ("one", "two")}
-    answers = {f"/{company}.json": (200, json.dumps(card).encode()) for company, card in cards.items()}
+    cards = {
+        company: {"name": "Spa Agent", "description": company, "protocolVersion": "0.3.0"}
+        for company in ("one", "two")
+    }
+    answers = {
+        f"/{company}.json": (200, json.dumps(card).encode()) for company, card in cards.items()
+    }
     with _website(answers) as url:
         cli.ok("agent", "import", f"{url}/one.json", "--allow-private")
         done = cli("agent", "import", f"{url}/two.json", "--allow-private")
-        assert (done.code, f"an agent with this name is registered from {url}/one.json" in done.err) == (1, True)
+        assert (
+            done.code,
+            f"an agent with this name is registered from {url}/one.json" in done.err,
+        ) == (1, True)
         assert _descriptions(cli, "Spa Agent") == ["one"]
         answers["/one.json"] = (200, json.dumps({**cards["one"], "description": "new"}).encode())
         cli.ok("agent", "import", f"{url}/one.json", "--allow-private")
@@ -151,9 +212,14 @@ def test_import_replaces_only_an_agent_from_the_same_url(cli: Cli) -> None:
 def test_import_reads_all_pages_of_an_mcp_registry(cli: Cli) -> None:
     def page(name: str, cursor: str | None) -> tuple[int, bytes]:
         server = {"name": f"io.example/{name}", "description": "x", "version": "1"}
-        return 200, json.dumps({"servers": [{"server": server}], "metadata": {"nextCursor": cursor}}).encode()
+        return 200, json.dumps(
+            {"servers": [{"server": server}], "metadata": {"nextCursor": cursor}}
+        ).encode()
 
-    answers = {"/v0.1/servers?limit=1": page("a", "a:1"), "/v0.1/servers?limit=1&cursor=a%3A1": page("b", None)}
+    answers = {
+        "/v0.1/servers?limit=1": page("a", "a:1"),
+        "/v0.1/servers?limit=1&cursor=a%3A1": page("b", None),
+    }
     with _website(answers) as url:
         done = cli.ok("agent", "load", f"{url}/v0.1/servers?limit=1", "--allow-private", "--json")
         assert done.json == {"registered": 2}
@@ -164,17 +230,31 @@ def test_import_reads_all_pages_of_an_mcp_registry(cli: Cli) -> None:
 
 def test_list_of_tools_can_be_one_agent(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "tools.json"
-    file.write_text(json.dumps([{"name": name, "description": f"{name}s planks", "inputSchema": {}} for name in ("saw", "sand")]))
+    file.write_text(
+        json.dumps(
+            [
+                {"name": name, "description": f"{name}s planks", "inputSchema": {}}
+                for name in ("saw", "sand")
+            ]
+        )
+    )
     cli.ok("agent", "register", "cli.carpenter", "--card", str(file))
     cli.ok("agent", "import", str(file), "--name", "cli.joiner")
-    assert sorted(_names(cli, "discover", "planks", "--keywords")) == ["cli.carpenter", "cli.joiner"]
+    assert sorted(_names(cli, "discover", "planks", "--keywords")) == [
+        "cli.carpenter",
+        "cli.joiner",
+    ]
     assert cli("agent", "import", str(file), "--mailbox", "one.box").code == 2
     file.write_text('[{"name": "a"}, {"name": "b"}]')
     assert "describes 2 agents" in cli("agent", "register", "cli.both", "--card", str(file)).err
 
 
 def _descriptions(cli: Cli, name: str) -> list[str]:
-    return [agent["description"] for agent in cli.ok("agent", "ls", "--json").json["agents"] if agent["name"] == name]
+    return [
+        agent["description"]
+        for agent in cli.ok("agent", "ls", "--json").json["agents"]
+        if agent["name"] == name
+    ]
 
 
 @contextmanager
@@ -211,7 +291,15 @@ def test_import_reads_the_card_of_a_host(cli: Cli, place: str) -> None:
 
 def test_import_registers_under_another_name(cli: Cli) -> None:
     with _website({"/cards/1": (200, json.dumps(CARD).encode())}) as url:
-        options = ["--name", "cli.renamed", "--mailbox", "cli.renamed.box", "--ttl", "1h", "--allow-private"]
+        options = [
+            "--name",
+            "cli.renamed",
+            "--mailbox",
+            "cli.renamed.box",
+            "--ttl",
+            "1h",
+            "--allow-private",
+        ]
         cli.ok("agent", "import", f"{url}/cards/1", *options)
     (agent,) = cli.ok("agent", "discover", "aquarelles", "--keywords", "--json").json["agents"]
     assert (agent["name"], agent["mailbox"]) == ("cli.renamed", "cli.renamed.box")
@@ -219,9 +307,14 @@ def test_import_registers_under_another_name(cli: Cli) -> None:
 
 
 def test_import_rejects_a_page_that_is_not_a_card(cli: Cli) -> None:
-    with _website({"/text.json": (200, b"hello"), "/error.json": (500, b""), "/empty.json": (200, b" ")}) as url:
+    with _website(
+        {"/text.json": (200, b"hello"), "/error.json": (500, b""), "/empty.json": (200, b" ")}
+    ) as url:
         assert cli("agent", "import", f"{url}/text.json", "--allow-private").code == 1
-        assert "describes no agent" in cli("agent", "import", f"{url}/empty.json", "--allow-private").err
+        assert (
+            "describes no agent"
+            in cli("agent", "import", f"{url}/empty.json", "--allow-private").err
+        )
         assert cli("agent", "import", f"{url}/error.json", "--allow-private").code == 3
         assert cli("agent", "import", url, "--allow-private").code == 5
         assert cli("agent", "import", url).code == 4  # 127.0.0.1 is not a public address
@@ -241,7 +334,10 @@ def test_own_agent_can_be_examined(cli: Cli, shared_server: ServerProcess) -> No
         for command in ("query", "watch", "mailbox export"):
             count = ["--count", "1"] if command == "watch" else []
             assert "hello" in cli.ok(*command.split(), name, "--agent", *count).out
-        assert cli.ok("task", "ls", "--agent", "--all", name, "--json").json["tasks"][0]["id"] == task.id
+        assert (
+            cli.ok("task", "ls", "--agent", "--all", name, "--json").json["tasks"][0]["id"]
+            == task.id
+        )
         assert cli.ok("mailbox", "info", name, "--agent", "--json").json["agent"] == name
         client.fetch(me.address, group_name="other")
         client.ack(me.address, "other", 1, outcome="dead")
@@ -253,8 +349,13 @@ def test_own_agent_can_be_examined(cli: Cli, shared_server: ServerProcess) -> No
         client.mailbox_remove(me.address)
 
 
-@pytest.mark.parametrize("name", ["code_reviewer", "payment-agent-1", "Payment Agent", "\u7ffb\u8bd1"])
+@pytest.mark.parametrize(
+    "name", ["code_reviewer", "payment-agent-1", "Payment Agent", "\u7ffb\u8bd1"]
+)
 def test_any_name_can_be_registered(cli: Cli, name: str) -> None:
     assert cli.ok("agent", "register", name).out == address_of(name) + "\n"
-    assert cli.ok("agent", "register", name, "--json").json == {"registered": name, "mailbox": address_of(name)}
+    assert cli.ok("agent", "register", name, "--json").json == {
+        "registered": name,
+        "mailbox": address_of(name),
+    }
     cli.ok("agent", "unregister", name)

@@ -43,7 +43,10 @@ def test_forms_of_a_file_give_the_same_requests(text: str) -> None:
         ("request,agent\n\npay;payments", "line 3 has 1 of 2 columns"),
         ('request,agent\n"pay,payments\nfly,', "line 2 has a wrong quotation mark"),
         ("request,agent\n,payments", "line 2 needs a request"),
-        ('{"request": "a", "agent": null}\n{"request": "b", "agnet": "c"}', "line 2 needs the fields"),
+        (
+            '{"request": "a", "agent": null}\n{"request": "b", "agnet": "c"}',
+            "line 2 needs the fields",
+        ),
         ('{"request": "a", "agent": null}\n{"request', "line 2 is not JSON"),
         ('{"request": "a", "agent": true}', "agent in line 1"),
     ],
@@ -54,12 +57,24 @@ def test_wrong_file_names_line_and_cause(text: str, reason: str) -> None:
 
 
 def test_missing_file_is_not_taken_for_a_task() -> None:
-    assert [is_file(text) for text in ("missing.CSV", "convert sales.csv", "tests", "x" * 999)] == [True, False, False, False]
+    assert [is_file(text) for text in ("missing.CSV", "convert sales.csv", "tests", "x" * 999)] == [
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
-@pytest.mark.parametrize(("verdict", "outcome"), [("equally_fit", "equally_fit"), ("less_fit", "wrong")])
+@pytest.mark.parametrize(
+    ("verdict", "outcome"), [("equally_fit", "equally_fit"), ("less_fit", "wrong")]
+)
 def test_equally_fit_agent_is_not_a_wrong_one(verdict: str, outcome: str) -> None:
-    assert Decision(Labelled(2, "pay", ("a",)), "b", (RoutingCandidate("a", "a", 0.9, verdict),)).outcome == outcome
+    assert (
+        Decision(
+            Labelled(2, "pay", ("a",)), "b", (RoutingCandidate("a", "a", 0.9, verdict),)
+        ).outcome
+        == outcome
+    )
 
 
 @pytest.fixture
@@ -77,9 +92,15 @@ def team(cli: Cli) -> Iterator[str]:
 @pytest.mark.slow
 def test_dry_run_and_sending_agree(cli: Cli, team: str) -> None:
     agent, options = f"{team}.tuner", ("tune a piano", "--capability", "--agent-tag", team)
-    assert cli.ok("agent", "route", "tune a piano", "-t", team).lines[0].split("\t")[::2] == [agent, "chosen"]
+    assert cli.ok("agent", "route", "tune a piano", "-t", team).lines[0].split("\t")[::2] == [
+        agent,
+        "chosen",
+    ]
     refused = cli("agent", "route", "book a flight", "-t", team, "--json")
-    assert (refused.code, [each["verdict"] for each in refused.json["candidates"]]) == (5, ["below_threshold"] * 2)
+    assert (refused.code, [each["verdict"] for each in refused.json["candidates"]]) == (
+        5,
+        ["below_threshold"] * 2,
+    )
     assert cli.ok("send", *options, stdin="x").lines == [f"1 {agent}"]
     for verb in ("submit", "submit-many"):
         assert cli.ok("task", verb, *options, stdin="x").out.startswith(f"{agent}/")
@@ -94,7 +115,9 @@ def test_name_of_a_tenant_does_not_change_routing(server: ServerProcess) -> None
     cli.env["MQ9_TOKEN"] = TOKEN
     replies = []
     for tenant in ("acme", "payroll"):
-        with mq9.connect_sync(server.url, token=cli.ok("tenant", "add", tenant).out.strip(), tenant=tenant) as client:
+        with mq9.connect_sync(
+            server.url, token=cli.ok("tenant", "add", tenant).out.strip(), tenant=tenant
+        ) as client:
             client.agent_register({"name": "helpdesk", "description": "First-level IT support"})
             with pytest.raises(mq9.NotFound) as raised:
                 client.agent_route("run payroll", timeout_s=60)
@@ -105,10 +128,22 @@ def test_name_of_a_tenant_does_not_change_routing(server: ServerProcess) -> None
 @pytest.mark.slow
 def test_file_gives_accuracy_and_confusions(cli: Cli, team: str, tmp_path: Path) -> None:
     file = tmp_path / "requests.csv"
-    file.write_text(f"request,agent\ntune a piano,{team}.Tuner\nbake bread,{team}.tuner\nbook a flight,None\nbake rye,{team}.*")
+    file.write_text(
+        f"request,agent\ntune a piano,{team}.Tuner\nbake bread,{team}.tuner\nbook a flight,None\nbake rye,{team}.*"
+    )
     done = cli("agent", "route", str(file), "-t", team, "--json", "--min-accuracy", "0.8")
     assert (done.code, done.json["accuracy"]) == (1, 0.75)
-    confusion = {"expected": [f"{team}.tuner"], "agent": f"{team}.baker", "count": 1, "requests": ["bake bread"]}
+    confusion = {
+        "expected": [f"{team}.tuner"],
+        "agent": f"{team}.baker",
+        "count": 1,
+        "requests": ["bake bread"],
+    }
     assert done.json["confusions"] == [confusion]
-    misspelled = cli("agent", "route", "-", "-t", team, stdin=f"request,agent\nbake bread,{team}.bakr")
-    assert f"line 2 expects the agent '{team}.bakr', which is not registered; did you mean '{team}.baker'?" in misspelled.err
+    misspelled = cli(
+        "agent", "route", "-", "-t", team, stdin=f"request,agent\nbake bread,{team}.bakr"
+    )
+    assert (
+        f"line 2 expects the agent '{team}.bakr', which is not registered; did you mean '{team}.baker'?"
+        in misspelled.err
+    )

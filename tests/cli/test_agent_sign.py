@@ -20,8 +20,14 @@ pytestmark = pytest.mark.slow
 DOCUMENT = "anyone may manage $access\nanyone may manage $agents.>\nanyone may receive $agents\nrequire pay.> signed\n"
 
 
-def test_card_is_verified_by_a_new_key_and_by_a_key_set(server: ServerProcess, tmp_path: Path) -> None:
-    cli, key, text = Cli(server.url), tmp_path / "key", "\ufeff" + json.dumps(CARD, indent=1).replace("\n", "\r\n")
+def test_card_is_verified_by_a_new_key_and_by_a_key_set(
+    server: ServerProcess, tmp_path: Path
+) -> None:
+    cli, key, text = (
+        Cli(server.url),
+        tmp_path / "key",
+        "\ufeff" + json.dumps(CARD, indent=1).replace("\n", "\r\n"),
+    )
     sign = ("agent", "sign", "-", "--key", str(key))
     assert "--new-key creates it" in cli(*sign, stdin=text).err
     signed = cli.ok(*sign, "--new-key", stdin=text).out
@@ -38,6 +44,13 @@ def test_card_is_verified_by_a_new_key_and_by_a_key_set(server: ServerProcess, t
         cli.ok("policy", "add", f"trust acme http://127.0.0.1:{port}/keys")
         cli.ok("policy", "remove", f"trust acme {key}")
         key.write_text(ECAlgorithm.to_jwk(KEY))
-        cli.ok("agent", "import", "-", "--name", "pay.us", stdin=cli.ok(*sign, "--name", "pay.us", stdin=text).out)
+        cli.ok(
+            "agent",
+            "import",
+            "-",
+            "--name",
+            "pay.us",
+            stdin=cli.ok(*sign, "--name", "pay.us", stdin=text).out,
+        )
     agents = cli.ok("agent", "ls", "--json").json["agents"]
     assert {each["name"]: each["signer"] for each in agents} == {"pay.eu": "", "pay.us": "acme"}

@@ -23,8 +23,14 @@ LOCAL = (
 
 
 @pytest.mark.parametrize("wanted", ["selected", "variable", "named"])
-def test_each_command_finds_the_same_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wanted: str) -> None:
-    Contexts(tmp_path / "mq9" / "contexts.json", {name: {"server": name} for name in ("selected", "named")}, "selected").write()
+def test_each_command_finds_the_same_server(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wanted: str
+) -> None:
+    Contexts(
+        tmp_path / "mq9" / "contexts.json",
+        {name: {"server": name} for name in ("selected", "named")},
+        "selected",
+    ).write()
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setenv("MQ9_URL", "" if wanted == "selected" else "variable")
     monkeypatch.setenv("MQ9_CONTEXT", "named" if wanted == "named" else "")
@@ -45,15 +51,22 @@ def test_each_verb_has_its_synonym() -> None:
         assert found is command, words
 
 
-def test_meta_service_is_on_the_hosts_of_the_url(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_meta_service_is_on_the_hosts_of_the_url(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
-    assert ClusterSession(server="nats://me:secret@a.invalid:1,[::1]").addresses == ["a.invalid:9323", "[::1]:9323"]
+    assert ClusterSession(server="nats://me:secret@a.invalid:1,[::1]").addresses == [
+        "a.invalid:9323",
+        "[::1]:9323",
+    ]
     assert ClusterSession(server="a.invalid", meta="b.invalid:1").addresses == ["b.invalid:1"]
 
 
 @pytest.mark.slow
 @pytest.mark.server(monitor_port=0, server_name="meant")
-def test_url_leads_to_the_monitoring_pages(server: ServerProcess, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_url_leads_to_the_monitoring_pages(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     cli, local = Cli(server.url), tmp_path / "mq9-data"
     monkeypatch.chdir(tmp_path)
     local.mkdir()
@@ -71,7 +84,8 @@ def test_url_leads_to_the_monitoring_pages(server: ServerProcess, monkeypatch: p
 @pytest.mark.slow
 def test_start_without_c_functions_says_so_once(tmp_path: Path) -> None:
     program = (
-        "import runpy, sys; sys.modules['broker_node.base._loops'] = None; runpy.run_module('broker_node', None, '__main__')"
+        "import runpy, sys; sys.modules['broker_node.base._loops'] = None; "
+        "runpy.run_module('broker_node', None, '__main__')"
     )
     ServerProcess(tmp_path, command=[sys.executable, "-c", program]).start().stop()
     assert (tmp_path / "server.log").read_text().count("C functions are missing") == 1

@@ -32,9 +32,14 @@ def _run_task(worker: RawClient, box: str, number: int, parts: list[object], **e
     return f"{box}/{task}"
 
 
-def test_stream_prints_text_as_it_is_joined(cli: Cli, box: str, shared_server: ServerProcess) -> None:
+def test_stream_prints_text_as_it_is_joined(
+    cli: Cli, box: str, shared_server: ServerProcess
+) -> None:
     worker = shared_server.raw()
-    assert cli.ok("task", "stream", _run_task(worker, box, 1, ["Hel", "", "lo"], result="Hello")).out == "Hello\n"
+    assert (
+        cli.ok("task", "stream", _run_task(worker, box, 1, ["Hel", "", "lo"], result="Hello")).out
+        == "Hello\n"
+    )
     task = _run_task(worker, box, 3, ["a\033[2J", {"tool": 1}, "b"], result=[1])
     done = cli.ok("task", "stream", task)
     assert (done.lines, done.err) == (
@@ -42,8 +47,13 @@ def test_stream_prints_text_as_it_is_joined(cli: Cli, box: str, shared_server: S
         "the broker does not have 2 parts of the output\n",
     )
     items = cli.ok("task", "stream", task, "--json").json_lines
-    assert (items[0], items[-1]["kind"]) == ({"kind": "summary", "value": "", "omitted": 2}, "result")
-    done = cli("task", "stream", _run_task(worker, box, 1, ["half"], state="failed", reason="no more"))
+    assert (items[0], items[-1]["kind"]) == (
+        {"kind": "summary", "value": "", "omitted": 2},
+        "result",
+    )
+    done = cli(
+        "task", "stream", _run_task(worker, box, 1, ["half"], state="failed", reason="no more")
+    )
     assert (done.code, done.out, "no more" in done.err) == (1, "half\n", True)
     assert cli("task", "stream", f"{box}/unknown").code == 5
 
@@ -54,9 +64,13 @@ def test_ack_returns_a_message_until_a_time(cli: Cli, box: str, client: mq9.Sync
     client.fetch(box, group_name="g")
     assert cli("ack", box, "g", "1", "--at", "1h", "--delay", "5").code == 2
     assert "is not a time" in cli("ack", box, "g", "1", "--at", "noon").err
-    assert cli.ok("ack", box, "g", "1", "--at", "2020-01-31T12:00", "--json").json == {"released": [1]}
+    assert cli.ok("ack", box, "g", "1", "--at", "2020-01-31T12:00", "--json").json == {
+        "released": [1]
+    }
     cli.ok("ack", box, "g", "2", "--at", "1h")
-    assert [(each.text, each.deliveries) for each in client.fetch(box, group_name="g")] == [("past", 1)]
+    assert [(each.text, each.deliveries) for each in client.fetch(box, group_name="g")] == [
+        ("past", 1)
+    ]
 
 
 def test_redrive_keeps_the_time_limit(cli: Cli, box: str, client: mq9.SyncClient) -> None:

@@ -27,14 +27,20 @@ def _contents(cli: Cli, box: str) -> list[str]:
     return cli.ok("query", box, "--raw").lines
 
 
-def test_restored_server_continues_from_the_backup(start_server: MakeServer, tmp_path: Path) -> None:
+def test_restored_server_continues_from_the_backup(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     """Everything is as it was at the backup: a message that was leased then, or acknowledged later, is delivered again."""
     old = start_server()
     cli = Cli(old.url)
     cli.ok("mailbox", "create", "box")
     cli.ok("send", "box", "--lines", stdin="acknowledged\nleased\nnew\n")
     with old.raw() as consumer:  # its lease lasts until it disconnects
-        fetch = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 2, "max_wait_ms": 0}}
+        fetch = {
+            "group_name": "g",
+            "deliver": "earliest",
+            "config": {"num_msgs": 2, "max_wait_ms": 0},
+        }
         consumer.call(b"$mq9.AI.MSG.FETCH.box", fetch)
         consumer.call(b"$mq9.AI.MSG.ACK.box", {"group_name": "g", "msg_id": 1})
         done = cli.ok("backup", str(old.data_dir), str(tmp_path / "backup"), "--json").json
@@ -47,12 +53,17 @@ def test_restored_server_continues_from_the_backup(start_server: MakeServer, tmp
     assert new.ok("fetch", "box", "--group", "g", "--raw").lines == ["leased", "new"]
     assert int(new.ok("send", "box", "next").out) > 4, "the id of the message that is lost"
     cli.ok("restore", str(tmp_path / "backup"), str(tmp_path / "moved"), "--keep-ids")
-    assert Cli(start_server(data_dir=str(tmp_path / "moved")).url).ok("send", "box", "next").out == "4\n"
+    assert (
+        Cli(start_server(data_dir=str(tmp_path / "moved")).url).ok("send", "box", "next").out
+        == "4\n"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("skips_ids", [False, True])
-def test_backup_of_an_earlier_release_keeps_its_ids(offline: Cli, tmp_path: Path, skips_ids: bool) -> None:
+def test_backup_of_an_earlier_release_keeps_its_ids(
+    offline: Cli, tmp_path: Path, skips_ids: bool
+) -> None:
     with closing(InProcessBroker(tmp_path / "data")) as broker:
         broker.client().command("MAILBOX.CREATE", {"name": "box"})
         broker.client().send("box", b"saved")
@@ -60,13 +71,20 @@ def test_backup_of_an_earlier_release_keeps_its_ids(offline: Cli, tmp_path: Path
     manifest = json.loads((tmp_path / "backup" / MANIFEST).read_text())
     del manifest["moment"]
     (tmp_path / "backup" / MANIFEST).write_text(json.dumps(manifest))
-    result = offline.ok("restore", str(tmp_path / "backup"), str(tmp_path / "restored"), *["--skip-ids"] * skips_ids)
+    result = offline.ok(
+        "restore", str(tmp_path / "backup"), str(tmp_path / "restored"), *["--skip-ids"] * skips_ids
+    )
     with closing(InProcessBroker(tmp_path / "restored")) as broker:
-        assert (broker.client().send("box", b"new")["msg_id"] > 2, "--skip-ids" in result.err) == (skips_ids, not skips_ids)
+        assert (broker.client().send("box", b"new")["msg_id"] > 2, "--skip-ids" in result.err) == (
+            skips_ids,
+            not skips_ids,
+        )
 
 
 @pytest.mark.slow
-def test_restored_task_has_its_state_of_the_backup(start_server: MakeServer, tmp_path: Path) -> None:
+def test_restored_task_has_its_state_of_the_backup(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     """The task was cancelled after the backup. The restored server delivers it."""
     old = start_server()
     cli = Cli(old.url)
@@ -89,7 +107,9 @@ def test_backup_while_clients_send(start_server: MakeServer, tmp_path: Path) -> 
     cli.ok("mailbox", "create", "box")
     command = [*COMMAND, "send", "box", "--lines"]
     env = environment(MQ9_URL=server.url)
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env) as sender:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env
+    ) as sender:
         assert sender.stdin is not None
         assert sender.stdout is not None
         sender.stdin.write(b"".join(b"%d\n" % number for number in range(1, 20_001)))
@@ -114,17 +134,29 @@ def test_backup_while_clients_send(start_server: MakeServer, tmp_path: Path) -> 
     ],
 )
 def test_backup_copies_the_newest_meta_leader(states: list[tuple[str, int]], leader: str) -> None:
-    nodes = [{"node": f"n{number}", "role": role, "term": term} for number, (role, term) in enumerate(states)]
+    nodes = [
+        {"node": f"n{number}", "role": role, "term": term}
+        for number, (role, term) in enumerate(states)
+    ]
     assert meta_leader([{"node": "", "role": "unreachable"}, *nodes]) == leader
 
 
 @pytest.mark.slow
-def test_interrupted_backup_is_not_restored(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:
+def test_interrupted_backup_is_not_restored(
+    server: ServerProcess, offline: Cli, tmp_path: Path
+) -> None:
     """The file size limit has the effect of a full disk."""
     command = ["backup", str(server.data_dir), str(tmp_path / "backup")]
     program = "import resource, sys; resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096)); sys.argv[0] = 'mq9'"
-    limited = [sys.executable, "-c", f"{program}; from mq9.cli.__main__ import main; main()", *command]
-    done = subprocess.run(limited, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    limited = [
+        sys.executable,
+        "-c",
+        f"{program}; from mq9.cli.__main__ import main; main()",
+        *command,
+    ]
+    done = subprocess.run(
+        limited, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
     assert (done.returncode, "cannot be copied" in done.stderr) == (1, True), done.stderr
     result = offline("restore", str(tmp_path / "backup"), str(tmp_path / "restored"))
     assert (result.code, "no complete backup" in result.err) == (1, True)
@@ -140,7 +172,10 @@ def test_damage_is_detected(server: ServerProcess, offline: Cli, tmp_path: Path)
     cli.ok("backup", str(server.data_dir), str(tmp_path / "backup"))
     server.stop()
     for path, command in (
-        (tmp_path / "backup" / "data.mdb", ["restore", str(tmp_path / "backup"), str(tmp_path / "restored")]),
+        (
+            tmp_path / "backup" / "data.mdb",
+            ["restore", str(tmp_path / "backup"), str(tmp_path / "restored")],
+        ),
         (server.data_dir / "data.mdb", ["backup", str(server.data_dir), str(tmp_path / "second")]),
     ):
         path.write_bytes(path.read_bytes().replace(b"find-this", b"lose-this"))
@@ -151,15 +186,23 @@ def test_damage_is_detected(server: ServerProcess, offline: Cli, tmp_path: Path)
 def test_short_file_of_a_stopped_meta_node_is_reported(offline: Cli, tmp_path: Path) -> None:
     Disk(tmp_path / "node", sync=False).close()
     os.truncate(tmp_path / "node" / "data.mdb", 2 * 4096)
-    assert "data.mdb is cut short" in offline("backup", str(tmp_path / "node"), str(tmp_path / "backup")).err
+    assert (
+        "data.mdb is cut short"
+        in offline("backup", str(tmp_path / "node"), str(tmp_path / "backup")).err
+    )
 
 
 @pytest.mark.parametrize("name", ["../data.mdb", "/data.mdb"])
 def test_backup_cannot_write_outside_the_directory(offline: Cli, tmp_path: Path, name: str) -> None:
     (tmp_path / "backup").mkdir()
     files = f'{{"{name}": {{"size": 0, "sha256": ""}}}}'
-    (tmp_path / "backup" / MANIFEST).write_text(f'{{"version": 1, "release": "", "created": 0, "files": {files}}}')
-    assert "names the file" in offline("restore", str(tmp_path / "backup"), str(tmp_path / "restored")).err
+    (tmp_path / "backup" / MANIFEST).write_text(
+        f'{{"version": 1, "release": "", "created": 0, "files": {files}}}'
+    )
+    assert (
+        "names the file"
+        in offline("restore", str(tmp_path / "backup"), str(tmp_path / "restored")).err
+    )
 
 
 @pytest.mark.slow
@@ -171,10 +214,15 @@ def test_backup_in_s3(server: ServerProcess, offline: Cli, tmp_path: Path) -> No
         offline.ok("backup", str(server.data_dir), url)
         assert "already contains a backup" in offline("backup", str(server.data_dir), url).err
         offline.ok("restore", url, str(tmp_path / "restored"))
-        assert "no complete backup" in offline("restore", f"s3://{BUCKET}/daily", str(tmp_path / "other")).err
+        assert (
+            "no complete backup"
+            in offline("restore", f"s3://{BUCKET}/daily", str(tmp_path / "other")).err
+        )
         done = offline("backup", str(server.data_dir), "s3://no-such-bucket/x")
         assert (done.code, "no-such-bucket" in done.err) == (3, True)
-    assert offline.ok("verify", str(tmp_path / "restored")).out.endswith("rows of 1 mailboxes are intact\n")
+    assert offline.ok("verify", str(tmp_path / "restored")).out.endswith(
+        "rows of 1 mailboxes are intact\n"
+    )
 
 
 @pytest.fixture
@@ -197,20 +245,28 @@ def test_backup_in_a_store_that_saves_what_it_receives(
     assert set(awkward.objects) == {f"{BUCKET}/daily/{name}" for name in ("data.mdb", MANIFEST)}
     assert "already contains a backup" in offline("backup", str(server.data_dir), url).err
     offline.ok("restore", url, str(tmp_path / "restored"), "--keep-ids")
-    assert offline.ok("verify", str(tmp_path / "restored")).out.endswith("rows of 1 mailboxes are intact\n")
+    assert offline.ok("verify", str(tmp_path / "restored")).out.endswith(
+        "rows of 1 mailboxes are intact\n"
+    )
     missing = offline("restore", f"{url}/other", str(tmp_path / "missing"))
-    assert ("no complete backup" if may_list else "does not exist, or the store denies access") in missing.err
+    assert (
+        "no complete backup" if may_list else "does not exist, or the store denies access"
+    ) in missing.err
     # Earlier releases uploaded chunks, which this store has saved.
     awkward.objects = {
         name: b"%x\r\n%b\r\n0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n" % (len(data), data)
         for name, data in awkward.objects.items()
     }
     offline.ok("restore", url, str(tmp_path / "old"), "--keep-ids")
-    assert (tmp_path / "old" / "data.mdb").read_bytes() == (tmp_path / "restored" / "data.mdb").read_bytes()
+    assert (tmp_path / "old" / "data.mdb").read_bytes() == (
+        tmp_path / "restored" / "data.mdb"
+    ).read_bytes()
 
 
 @pytest.mark.slow
-def test_backup_fails_if_the_store_returns_other_content(server: ServerProcess, offline: Cli, awkward: AwkwardStore) -> None:
+def test_backup_fails_if_the_store_returns_other_content(
+    server: ServerProcess, offline: Cli, awkward: AwkwardStore
+) -> None:
     awkward.changes_content = True
     done = offline("backup", str(server.data_dir), f"s3://{BUCKET}/daily")
     assert (done.code, "has not saved data.mdb as it was sent" in done.err) == (3, True)
@@ -221,6 +277,10 @@ def test_backup_fails_if_the_store_returns_other_content(server: ServerProcess, 
 def test_unreachable_s3_is_reported(server: ServerProcess, offline: Cli) -> None:
     offline.env.update(CREDENTIALS)
     done = offline(
-        "backup", str(server.data_dir), f"s3://{BUCKET}/x", AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_MAX_ATTEMPTS="1"
+        "backup",
+        str(server.data_dir),
+        f"s3://{BUCKET}/x",
+        AWS_ENDPOINT_URL="http://127.0.0.1:1",
+        AWS_MAX_ATTEMPTS="1",
     )
     assert (done.code, "http://127.0.0.1:1" in done.err) == (3, True)

@@ -24,7 +24,12 @@ from tests.cli.test_cluster import end, start
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
 
-SETTINGS = {"MQ9_META_SESSION_S": "15", "MQ9_META_LEASE_S": "10", "MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0"}
+SETTINGS = {
+    "MQ9_META_SESSION_S": "15",
+    "MQ9_META_LEASE_S": "10",
+    "MQ9_EMBEDDING": "none",
+    "MQ9_DISK_RESERVE": "0",
+}
 WAYS = [(f"in.{number}", f"out.{number}") for number in range(6)]
 
 
@@ -33,7 +38,11 @@ def _part(name: str, steps: list[str], **replies: list[Any]) -> Callable[..., An
 
     def call(step: str, *_: object) -> Any:
         steps.append(step)
-        return replies[step].pop(0) if step in replies else {"is_broker": "hold_log" not in replies, "store": name}.get(step)
+        return (
+            replies[step].pop(0)
+            if step in replies
+            else {"is_broker": "hold_log" not in replies, "store": name}.get(step)
+        )
 
     return call
 
@@ -50,22 +59,35 @@ def test_moment_is_searched_again_if_a_broker_has_continued() -> None:
     assert back_up_parts(parts, 0) == ["b1", "b2", None, "newest log", None]
     assert steps[5:] == 2 * [*2 * ["pause"], *3 * ["hold_log"], *2 * ["resume"]] + 3 * ["store"]
     with pytest.raises(Mq9Error, match="did not pause together"):
-        back_up_parts([_part("b1", steps, resume=[False] * 100), _part("meta", steps, hold_log=[[1, 1]] * 100)], 0)
+        back_up_parts(
+            [
+                _part("b1", steps, resume=[False] * 100),
+                _part("meta", steps, hold_log=[[1, 1]] * 100),
+            ],
+            0,
+        )
     with pytest.raises(Mq9Error, match="meta nodes too"):
         back_up_parts([_part("b1", steps)])
 
 
 @pytest.mark.slow
-def test_commit_of_a_server_that_does_not_pause_is_noticed(server: ServerProcess, tmp_path: Path, offline: Cli) -> None:
+def test_commit_of_a_server_that_does_not_pause_is_noticed(
+    server: ServerProcess, tmp_path: Path, offline: Cli
+) -> None:
     """A single server ignores the request, as a broker of an earlier release does. The copy lacks what comes after the moment."""
-    with closing(LocalPart(server.data_dir, lambda part, _: part.copy(tmp_path / "copy"))) as part, server.raw() as client:
+    with (
+        closing(LocalPart(server.data_dir, lambda part, _: part.copy(tmp_path / "copy"))) as part,
+        server.raw() as client,
+    ):
         client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "before"})
         part.pause()
         client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "after"})
         assert not part.resume()
         server.stop()
         part.store("")
-    assert offline.ok("verify", str(tmp_path / "copy")).out.endswith("rows of 1 mailboxes are intact\n")
+    assert offline.ok("verify", str(tmp_path / "copy")).out.endswith(
+        "rows of 1 mailboxes are intact\n"
+    )
 
 
 async def _work(client: mq9.Client, source: str, target: str, *, until_empty: bool = False) -> None:
@@ -73,10 +95,16 @@ async def _work(client: mq9.Client, source: str, target: str, *, until_empty: bo
     while not until_empty or (await client.mailbox_info(source)).groups[0].lag:
         if not until_empty:
             await client.send(source, os.urandom(8).hex())
-        for message in await client.fetch(source, group_name="g", deliver="earliest", max_wait_s=1, fence=True, ack_wait_s=5):
+        for message in await client.fetch(
+            source, group_name="g", deliver="earliest", max_wait_s=1, fence=True, ack_wait_s=5
+        ):
             try:
                 await client.ack(
-                    source, "g", message.msg_id, fence=message.fence, sends=[{"to": target, "payload": message.text}]
+                    source,
+                    "g",
+                    message.msg_id,
+                    fence=message.fence,
+                    sends=[{"to": target, "payload": message.text}],
                 )
             except mq9.DeliveryLost:
                 continue
@@ -100,7 +128,11 @@ async def _check_outputs(directory: Path) -> None:
         async def texts(name: str) -> list[str]:
             found: list[mq9.Message] = []
             while page := await client.fetch(
-                name, deliver="from_id", from_id=found[-1].msg_id + 1 if found else 1, num_msgs=1000, max_wait_s=0
+                name,
+                deliver="from_id",
+                from_id=found[-1].msg_id + 1 if found else 1,
+                num_msgs=1000,
+                max_wait_s=0,
             ):
                 found += page
             return sorted(message.text for message in found)
@@ -119,7 +151,10 @@ async def _check_outputs(directory: Path) -> None:
 def _back_up_each(cli: Cli, directory: Path, backup: Path) -> None:
     names = [*load(directory).brokers, *load(directory).meta]
     targets = {name: backup / ("meta" if name.startswith("meta") else name) for name in names}
-    commands = [shlex.join([*COMMAND, "backup", str(directory / name), str(target)]) for name, target in targets.items()]
+    commands = [
+        shlex.join([*COMMAND, "backup", str(directory / name), str(target)])
+        for name, target in targets.items()
+    ]
     assert len(cli.ok("cluster", "backup", *commands).lines) == len(load(directory).brokers) + 1
 
 
@@ -139,7 +174,10 @@ def test_each_input_has_one_output_after_a_restore(tmp_path: Path, way: str) -> 
 
     def back_up() -> None:
         if way == "partly crashed":
-            os.kill(int((directory / "broker2" / LOCK_FILE).read_text().split("pid=")[1].split()[0]), signal.SIGKILL)
+            os.kill(
+                int((directory / "broker2" / LOCK_FILE).read_text().split("pid=")[1].split()[0]),
+                signal.SIGKILL,
+            )
             os.kill(int((directory / "meta1" / "mq9-meta.lock").read_text()), signal.SIGKILL)
         if way == "each directory":
             _back_up_each(up.cli, directory, backup)
@@ -152,7 +190,11 @@ def test_each_input_has_one_output_after_a_restore(tmp_path: Path, way: str) -> 
         up.process.stop()
     if way == "each directory":
         for name in (*load(directory).brokers, *load(directory).meta):
-            up.cli.ok("restore", str(backup / ("meta" if name.startswith("meta") else name)), str(restored / name))
+            up.cli.ok(
+                "restore",
+                str(backup / ("meta" if name.startswith("meta") else name)),
+                str(restored / name),
+            )
         (restored / "cluster.json").write_bytes((directory / "cluster.json").read_bytes())
     else:
         up.cli.ok("restore", str(backup), str(restored))
@@ -172,14 +214,19 @@ def test_brokers_of_different_moments_are_reported(tmp_path: Path) -> None:
         for name in ("broker1", "broker2", "meta1"):
             copied = up.cli.ok("backup", str(directory / name), str(tmp_path / name))
             back = up.cli.ok("restore", str(tmp_path / name), str(restored / name))
-            assert ["different moments" in each.err for each in (copied, back)] == 2 * [name != "meta1"]
+            assert ["different moments" in each.err for each in (copied, back)] == 2 * [
+                name != "meta1"
+            ]
     finally:
         end(up)
     (restored / "cluster.json").write_bytes((directory / "cluster.json").read_bytes())
     up = start(restored, nodes=2, metas=1, **SETTINGS)
 
     async def is_logged() -> bool:
-        return "broker2 and this broker were restored from backups of different moments" in (restored / "broker1.log").read_text()
+        return (
+            "broker2 and this broker were restored from backups of different moments"
+            in (restored / "broker1.log").read_text()
+        )
 
     try:
         asyncio.run(until("the error in the log", is_logged))
@@ -188,8 +235,16 @@ def test_brokers_of_different_moments_are_reported(tmp_path: Path) -> None:
 
 
 def test_command_that_fails_ends_the_backup(offline: Cli, tmp_path: Path) -> None:
-    result = offline("cluster", "backup", shlex.join([*COMMAND, "backup", str(tmp_path / "absent"), str(tmp_path / "backup")]))
-    assert (result.code, "cannot be read" in result.err, "has ended before the backup" in result.err) == (3, True, True)
+    result = offline(
+        "cluster",
+        "backup",
+        shlex.join([*COMMAND, "backup", str(tmp_path / "absent"), str(tmp_path / "backup")]),
+    )
+    assert (
+        result.code,
+        "cannot be read" in result.err,
+        "has ended before the backup" in result.err,
+    ) == (3, True, True)
 
 
 def test_directory_instead_of_a_command_gets_advice(offline: Cli, tmp_path: Path) -> None:

@@ -31,7 +31,8 @@ OF_RELEASE_0_5 = "v3-34"
 def files_of(folder: Path) -> dict[Path, tuple[int, bytes]]:
     """With the times of the folders, which show a file that has existed only for a moment."""
     return {
-        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in (folder, *folder.rglob("*"))
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
+        for path in (folder, *folder.rglob("*"))
     }
 
 
@@ -55,7 +56,10 @@ def test_no_owner_of_a_directory_accepts_a_backup(backup: Path, tmp_path: Path) 
     before = files_of(backup)
     for directory in (backup, backup / "broker1", backup / "meta1", tmp_path / "link"):
         for use in (LmdbStore, Disk, set_aside, cluster_files.lock, operator_key.read_or_create):
-            with pytest.raises(Mq9Error, match=f"is a backup, which must not change: run `mq9 restore {backup} DIR`"):
+            with pytest.raises(
+                Mq9Error,
+                match=f"is a backup, which must not change: run `mq9 restore {backup} DIR`",
+            ):
                 use(directory)
     with pytest.raises(Mq9Error, match="is a backup"):
         accept_loss(backup / "broker1", None)
@@ -65,7 +69,9 @@ def test_no_owner_of_a_directory_accepts_a_backup(backup: Path, tmp_path: Path) 
     assert files_of(backup) == before
 
 
-def test_folder_of_parts_is_a_backup_and_data_beside_one_is_not(backup: Path, tmp_path: Path) -> None:
+def test_folder_of_parts_is_a_backup_and_data_beside_one_is_not(
+    backup: Path, tmp_path: Path
+) -> None:
     parts = tmp_path / "parts"
     shutil.copytree(backup, parts / "b0")
     (parts / STATUS).touch()
@@ -95,8 +101,14 @@ def test_verify_notices_each_changed_file(backup: Path, name: str) -> None:
         file.write(b"x")
     report = verify_backups(backup)
     assert report is not None
-    expected = ["cannot be read"] if name == MANIFEST else ["broker1/data.mdb is missing", f"{name} has changed"]
-    assert [text in str(finding) for text, finding in zip(expected, report.findings, strict=True)] == [True] * len(expected)
+    expected = (
+        ["cannot be read"]
+        if name == MANIFEST
+        else ["broker1/data.mdb is missing", f"{name} has changed"]
+    )
+    assert [
+        text in str(finding) for text, finding in zip(expected, report.findings, strict=True)
+    ] == [True] * len(expected)
 
 
 def test_new_disk_is_empty_for_backup_and_restore(tmp_path: Path) -> None:
@@ -111,7 +123,9 @@ def test_new_disk_is_empty_for_backup_and_restore(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("newer", [{"version": 3}, {"level": FEATURE_LEVEL + 1}])
-def test_backup_of_a_newer_release_is_not_restored(backup: Path, tmp_path: Path, newer: dict[str, int]) -> None:
+def test_backup_of_a_newer_release_is_not_restored(
+    backup: Path, tmp_path: Path, newer: dict[str, int]
+) -> None:
     (backup / MANIFEST).write_text(json.dumps(json.loads((backup / MANIFEST).read_text()) | newer))
     with pytest.raises(Mq9Error, match="use a newer mq9"):
         restore(str(backup), tmp_path / "restored")
@@ -119,13 +133,21 @@ def test_backup_of_a_newer_release_is_not_restored(backup: Path, tmp_path: Path,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fixture", "version", "level"), [(OF_RELEASE_0_5, 1, 0), (CURRENT, 2, FEATURE_LEVEL)])
-def test_backup_has_the_mark_of_its_data(offline: Cli, tmp_path: Path, fixture: str, version: int, level: int) -> None:
+@pytest.mark.parametrize(
+    ("fixture", "version", "level"), [(OF_RELEASE_0_5, 1, 0), (CURRENT, 2, FEATURE_LEVEL)]
+)
+def test_backup_has_the_mark_of_its_data(
+    offline: Cli, tmp_path: Path, fixture: str, version: int, level: int
+) -> None:
     """Releases before 0.6 restore only version 1."""
     unpack_fixture(fixture, tmp_path / "data")
     offline.ok("backup", str(tmp_path / "data"), str(tmp_path / "backup"))
     manifest = json.loads((tmp_path / "backup" / MANIFEST).read_text())
-    assert (manifest["version"], manifest["level"], check_copy(tmp_path / "backup")) == (version, level, level)
+    assert (manifest["version"], manifest["level"], check_copy(tmp_path / "backup")) == (
+        version,
+        level,
+        level,
+    )
     assert read_format(tmp_path / "data" / "data.mdb").level == level
 
 

@@ -52,13 +52,22 @@ def _python(program: str, *arguments: str, cwd: Path = ROOT) -> subprocess.Compl
     """Run a program with `arguments` in a Python that can import only the packages of the client."""
     command = [sys.executable, "-c", BLOCK + program, *arguments]
     return subprocess.run(
-        command, env=environment(), cwd=cwd, input="a password\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        command,
+        env=environment(),
+        cwd=cwd,
+        input="a password\n",
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
     )
 
 
 def test_package_has_only_the_dependencies_of_the_client() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert {requirement.partition(">")[0] for requirement in project["dependencies"]} == DEPENDENCIES
+    assert {
+        requirement.partition(">")[0] for requirement in project["dependencies"]
+    } == DEPENDENCIES
 
 
 @pytest.mark.slow
@@ -85,29 +94,57 @@ def test_client_commands_need_no_server_package(shared_server: ServerProcess) ->
     options = ["--server", shared_server.url]
     address = _python(RUN_COMMAND, "mailbox", "create", "--ttl", "1h", *options).stdout.strip()
     assert _python(RUN_COMMAND, "send", address, "hello", *options).stdout == "1\n"
-    assert _python(RUN_COMMAND, "watch", address, "--group", "g", "--count", "1", "--raw", *options).stdout == "hello\n"
+    assert (
+        _python(
+            RUN_COMMAND, "watch", address, "--group", "g", "--count", "1", "--raw", *options
+        ).stdout
+        == "hello\n"
+    )
     assert _python(RUN_COMMAND, "agent", "import", "http://127.0.0.1:1", *options).returncode == 4
 
 
 @pytest.mark.slow
 def test_encryption_names_the_missing_package(tmp_path: Path) -> None:
     result = _python(RUN_COMMAND, "key", "new", str(tmp_path / "planner.key"))
-    assert (result.returncode, install_command("sealed") in result.stderr, "Traceback" in result.stderr) == (1, True, False)
+    assert (
+        result.returncode,
+        install_command("sealed") in result.stderr,
+        "Traceback" in result.stderr,
+    ) == (1, True, False)
 
 
 @pytest.mark.slow
 def test_access_commands_need_no_server_package(start_server: MakeServer, tmp_path: Path) -> None:
-    options = ["--server", start_server(access_file=str(tmp_path / "access"), token="t").url, "--token", "t"]
+    options = [
+        "--server",
+        start_server(access_file=str(tmp_path / "access"), token="t").url,
+        "--token",
+        "t",
+    ]
     assert _python(RUN_COMMAND, "user", "add", "anna", "--key", *options).stdout.startswith("mq9_")
     assert _python(RUN_COMMAND, "grant", "add", "anna may send a", *options).returncode == 0
-    assert _python(RUN_COMMAND, "grant", "explain", "anna", "send", "a", *options).stdout == "permitted: anna may send a\n"
-    assert install_command("server") in _python(RUN_COMMAND, "user", "add", "anna", "--new-password", *options).stderr
+    assert (
+        _python(RUN_COMMAND, "grant", "explain", "anna", "send", "a", *options).stdout
+        == "permitted: anna may send a\n"
+    )
+    assert (
+        install_command("server")
+        in _python(RUN_COMMAND, "user", "add", "anna", "--new-password", *options).stderr
+    )
 
 
 @pytest.mark.parametrize(
     "command",
-    ["server", "broker --node-id a --meta b:1", "meta", "cluster up", "cluster up --detach", "cluster status", "check cluster",
-     "verify ."],
+    [
+        "server",
+        "broker --node-id a --meta b:1",
+        "meta",
+        "cluster up",
+        "cluster up --detach",
+        "cluster status",
+        "check cluster",
+        "verify .",
+    ],
 )
 @pytest.mark.slow
 def test_server_command_names_the_missing_packages(command: str, tmp_path: Path) -> None:

@@ -68,11 +68,24 @@ class Up:
 
 
 def start(directory: Path, *arguments: str, nodes: int = 0, metas: int = 1, **env: Any) -> Up:
-    flags = ["--nodes", str(nodes), "--meta", str(metas), "--port", "0", "--slots", str(SLOTS), "--data-dir", str(directory)]
+    flags = [
+        "--nodes",
+        str(nodes),
+        "--meta",
+        str(metas),
+        "--port",
+        "0",
+        "--slots",
+        str(SLOTS),
+        "--data-dir",
+        str(directory),
+    ]
     if not directory.exists():
         prepare_cluster(directory, brokers=nodes, metas=metas)
     log = directory.with_suffix(".log")
-    process = Process([*COMMAND, "cluster", "up", *flags, *arguments], log, environment(**{**LONG, **env}))
+    process = Process(
+        [*COMMAND, "cluster", "up", *flags, *arguments], log, environment(**{**LONG, **env})
+    )
     process.spawn()
     while " cluster ready " not in process.read_line(60):
         pass
@@ -108,7 +121,9 @@ def register(up: Up, *names: str, feature_level: int = 0) -> None:
 
     async def work(client: MetaClient) -> None:
         for name in names:
-            request = meta.RegisterRequest(node=name, disk_id=name.encode(), feature_level=feature_level)
+            request = meta.RegisterRequest(
+                node=name, disk_id=name.encode(), feature_level=feature_level
+            )
             request.peer_address, request.client_address = f"{name}:1", f"{name}:2"
             await client.register(request)
 
@@ -130,7 +145,11 @@ def three(up: Up) -> Up:
 def test_local_cluster_uses_certificates_from_the_environment(tmp_path: Path) -> None:
     """One certificate is for brokers and meta nodes, and also for `mq9 cluster up` itself and the other commands."""
     files = Authority(tmp_path / "authority").issue("node").settings()
-    options = [text for name, path in files.items() for text in (f"--cluster-{name.replace('_', '-')}", path)]
+    options = [
+        text
+        for name, path in files.items()
+        for text in (f"--cluster-{name.replace('_', '-')}", path)
+    ]
     environ = {f"MQ9_CLUSTER_{name.upper()}": path for name, path in files.items()}
     environ |= {"MQ9_EMBEDDING": "none", "MQ9_LAME_DUCK_GRACE_S": "0", "MQ9_LAME_DUCK_CLOSE_S": "0"}
     up = start(tmp_path / "cluster", nodes=3, metas=1, **environ)
@@ -169,12 +188,18 @@ def test_killed_process_restarts_and_arguments_have_no_secret(tmp_path: Path) ->
         assert stat.S_IMODE((up.directory / name).stat().st_mode) == 0o600
     before = _command_lines(up.directory)
     assert len(before) == 3
-    assert not [words for words in before.values() if files.secret("token") in words or files.secret("secret") in words]
+    assert not [
+        words
+        for words in before.values()
+        if files.secret("token") in words or files.secret("secret") in words
+    ]
     os.kill(min(before), signal.SIGKILL)
 
     async def replaced(client: MetaClient) -> None:
         async def again() -> bool:
-            return len(_command_lines(up.directory)) == 3 and min(before) not in _command_lines(up.directory)
+            return len(_command_lines(up.directory)) == 3 and min(before) not in _command_lines(
+                up.directory
+            )
 
         await until("another process", again)
         for address in files.meta_addresses:
@@ -220,7 +245,19 @@ def test_cluster_starts_although_another_program_uses_its_ports(tmp_path: Path) 
 @pytest.mark.slow
 def test_detached_cluster_keeps_its_state_after_restart(offline: Cli, tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
-    flags = ["--nodes", "0", "--meta", "1", "--port", "0", "--slots", "4", "--data-dir", str(directory), "--detach"]
+    flags = [
+        "--nodes",
+        "0",
+        "--meta",
+        "1",
+        "--port",
+        "0",
+        "--slots",
+        "4",
+        "--data-dir",
+        str(directory),
+        "--detach",
+    ]
     done = offline.ok("cluster", "up", *flags)
     assert " cluster ready " in done.lines[-1]
     first = offline.ok("cluster", "status", "--data-dir", str(directory), "--json").json
@@ -238,7 +275,14 @@ def test_detached_cluster_keeps_its_state_after_restart(offline: Cli, tmp_path: 
 def test_failed_start_prints_the_log_and_stops_all_processes(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     done = Cli(None)(
-        "cluster", "up", "--nodes", "0", "--data-dir", str(directory), MQ9_META_SLOTS="0", MQ9_META_BARRIER_S="nonsense"
+        "cluster",
+        "up",
+        "--nodes",
+        "0",
+        "--data-dir",
+        str(directory),
+        MQ9_META_SLOTS="0",
+        MQ9_META_BARRIER_S="nonsense",
     )
     assert done.code == 3
     assert "meta1 did not start" in done.err
@@ -272,8 +316,13 @@ def _leads(up: Up) -> dict[str, int]:
 def test_other_brokers_take_over_from_a_killed_broker(tmp_path: Path) -> None:
     """The other two brokers report that it is unreachable. Its session would last an hour."""
     up = start(
-        tmp_path / "cluster", "--no-restart", nodes=3,
-        MQ9_META_HEARTBEAT_S="0.2", MQ9_META_LEASE_S="2", MQ9_EMBEDDING="none", MQ9_DISK_RESERVE="0",
+        tmp_path / "cluster",
+        "--no-restart",
+        nodes=3,
+        MQ9_META_HEARTBEAT_S="0.2",
+        MQ9_META_LEASE_S="2",
+        MQ9_EMBEDDING="none",
+        MQ9_DISK_RESERVE="0",
     )
     one, two, three = load(up.directory).client_urls.values()
     boxes = [f"box{number}" for number in range(4)]
@@ -282,7 +331,11 @@ def test_other_brokers_take_over_from_a_killed_broker(tmp_path: Path) -> None:
         up.cli.ok("send", box, f"to {box}", "--server", two)
     _wait_until_in_sync(up)
     assert _leads(up)["broker1"] > 0
-    victim = next(pid for pid, words in _command_lines(up.directory).items() if "\0--node-id\0broker1\0" in words)
+    victim = next(
+        pid
+        for pid, words in _command_lines(up.directory).items()
+        if "\0--node-id\0broker1\0" in words
+    )
     os.kill(victim, signal.SIGKILL)
 
     async def replaced(_: MetaClient) -> None:
@@ -293,7 +346,10 @@ def test_other_brokers_take_over_from_a_killed_broker(tmp_path: Path) -> None:
         await until("other leaders", led_by_others)
 
     up.run(replaced)
-    assert next(broker["state"] for broker in up.status()["brokers"] if broker["id"] == "broker1") == "alive"
+    assert (
+        next(broker["state"] for broker in up.status()["brokers"] if broker["id"] == "broker1")
+        == "alive"
+    )
     for box in boxes:
         assert up.cli.ok("fetch", box, "--raw", "--server", three).lines == [f"to {box}"]
         up.cli.ok("send", box, "more", "--server", three)
@@ -309,12 +365,16 @@ def test_drained_broker_hands_over_and_can_return(tmp_path: Path) -> None:
     up.ok("cluster", "drain", "broker3", "--cancel")
     up.ok("cluster", "rebalance")
     assert set(_leads(up).values()) == {SLOTS // 3}
-    assert all(broker["offsets_lag"] == 0 < broker["disk_free"] for broker in up.status()["brokers"])
+    assert all(
+        broker["offsets_lag"] == 0 < broker["disk_free"] for broker in up.status()["brokers"]
+    )
     end(up)
 
 
 def _page(up: Up, broker: str, path: str) -> Any:
-    return MonitorSession(timeout=30).page(f"http://127.0.0.1:{load(up.directory).brokers[broker]['monitor']}", path)
+    return MonitorSession(timeout=30).page(
+        f"http://127.0.0.1:{load(up.directory).brokers[broker]['monitor']}", path
+    )
 
 
 def _wait_for_page(up: Up, broker: str, path: str, condition: Callable[[Any], object]) -> None:
@@ -336,27 +396,46 @@ async def _create_consumers(url: str, names: list[str]) -> None:
 
 @pytest.mark.slow
 def test_whole_cluster_is_shown_and_can_shrink(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0", "MQ9_META_HEARTBEAT_S": "0.2"}
+    settings: dict[str, Any] = {
+        "MQ9_EMBEDDING": "none",
+        "MQ9_DISK_RESERVE": "0",
+        "MQ9_META_HEARTBEAT_S": "0.2",
+    }
     up = start(tmp_path / "cluster", nodes=4, **settings)
     urls = load(up.directory).client_urls
     with mq9.connect_sync(urls["broker2"], name="sender") as client:
         for number in range(12):
             client.send(client.mailbox_create(f"box{number}"), b"x" * 100 * number)
-        _wait_for_page(up, "broker1", "/backlogz", lambda page: sum(each.get("sent", 0) for each in page["brokers"]) >= 12)
+        _wait_for_page(
+            up,
+            "broker1",
+            "/backlogz",
+            lambda page: sum(each.get("sent", 0) for each in page["brokers"]) >= 12,
+        )
         largest = _page(up, "broker1", "/mailz?all=1&sort=bytes")
-        assert (largest["mailboxes_total"], len(largest["mailboxes"]), largest["missing"]) == (12, 12, [])
+        assert (largest["mailboxes_total"], len(largest["mailboxes"]), largest["missing"]) == (
+            12,
+            12,
+            [],
+        )
         clients = _page(up, "broker1", "/connz?all=1")["connections"]
         assert [(each["name"], each["broker"]) for each in clients] == [("sender", "broker2")]
     names = [f"S{number}" for number in range(8)]
     asyncio.run(_create_consumers(urls["broker2"], names))
     streams = _page(up, "broker1", "/jsz?consumers=true")["account_details"][0]["stream_detail"]
-    assert [(each["name"], each["consumer_detail"][0]["num_pending"]) for each in streams] == [(name, 1) for name in names]
+    assert [(each["name"], each["consumer_detail"][0]["num_pending"]) for each in streams] == [
+        (name, 1) for name in names
+    ]
     _wait_for_page(up, "broker1", "/historyz?span_s=600", lambda page: page["points"])
     assert [each["broker"] for each in up.ok("top", "--json").json["brokers"]] == list(urls)
     up.ok("cluster", "drain", "broker4", "--wait")
     end(up)
     up = start(up.directory, nodes=3, **settings)
-    assert [each["id"] for each in up.status()["brokers"]] == list(load(up.directory).brokers) == list(urls)[:3]
+    assert (
+        [each["id"] for each in up.status()["brokers"]]
+        == list(load(up.directory).brokers)
+        == list(urls)[:3]
+    )
     end(up)
     assert not [log for log in up.directory.glob("broker*.log") if "Traceback" in log.read_text()]
     refused = up("cluster", "up", "--nodes", "2", "--meta", "1")
@@ -367,7 +446,12 @@ def test_whole_cluster_is_shown_and_can_shrink(tmp_path: Path) -> None:
 def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
     """A client sends as fast as it can during the backup."""
     directory = tmp_path / "cluster"
-    settings = {"MQ9_META_SESSION_S": "4", "MQ9_META_LEASE_S": "2.5", "MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0"}
+    settings = {
+        "MQ9_META_SESSION_S": "4",
+        "MQ9_META_LEASE_S": "2.5",
+        "MQ9_EMBEDDING": "none",
+        "MQ9_DISK_RESERVE": "0",
+    }
     up = start(directory, nodes=3, metas=3, **settings)
     up.cli.env["MQ9_URL"] = ",".join(load(directory).client_urls.values())
     for box in ("one", "two", "three"):
@@ -376,7 +460,10 @@ def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
     lines = tmp_path / "lines"
     lines.write_bytes(b"x\n" * 1_000_000)
     command = [*COMMAND, "send", "one", "--lines"]
-    with lines.open("rb") as stdin, subprocess.Popen(command, stdin=stdin, stdout=subprocess.DEVNULL, env=up.cli.env) as sender:
+    with (
+        lines.open("rb") as stdin,
+        subprocess.Popen(command, stdin=stdin, stdout=subprocess.DEVNULL, env=up.cli.env) as sender,
+    ):
         try:
             up.cli.ok("backup", str(directory), str(tmp_path / "backup"))
         finally:
@@ -430,7 +517,9 @@ def test_status_shows_the_groups_with_the_largest_lag(tmp_path: Path) -> None:
         """The groups, when they have this lag. While a slot changes its leader, its groups are missing."""
 
         async def all_of_them() -> list[dict[str, Any]] | None:
-            groups = (await asyncio.to_thread(up.ok, "cluster", "status", "--json", *options)).json["groups"]
+            groups = (await asyncio.to_thread(up.ok, "cluster", "status", "--json", *options)).json[
+                "groups"
+            ]
             return groups if [group["lag"] for group in groups] == list(lags) else None
 
         async def wait(_: MetaClient) -> list[dict[str, Any]]:
@@ -457,11 +546,17 @@ def test_check_cluster(up: Up) -> None:
     assert (done.code, done.out.split(":")[0]) == (2, "cluster CRITICAL")
     assert f"not_writable={SLOTS};;0" in done.out
     register(up, "b1", "b2", "b3")
-    assert up.ok("check", "cluster").out.startswith("cluster OK: everything is within its limits | not_writable=0;;0 ")
+    assert up.ok("check", "cluster").out.startswith(
+        "cluster OK: everything is within its limits | not_writable=0;;0 "
+    )
     addresses = ",".join([*load(up.directory).meta_addresses, "127.0.0.1:1"])
     token = load(up.directory).secret("token")
     done = up.cli("check", "cluster", "--json", MQ9_META=addresses, MQ9_CLUSTER_TOKEN=token)
-    assert (done.code, done.json["status"], done.json["text"]) == (1, "WARNING", "meta_unreachable is 1")
+    assert (done.code, done.json["status"], done.json["text"]) == (
+        1,
+        "WARNING",
+        "meta_unreachable is 1",
+    )
     assert up.cli("check", "cluster", "--meta", "127.0.0.1:1", "--timeout", "0.3").code == 2
 
 
@@ -479,7 +574,15 @@ def test_status_exit_codes_without_token_or_meta_node(up: Up) -> None:
 
 @pytest.mark.slow
 def test_drained_broker_leads_no_slot(three: Up) -> None:
-    done = three.cli("cluster", "drain", "b2", "--wait", "--data-dir", str(three.directory), MQ9_DRAIN_STRICT="true")
+    done = three.cli(
+        "cluster",
+        "drain",
+        "b2",
+        "--wait",
+        "--data-dir",
+        str(three.directory),
+        MQ9_DRAIN_STRICT="true",
+    )
     assert (done.code, "Add 1 more first. Nothing has changed" in done.err) == (1, True)
     assert {each["state"] for each in three.status()["brokers"]} == {"alive"}
     done = three.ok("cluster", "drain", "b2", "--wait")
@@ -502,7 +605,11 @@ def test_rebalance_distributes_the_leadership(three: Up) -> None:
     answer = three.ok("cluster", "rebalance", "--json").json
     assert answer == {"transferred": SLOTS - SLOTS // 3, "moving": 0, "auto": True}
     assert [broker["leads"] for broker in three.status()["brokers"]] == [SLOTS // 3] * 3
-    assert three.ok("cluster", "rebalance", "--no-auto", "--json").json == {"transferred": 0, "moving": 0, "auto": False}
+    assert three.ok("cluster", "rebalance", "--no-auto", "--json").json == {
+        "transferred": 0,
+        "moving": 0,
+        "auto": False,
+    }
 
 
 @pytest.mark.slow
@@ -522,12 +629,17 @@ def test_slot_move_can_be_cancelled(three: Up) -> None:
 @pytest.mark.slow
 def test_a_command_for_a_slot_applies_to_its_shard(up: Up) -> None:
     register(up, "b1", "b2", "b3", feature_level=SHARDS)
-    shards = [(each["first_slot"], each["last_slot"], each["primary"]) for each in up.status()["shards"]]
+    shards = [
+        (each["first_slot"], each["last_slot"], each["primary"]) for each in up.status()["shards"]
+    ]
     assert shards == [(0, 3, "b1"), (4, 7, "b2"), (8, 11, "b3")]
     assert ["4-7", "b2"] in [line.split()[:2] for line in up.ok("cluster", "status").lines]
     for slot in "56":
         done = up.ok("cluster", "transfer", slot, "b1")
-        assert (done.out, done.err) == (f"b1 leads slot {slot} in epoch 2\n", "this applies to its whole shard: slots 4-7\n")
+        assert (done.out, done.err) == (
+            f"b1 leads slot {slot} in epoch 2\n",
+            "this applies to its whole shard: slots 4-7\n",
+        )
     assert up.ok("cluster", "rebalance", "--json").json["transferred"] == 4
     up.ok("cluster", "rebalance", "--no-auto")
     register(up, "b4", feature_level=SHARDS)
@@ -580,14 +692,18 @@ def test_status_names_brokers_that_have_lost_each_other() -> None:
     lost = {"b0": ["b1", "b2"], "b1": ["b0"], "b2": []}
     brokers = [meta.Broker(id=name, state=meta.ALIVE) for name in lost]
     heartbeats = {name: meta.HeartbeatRequest(lost_brokers=others) for name, others in lost.items()}
-    status = ClusterStatus(meta.Delta(brokers=brokers), summary(meta.ClusterConfig(), [], []), [], heartbeats)
+    status = ClusterStatus(
+        meta.Delta(brokers=brokers), summary(meta.ClusterConfig(), [], []), [], heartbeats
+    )
     assert status.problems() == ["no link between b0 and b1: check the network"]
 
 
 def test_status_names_brokers_with_a_full_disk() -> None:
     brokers = [meta.Broker(id="b0", state=meta.ALIVE), meta.Broker(id="b1", state=meta.ALIVE)]
     heartbeats = {"b0": meta.HeartbeatRequest(), "b1": meta.HeartbeatRequest(disk_full=True)}
-    status = ClusterStatus(meta.Delta(brokers=brokers), summary(meta.ClusterConfig(), [], []), [], heartbeats)
+    status = ClusterStatus(
+        meta.Delta(brokers=brokers), summary(meta.ClusterConfig(), [], []), [], heartbeats
+    )
     assert status.problems() == ["the disk of b1 is full: add space, or delete messages"]
 
 

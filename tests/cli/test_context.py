@@ -32,11 +32,24 @@ def test_options_before_the_command(offline: Cli, shared_server: ServerProcess) 
 
 
 @pytest.mark.slow
-def test_first_context_is_selected(saved: Cli, shared_server: ServerProcess, tmp_path: Path) -> None:
+def test_first_context_is_selected(
+    saved: Cli, shared_server: ServerProcess, tmp_path: Path
+) -> None:
     url = shared_server.url  # that of a cluster names another broker each time
     saved.ok("context", "save", "test", "--server", url)
-    saved.ok("context", "save", "other", "--server", "nats://anna:secret@127.0.0.1:1", "--meta", "127.0.0.1:2")
-    assert saved.ok("context", "ls").lines == [f"*\ttest\t{url}\t-", "\tother\tnats://127.0.0.1:1\t127.0.0.1:2"]
+    saved.ok(
+        "context",
+        "save",
+        "other",
+        "--server",
+        "nats://anna:secret@127.0.0.1:1",
+        "--meta",
+        "127.0.0.1:2",
+    )
+    assert saved.ok("context", "ls").lines == [
+        f"*\ttest\t{url}\t-",
+        "\tother\tnats://127.0.0.1:1\t127.0.0.1:2",
+    ]
     assert stat.S_IMODE((tmp_path / "mq9" / "contexts.json").stat().st_mode) == 0o600
     assert saved("mailbox", "ls").code == 0
     assert saved("--context", "other", "mailbox", "ls").code == 3
@@ -44,7 +57,9 @@ def test_first_context_is_selected(saved: Cli, shared_server: ServerProcess, tmp
     saved.ok("context", "use", "other")
     assert saved("mailbox", "ls").code == 3
     saved.ok("context", "rm", "other")
-    assert [row["current"] for row in saved.ok("context", "ls", "--json").json["contexts"]] == [False]
+    assert [row["current"] for row in saved.ok("context", "ls", "--json").json["contexts"]] == [
+        False
+    ]
     assert "saved contexts: test" in saved("--context", "other", "mailbox", "ls").err
 
 

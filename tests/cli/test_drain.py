@@ -25,13 +25,19 @@ async def drained(pods: Pods, node: str, *, returning: str = "") -> tuple[Drain,
             pods.start(returning)
         pods.catch_up()
         pods.control()
-        return meta.Delta(config=pods.view.config, brokers=pods.view.brokers.values(), slots=pods.view.slots.values())
+        return meta.Delta(
+            config=pods.view.config,
+            brokers=pods.view.brokers.values(),
+            slots=pods.view.slots.values(),
+        )
 
     return await wait_for_end(read, node, pods.clock)
 
 
 @pytest.mark.parametrize(("names", "copies", "needed"), [("abcd", 3, 2), ("ad", 1, 1)])
-async def test_drain_ends_when_the_broker_holds_nothing(names: str, copies: int, needed: int) -> None:
+async def test_drain_ends_when_the_broker_holds_nothing(
+    names: str, copies: int, needed: int
+) -> None:
     drain, obstacle = await drained(cluster_of(names, copies, needed), "d")
     assert (drain.share.holds, drain.too_few(), obstacle) == (0, "", "")
 

@@ -46,8 +46,16 @@ def test_rejected_credentials_exit_with_4(offline: Cli, start_server: MakeServer
     server = start_server(user="agent", password="right")
     for how in ({}, {"MQ9_USER": "agent", "MQ9_PASSWORD": "wrong"}):
         assert offline("mailbox", "ls", "--server", server.url, **how).code == 4
-    assert offline("mailbox", "ls", "--server", server.url, MQ9_USER="agent", MQ9_PASSWORD="right").code == 0
-    assert offline("mailbox", "ls", "--server", server.url, "--user", "agent", "--password=right").code == 0
+    assert (
+        offline(
+            "mailbox", "ls", "--server", server.url, MQ9_USER="agent", MQ9_PASSWORD="right"
+        ).code
+        == 0
+    )
+    assert (
+        offline("mailbox", "ls", "--server", server.url, "--user", "agent", "--password=right").code
+        == 0
+    )
     assert offline("mailbox", "ls", NATS_URL=server.url.replace("://", "://agent:right@")).code == 0
 
 
@@ -69,14 +77,21 @@ def test_server_without_broker_exits_with_3(offline: Cli, nats_server: NatsServe
     assert "no mq9 broker" in done.err
 
 
-@pytest.mark.parametrize("arguments", [["nonsense"], ["mailbox", "nonsense"], ["send"], ["mailbox", "ls", "--nonsense"]])
+@pytest.mark.parametrize(
+    "arguments", [["nonsense"], ["mailbox", "nonsense"], ["send"], ["mailbox", "ls", "--nonsense"]]
+)
 def test_wrong_command_line_exits_with_2(offline: Cli, arguments: list[str]) -> None:
     done = offline(*arguments)
     assert (done.code, done.out) == (2, "")
 
 
 @pytest.mark.parametrize(
-    ("word", "advice"), [("create", "`mq9 mailbox create`"), ("mailbx", "`mq9 mailbox`"), ("xyzzy", "No such command 'xyzzy'.\n")]
+    ("word", "advice"),
+    [
+        ("create", "`mq9 mailbox create`"),
+        ("mailbx", "`mq9 mailbox`"),
+        ("xyzzy", "No such command 'xyzzy'.\n"),
+    ],
 )
 def test_mistyped_command_gets_a_suggestion(offline: Cli, word: str, advice: str) -> None:
     assert advice in offline(word).err
@@ -103,8 +118,18 @@ def test_exit_code_of_every_error() -> None:
     fields = dict.fromkeys(("reason", "name", "subject", "task", "state", "what"), "")
     numbers = dict.fromkeys(("size", "limit", "seconds", "msg_id", "generation"), 1)
     codes = {code: exit_code(error(code, **fields, **numbers)) for code in CODES}
-    not_found = ("MAILBOX_NOT_FOUND", "MESSAGE_NOT_FOUND", "AGENT_NOT_FOUND", "GROUP_NOT_FOUND", "TASK_NOT_FOUND", "NO_AGENT")
-    special = dict.fromkeys((*not_found, "SCHEDULE_NOT_FOUND", "WEBHOOK_NOT_FOUND", "OBJECT_NOT_FOUND", "TASK_EVICTED"), 5)
+    not_found = (
+        "MAILBOX_NOT_FOUND",
+        "MESSAGE_NOT_FOUND",
+        "AGENT_NOT_FOUND",
+        "GROUP_NOT_FOUND",
+        "TASK_NOT_FOUND",
+        "NO_AGENT",
+    )
+    special = dict.fromkeys(
+        (*not_found, "SCHEDULE_NOT_FOUND", "WEBHOOK_NOT_FOUND", "OBJECT_NOT_FOUND", "TASK_EVICTED"),
+        5,
+    )
     special |= {"FORBIDDEN": 4, "POLICY_VIOLATION": 4, "UNAVAILABLE": 3, "TIMEOUT": 6}
     assert {code: number for code, number in codes.items() if code in special} == special
     assert {number for code, number in codes.items() if code not in special} == {1}
@@ -116,7 +141,9 @@ def test_output_is_complete_after_a_pause(cli: Cli, box: str) -> None:
     payload = b"x" * 500_000
     cli.ok("send", box, stdin=payload)
     env = {**cli.env, "PYTHONUNBUFFERED": "1"}
-    with subprocess.Popen([*COMMAND, "query", box, "--raw"], stdout=subprocess.PIPE, env=env) as process:
+    with subprocess.Popen(
+        [*COMMAND, "query", box, "--raw"], stdout=subprocess.PIPE, env=env
+    ) as process:
         assert process.stdout is not None
         first = process.stdout.read(1)
         process.send_signal(signal.SIGSTOP)

@@ -32,7 +32,9 @@ GIT = {"url": "https://example.com/mq9", "vcs_info": {"vcs": "git", "commit_id":
         (None, PACKAGES),
     ],
 )
-def test_command_names_the_origin(origin: object, arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_names_the_origin(
+    origin: object, arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clone, record = tmp_path / "my clone", tmp_path / "mq9-0.1.0.dist-info"
     clone.mkdir()
     record.mkdir()
@@ -41,5 +43,11 @@ def test_command_names_the_origin(origin: object, arguments: list[str], tmp_path
     if origin:
         (record / "direct_url.json").write_text(json.dumps(origin).replace("CLONE", clone.as_uri()))
     monkeypatch.syspath_prepend(tmp_path)
-    expected = [sys.executable, "-m", "pip", "install", *(each.replace("CLONE", str(clone)) for each in arguments)]
+    expected = [
+        sys.executable,
+        "-m",
+        "pip",
+        "install",
+        *(each.replace("CLONE", str(clone)) for each in arguments),
+    ]
     assert shlex.split(install_command("s3")) == expected

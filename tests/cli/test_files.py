@@ -19,10 +19,17 @@ CONTENT = b"0123456789" * 110_000
 def test_file_is_acknowledged_only_when_saved(cli: Cli, box: str, tmp_path: Path) -> None:
     assert "missing: No such file" in cli("send", box, "--file", str(tmp_path / "missing")).err
     cli.ok("send", box, "--file", "-", stdin=CONTENT)
-    assert "is not acknowledged; add --save" in cli("watch", box, "--group", "g", "--count", "1").err
+    assert (
+        "is not acknowledged; add --save" in cli("watch", box, "--group", "g", "--count", "1").err
+    )
     assert "(a file of 1.0 MiB" in cli.ok("fetch", box, "--group", "g", "--ack").out
-    saved = cli.ok("fetch", box, "--group", "g", "--ack", "--wait", "20s", "--save", str(tmp_path / "in"))
-    assert (saved.lines, (tmp_path / "in" / "1").read_bytes() == CONTENT) == ([str(tmp_path / "in" / "1")], True)
+    saved = cli.ok(
+        "fetch", box, "--group", "g", "--ack", "--wait", "20s", "--save", str(tmp_path / "in")
+    )
+    assert (saved.lines, (tmp_path / "in" / "1").read_bytes() == CONTENT) == (
+        [str(tmp_path / "in" / "1")],
+        True,
+    )
 
 
 def test_result_is_saved(cli: Cli, box: str, shared_server: ServerProcess, tmp_path: Path) -> None:

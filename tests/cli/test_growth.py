@@ -29,7 +29,16 @@ from mq9.cli.local_cluster import meta_client
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
 from tests.cli.conftest import COMMAND, Cli, environment
-from tests.cli.test_worker_conversion import PASSWORD, SETTINGS, WAIT_S, Original, original, read, running, use
+from tests.cli.test_worker_conversion import (
+    PASSWORD,
+    SETTINGS,
+    WAIT_S,
+    Original,
+    original,
+    read,
+    running,
+    use,
+)
 from tests.cluster.test_first_broker import rows, serve
 from tests.meta.cluster import MetaCluster, until
 from tests.support.certificates import Authority, SecretVolume
@@ -80,7 +89,10 @@ async def grown(client: MetaClient) -> None:
 
     async def is_grown() -> bool | None:
         view = await client.view()
-        return (view.config.min_in_sync == 2 and all(len(slot.isr) == 3 and not slot.adding for slot in view.slots)) or None
+        return (
+            view.config.min_in_sync == 2
+            and all(len(slot.isr) == 3 and not slot.adding for slot in view.slots)
+        ) or None
 
     async with client:
         await until("three replicas of each slot", is_grown, GROWTH_S)
@@ -118,7 +130,9 @@ async def store_more(url: str) -> None:
         await client.send(await client.mailbox_create("scans"), io.BytesIO(FILE))
         await client.schedule("scans", "0 3 1 1 *", "new year", name="yearly")
     connection = await nats.connect(url)
-    await (await connection.jetstream(timeout=30).create_key_value(bucket="colours")).put("sky", b"blue")
+    await (await connection.jetstream(timeout=30).create_key_value(bucket="colours")).put(
+        "sky", b"blue"
+    )
     await connection.close()
 
 
@@ -128,7 +142,9 @@ async def read_more(url: str) -> list[Any]:
         found: list[Any] = [b"".join([chunk async for chunk in message.open()]) == FILE]
         found += [each.name for each in await client.schedule_list("scans")]
     connection = await nats.connect(url)
-    found.append((await (await connection.jetstream(timeout=30).key_value("colours")).get("sky")).value)
+    found.append(
+        (await (await connection.jetstream(timeout=30).key_value("colours")).get("sky")).value
+    )
     await connection.close()
     return found
 
@@ -151,7 +167,16 @@ async def test_workers_become_the_first_broker(tmp_path: Path) -> None:
     """As in Kubernetes, the other brokers start first. Only the workers know their users."""
     data, (mqtt, monitor) = tmp_path / "data", free_ports(2)
     prepare_cluster(data, brokers=2, metas=1, is_shared=True)
-    with started(tmp_path / "log", "server", "--data-dir", str(data), "--workers", "2", "--mqtt-port", str(mqtt)) as server:
+    with started(
+        tmp_path / "log",
+        "server",
+        "--data-dir",
+        str(data),
+        "--workers",
+        "2",
+        "--mqtt-port",
+        str(mqtt),
+    ) as server:
         url = lines_until_ready(server)[-1].split()[3]
         async with meta_client(cluster_files.load(data)) as client:
             await set_users(client, USERS, "")
@@ -164,15 +189,33 @@ async def test_workers_become_the_first_broker(tmp_path: Path) -> None:
         with ExitStack() as stack:
 
             def broker(name: str, directory: Path, *flags: str) -> Process:
-                member = ["--node-id", name, "--first-broker", "one", "--meta", cluster.addresses[0], "--peer-port", "0"]
+                member = [
+                    "--node-id",
+                    name,
+                    "--first-broker",
+                    "one",
+                    "--meta",
+                    cluster.addresses[0],
+                    "--peer-port",
+                    "0",
+                ]
                 return stack.enter_context(
-                    started(tmp_path / f"{name}.log", "broker", "--data-dir", str(directory), *member, *flags)
+                    started(
+                        tmp_path / f"{name}.log",
+                        "broker",
+                        "--data-dir",
+                        str(directory),
+                        *member,
+                        *flags,
+                    )
                 )
 
             async def waits() -> bool | None:
                 return status_of(monitor, "/healthz?in-sync=true") == 200 or None
 
-            two = broker("two", tmp_path / "two", "--monitor-port", str(monitor), "--mqtt-port", str(mqtt))
+            two = broker(
+                "two", tmp_path / "two", "--monitor-port", str(monitor), "--mqtt-port", str(mqtt)
+            )
             broker("three", tmp_path / "three")
             await until("the second broker to wait", waits, WAIT_S)
             assert [status_of(monitor, path) for path in ("/varz", "/healthz")] == [200, 503]
@@ -182,7 +225,10 @@ async def test_workers_become_the_first_broker(tmp_path: Path) -> None:
             assert one.stop(WAIT_S) == 0
             assert await read_more(url) == [True, "yearly", b"blue"]
             with RawDevice(mqtt) as lamp:
-                assert lamp.connect("lamp", is_clean=False, session_expiry_s=3600).message().payload == b"on"
+                assert (
+                    lamp.connect("lamp", is_clean=False, session_expiry_s=3600).message().payload
+                    == b"on"
+                )
             async with cluster.client() as client:
                 assert (await client.view()).config.access == USERS
     assert not [*data.glob("broker*/"), *data.glob("meta*/"), *data.glob("merging")]
@@ -210,11 +256,21 @@ def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
     (tmp_path / "users").write_text("anyone may manage >\n")
     (tmp_path / "mq9.toml").write_text("max_payload = 5000\nworkers = 4\nkafka_port = 0\n")
     options = {
-        "data-dir": tmp_path / "data", "nodes": 2, "meta": 1, "slots": 4, "config": tmp_path / "mq9.toml", "ws-port": 0,
-        "tls-cert": certificate.cert, "tls-key": certificate.key, "access-file": tmp_path / "users", "port": 0,
+        "data-dir": tmp_path / "data",
+        "nodes": 2,
+        "meta": 1,
+        "slots": 4,
+        "config": tmp_path / "mq9.toml",
+        "ws-port": 0,
+        "tls-cert": certificate.cert,
+        "tls-key": certificate.key,
+        "access-file": tmp_path / "users",
+        "port": 0,
     }
     flags = [f"--{name}={value}" for name, value in options.items()]
-    with started(tmp_path / "log", "cluster", "up", *flags, MQ9_HOST="127.0.0.2", MQ9_METRICS_PORT="0") as up:
+    with started(
+        tmp_path / "log", "cluster", "up", *flags, MQ9_HOST="127.0.0.2", MQ9_METRICS_PORT="0"
+    ) as up:
         *brokers, _ = lines_until_ready(up)
         # these variables are for one server
         assert not re.search(r"127\.0\.0\.2|metrics=", "".join(brokers))
@@ -231,7 +287,10 @@ def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_wrong_setting_changes_no_directory(tmp_path: Path) -> None:
     data = serve(tmp_path / "data", b"a")
-    for flags, reason in (("--max-payload=0", "--max-payload must be"), ("--nodes=0", "needs a broker")):
+    for flags, reason in (
+        ("--max-payload=0", "--max-payload must be"),
+        ("--nodes=0", "needs a broker"),
+    ):
         assert reason in Cli(None)("cluster", "up", "--data-dir", str(data), flags).err
     assert not any((data / name).exists() for name in server_data.OF_PROCESSES)
 

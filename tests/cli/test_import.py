@@ -33,26 +33,49 @@ def test_equal_lines_are_as_many_messages(cli: Cli, box: str) -> None:
 
 def test_other_files_may_contain_the_same_lines(cli: Cli, box: str) -> None:
     for item in ("one", "two"):
-        cli.ok("mailbox", "import", box, stdin=lines(*({"payload": text} for text in ("begin", item, "end"))))
+        cli.ok(
+            "mailbox",
+            "import",
+            box,
+            stdin=lines(*({"payload": text} for text in ("begin", item, "end"))),
+        )
     assert stored(cli, box) == ["begin", "one", "end", "begin", "two", "end"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_each_form_of_a_file_has_the_same_messages(cli: Cli, box: str, encoding: str, end: str) -> None:
-    text = lines({"payload": "Grüße, 翻译\u2028\x85"}, {"payload": "b"}).replace("\n", end) + end * 2
+def test_each_form_of_a_file_has_the_same_messages(
+    cli: Cli, box: str, encoding: str, end: str
+) -> None:
+    text = (
+        lines({"payload": "Grüße, 翻译\u2028\x85"}, {"payload": "b"}).replace("\n", end) + end * 2
+    )
     assert cli.ok("mailbox", "import", box, stdin=text.encode(encoding)).out == "sent 2 messages\n"
-    cli.ok("send", box, "--lines", stdin=f"Grüße, 翻译\u2028\x85{end}{end}b{end}{end}".encode(encoding))
+    cli.ok(
+        "send", box, "--lines", stdin=f"Grüße, 翻译\u2028\x85{end}{end}b{end}{end}".encode(encoding)
+    )
     messages = [message["payload"] for message in cli.ok("query", box, "--json").json_lines]
     assert messages == ["Grüße, 翻译\u2028\x85", "b", "Grüße, 翻译\u2028\x85", "", "b"]
 
 
 def test_numbers_are_sent_as_text(cli: Cli, box: str) -> None:
-    message = {"payload": "a", "headers": {"X-Id": 123456789012345678901234567890, "X-Rate": 1.50, "X-On": True, "X-No": None}}
+    message = {
+        "payload": "a",
+        "headers": {
+            "X-Id": 123456789012345678901234567890,
+            "X-Rate": 1.50,
+            "X-On": True,
+            "X-No": None,
+        },
+    }
     cli.ok("mailbox", "import", box, stdin=lines({**message, "key": 7, "tags": [2026, "x"]}))
     (result,) = cli.ok("query", box, "--json").json_lines
-    assert result["headers"] == {"X-Id": "123456789012345678901234567890", "X-Rate": "1.5", "X-On": "true"}
+    assert result["headers"] == {
+        "X-Id": "123456789012345678901234567890",
+        "X-Rate": "1.5",
+        "X-On": "true",
+    }
     assert (result["key"], result["tags"]) == ("7", ["2026", "x"])
 
 
@@ -71,7 +94,12 @@ WRONG = {
 @pytest.mark.parametrize("line", WRONG)
 def test_an_error_names_the_line(cli: Cli, box: str, line: str) -> None:
     """The file can be corrected and imported again, so nothing may be stored."""
-    done = cli("mailbox", "import", box, stdin=lines({"payload": "a"}) + f"\n{line}\n" + lines({"payload": "b"}, {}))
+    done = cli(
+        "mailbox",
+        "import",
+        box,
+        stdin=lines({"payload": "a"}) + f"\n{line}\n" + lines({"payload": "b"}, {}),
+    )
     assert done.code == 1
     assert WRONG[line] in done.err
     assert "\nline 5 contains no message: " in done.err
@@ -82,7 +110,9 @@ def test_an_error_names_the_line(cli: Cli, box: str, line: str) -> None:
 @pytest.mark.slow
 def test_wrong_lines_in_a_large_file(cli: Cli, box: str) -> None:
     """What the broker rejects is also reported with its line. After a correction, only the missing messages are stored."""
-    messages: list[dict[str, object]] = [{"payload": f"{number} {'x' * 500}"} for number in range(1, 1001)]
+    messages: list[dict[str, object]] = [
+        {"payload": f"{number} {'x' * 500}"} for number in range(1, 1001)
+    ]
     correct = lines(*messages)
     messages[899] = {"text": "?"}
     messages[949] = {"payload": "y", "headers": {"mq9-type": "\u00e9" * 40000}}
@@ -93,7 +123,10 @@ def test_wrong_lines_in_a_large_file(cli: Cli, box: str) -> None:
     assert len(stored(cli, box)) == 998
     assert cli.ok("mailbox", "import", box, stdin=correct).out == "sent 2 messages\n"
     longer = correct + lines({"payload": "z"})
-    assert cli.ok("mailbox", "import", box, "--from-line", "1000", stdin=longer).out == "sent 1 messages\n"
+    assert (
+        cli.ok("mailbox", "import", box, "--from-line", "1000", stdin=longer).out
+        == "sent 1 messages\n"
+    )
 
 
 def test_a_missing_mailbox_is_not_found(cli: Cli) -> None:
@@ -107,7 +140,12 @@ def test_a_killed_import_continues(server: ServerProcess, tmp_path: Path) -> Non
     cli.ok("mailbox", "create", "box")
     file.write_text(lines(*({"payload": str(number % 100)} for number in range(count))))
     info = ("mailbox", "info", "box", "--json")
-    with file.open() as source, subprocess.Popen([*COMMAND, "mailbox", "import", "box"], stdin=source, env=cli.env) as process:
+    with (
+        file.open() as source,
+        subprocess.Popen(
+            [*COMMAND, "mailbox", "import", "box"], stdin=source, env=cli.env
+        ) as process,
+    ):
         while not cli.ok(*info).json["messages"]:
             assert process.poll() is None
         process.kill()
@@ -122,7 +160,9 @@ def test_a_killed_import_continues(server: ServerProcess, tmp_path: Path) -> Non
 def test_ctrl_c_names_the_next_line(cli: Cli, box: str) -> None:
     """The pipe stays open, so the import has not ended."""
     command = [*COMMAND, "mailbox", "import", box]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env) as process:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env
+    ) as process:
         assert process.stdin is not None
         assert process.stderr is not None
         process.stdin.write(lines(*({"payload": "x" * 100} for _ in range(10_000))).encode())
@@ -138,7 +178,9 @@ def test_ctrl_c_names_the_next_line(cli: Cli, box: str) -> None:
 def test_a_pipe_that_stays_open(cli: Cli, box: str) -> None:
     """Each line is sent when it arrives."""
     command = [*COMMAND, "send", box, "--lines"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=cli.env) as process:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=cli.env
+    ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         for number in (b"1", b"2"):
@@ -151,7 +193,9 @@ def test_a_pipe_that_stays_open(cli: Cli, box: str) -> None:
 @pytest.mark.slow
 def test_an_error_does_not_wait_for_the_pipe(cli: Cli) -> None:
     command = [*COMMAND, "send", "no.such.box", "--lines"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env) as process:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env
+    ) as process:
         assert process.stdin is not None
         process.stdin.write(b"one\n")
         process.stdin.flush()
@@ -161,7 +205,11 @@ def test_an_error_does_not_wait_for_the_pipe(cli: Cli) -> None:
 @pytest.mark.slow
 def test_arguments_in_another_encoding(cli: Cli, box: str) -> None:
     """As in a terminal with Latin-1 on a machine with UTF-8."""
-    for arguments in (["send", box, "gr\udcfcn"], ["mailbox", "create", "gr\udcfcn"], ["send", box, "x", "--key", "gr\udcfcn"]):
+    for arguments in (
+        ["send", box, "gr\udcfcn"],
+        ["mailbox", "create", "gr\udcfcn"],
+        ["send", box, "x", "--key", "gr\udcfcn"],
+    ):
         done = cli(*arguments, PYTHONUTF8="1")
         assert (done.code, "encoding of the terminal" in done.err) == (1, True)
 

@@ -32,7 +32,9 @@ def test_file_gives_all_its_keys(tmp_path: Path) -> None:
         "\n".join(json.dumps(each, indent=1) for each in JWK),
     ):
         file.write_bytes(text.encode())
-        assert [key.public for source in sources_in_file(file) for key in keys_in_line(source)] == KEYS
+        assert [
+            key.public for source in sources_in_file(file) for key in keys_in_line(source)
+        ] == KEYS
 
 
 def test_part_that_is_no_usable_key_is_an_error(tmp_path: Path) -> None:

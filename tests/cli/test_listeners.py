@@ -10,7 +10,11 @@ from mq9.settings import FIELDS, flag, resolve
 
 
 def test_each_port_in_the_settings_has_a_row() -> None:
-    ports = [name for name, field in FIELDS.items() if name.endswith("port") and type(field.default) is int]
+    ports = [
+        name
+        for name, field in FIELDS.items()
+        if name.endswith("port") and type(field.default) is int
+    ]
     assert sorted(each.port for each in LISTENERS) == sorted(ports)
     assert {each.host for each in LISTENERS} == {name for name in FIELDS if name.endswith("host")}
 

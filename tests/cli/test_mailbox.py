@@ -36,7 +36,12 @@ def test_info_ls_and_rm(cli: Cli) -> None:
     cli.ok("fetch", "cli.listed.a", "--group", "readers")
 
     info = cli.ok("mailbox", "info", "cli.listed.a", "--json").json
-    assert (info["messages"], info["desc"], info["max_deliver"], info["dead_letter"]) == (1, "for everybody", 3, "(hidden)")
+    assert (info["messages"], info["desc"], info["max_deliver"], info["dead_letter"]) == (
+        1,
+        "for everybody",
+        3,
+        "(hidden)",
+    )
     assert [(group["name"], group["lag"]) for group in info["groups"]] == [("readers", 1)]
     lines = cli.ok("mailbox", "info", "cli.listed.a").lines
     assert "messages\t1" in lines
@@ -47,7 +52,9 @@ def test_info_ls_and_rm(cli: Cli) -> None:
     page = cli.ok("mailbox", "ls", "--prefix", "cli.listed.", "--limit", "1", "--json").json
     assert [each["mail_address"] for each in page["mailboxes"]] == ["cli.listed.a"]
 
-    assert cli.ok("mailbox", "rm", "cli.listed.a", "cli.listed.b", "--json").json == {"removed": ["cli.listed.a", "cli.listed.b"]}
+    assert cli.ok("mailbox", "rm", "cli.listed.a", "cli.listed.b", "--json").json == {
+        "removed": ["cli.listed.a", "cli.listed.b"]
+    }
     assert cli("mailbox", "info", "cli.listed.a").code == 5
     assert cli("mailbox", "rm", "cli.listed.a").code == 5
 
@@ -55,7 +62,9 @@ def test_info_ls_and_rm(cli: Cli) -> None:
 def _at_a_terminal(cli: Cli, arguments: list[str], typed: bytes, **env: str) -> tuple[int, bytes]:
     """Run a command with a terminal for all its streams. Returns its exit code and its output."""
     ours, theirs = pty.openpty()
-    with subprocess.Popen([*COMMAND, *arguments], stdin=theirs, stdout=theirs, stderr=theirs, env={**cli.env, **env}) as child:
+    with subprocess.Popen(
+        [*COMMAND, *arguments], stdin=theirs, stdout=theirs, stderr=theirs, env={**cli.env, **env}
+    ) as child:
         os.close(theirs)
         os.write(ours, typed)
         shown = b""
@@ -114,7 +123,21 @@ def test_colours_appear_only_on_a_terminal_without_no_color(cli: Cli, box: str) 
 
 @pytest.mark.slow
 def test_export_and_import_copy_all_messages(cli: Cli, box: str) -> None:
-    cli.ok("send", box, "first", "--priority", "urgent", "--tag", "t", "--key", "k", "-H", "X-A: 1", "--ttl", "1h")
+    cli.ok(
+        "send",
+        box,
+        "first",
+        "--priority",
+        "urgent",
+        "--tag",
+        "t",
+        "--key",
+        "k",
+        "-H",
+        "X-A: 1",
+        "--ttl",
+        "1h",
+    )
     cli.ok("send", box, stdin=b"\xff\n")
     cli.ok("send", box, "false", "--type", "json")
     exported = cli.ok("mailbox", "export", box).out
@@ -122,7 +145,10 @@ def test_export_and_import_copy_all_messages(cli: Cli, box: str) -> None:
     copy = cli.ok("mailbox", "create", "--ttl", "1h").out.strip()
     assert cli.ok("mailbox", "import", copy, stdin=exported + expired).out == "sent 3 messages\n"
     assert cli.ok("mailbox", "import", copy, stdin=exported).out == "sent 0 messages\n"
-    old, new = ([json.loads(line) for line in cli.ok("mailbox", "export", each).lines] for each in (box, copy))
+    old, new = (
+        [json.loads(line) for line in cli.ok("mailbox", "export", each).lines]
+        for each in (box, copy)
+    )
     for message in (*old, *new):
         del message["create_time"], message["create_time_ms"]
         message["expires_at"] = message["expires_at"] > 0

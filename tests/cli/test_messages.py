@@ -21,12 +21,35 @@ def test_send_reads_the_argument_or_standard_input(cli: Cli, box: str) -> None:
     assert cli.ok("send", box, stdin="from\nstandard input\n").out == "2\n"
     assert cli.ok("send", box, "-", stdin=b"\x00\xff").out == "3\n"
     assert cli.ok("send", box, "", "--json").json == {"msg_id": 4, "duplicate": False}
-    payloads = [(each["payload"], each["payload_encoding"]) for each in _messages(cli.ok("query", box, "--json").out)]
-    assert payloads == [("from the argument", "text"), ("from\nstandard input\n", "text"), ("AP8=", "base64"), ("", "text")]
+    payloads = [
+        (each["payload"], each["payload_encoding"])
+        for each in _messages(cli.ok("query", box, "--json").out)
+    ]
+    assert payloads == [
+        ("from the argument", "text"),
+        ("from\nstandard input\n", "text"),
+        ("AP8=", "base64"),
+        ("", "text"),
+    ]
 
 
 def test_send_with_all_options(cli: Cli, box: str) -> None:
-    options = ["--priority", "urgent", "--key", "k", "--ttl", "1h", "-t", "a", "-t", "b", "-H", "X-A: 1", "-H", "X-B:2"]
+    options = [
+        "--priority",
+        "urgent",
+        "--key",
+        "k",
+        "--ttl",
+        "1h",
+        "-t",
+        "a",
+        "-t",
+        "b",
+        "-H",
+        "X-A: 1",
+        "-H",
+        "X-B:2",
+    ]
     cli.ok("send", box, "hello", *options)
     assert cli.ok("send", box, "later", "--delay", "1h").out == "-1\n"
     assert cli.ok("send", box, "once", "--msg-id", "id-1").out == "2\n"
@@ -113,7 +136,9 @@ def test_watch_fails_if_its_last_message_is_not_acknowledged(cli: Cli, box: str)
     """The message is larger than the pipe, so the command prints until the test reads."""
     cli.ok("send", box, stdin="x" * 500_000)
     command = [*COMMAND, "watch", box, "--group", "g", "--count", "1", "--raw"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env) as watching:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env
+    ) as watching:
         assert watching.stdout is not None
         assert watching.stdout.read(1) == b"x"
         cli.ok("ack", box, "g", "1")  # another member of the group
@@ -125,7 +150,9 @@ def test_watch_fails_if_its_last_message_is_not_acknowledged(cli: Cli, box: str)
 @pytest.mark.slow
 def test_watch_prints_new_messages_until_ctrl_c(cli: Cli, box: str) -> None:
     command = [*COMMAND, "watch", box, "--group", "g", "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env, text=True) as watching:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env, text=True
+    ) as watching:
         assert watching.stdout is not None
         for text in ("first", "second"):
             cli.ok("send", box, text)
@@ -139,7 +166,9 @@ def test_watch_prints_new_messages_until_ctrl_c(cli: Cli, box: str) -> None:
 def test_closed_pipe_causes_no_traceback(cli: Cli, box: str) -> None:
     cli.ok("send", box, "--lines", stdin="x" * 1000 + "\n" + ("y" * 1000 + "\n") * 300)
     command = [*COMMAND, "query", box, "--raw", "--limit", "1000"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env) as asking:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env
+    ) as asking:
         assert asking.stdout is not None
         assert asking.stderr is not None
         assert asking.stdout.read(1) == b"x"

@@ -29,8 +29,19 @@ NKEY = encoded(bytes([USER]) + KEY.public_key().public_bytes_raw())
 
 
 def _jwt() -> str:
-    parts = ({"typ": "JWT", "alg": "ed25519-nkey"}, {"sub": NKEY, "name": "anna", "nats": {"type": "user", "version": 2}})
-    return ".".join([*(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") for part in parts), "c2ln"])
+    parts = (
+        {"typ": "JWT", "alg": "ed25519-nkey"},
+        {"sub": NKEY, "name": "anna", "nats": {"type": "user", "version": 2}},
+    )
+    return ".".join(
+        [
+            *(
+                base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=")
+                for part in parts
+            ),
+            "c2ln",
+        ]
+    )
 
 
 CREDS = f"""\
@@ -69,7 +80,9 @@ def anna(server: ServerProcess, tmp_path: Path) -> Cli:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("text", [CREDS, SEED, f"# anna\r\n{SEED}\r\n", "\ufeff" + CREDS.replace("\n", "\r\n")])
+@pytest.mark.parametrize(
+    "text", [CREDS, SEED, f"# anna\r\n{SEED}\r\n", "\ufeff" + CREDS.replace("\n", "\r\n")]
+)
 def test_commands_use_creds_files_and_seeds(anna: Cli, creds: Path, text: str) -> None:
     creds.write_bytes(text.encode())
     assert anna("mailbox", "create").code == 4
@@ -79,7 +92,9 @@ def test_commands_use_creds_files_and_seeds(anna: Cli, creds: Path, text: str) -
 
 @pytest.mark.slow
 @pytest.mark.anyio
-async def test_python_clients_use_creds_files(anna: Cli, server: ServerProcess, creds: Path) -> None:
+async def test_python_clients_use_creds_files(
+    anna: Cli, server: ServerProcess, creds: Path
+) -> None:
     del anna
     async with mq9.connect(server.url, credentials=str(creds)) as client:
         await client.mailbox_create()
@@ -87,7 +102,9 @@ async def test_python_clients_use_creds_files(anna: Cli, server: ServerProcess, 
 
 @pytest.mark.parametrize("is_signed", [True, False])
 @pytest.mark.slow
-def test_other_clients_send_only_the_jwt(anna: Cli, server: ServerProcess, creds: Path, *, is_signed: bool) -> None:
+def test_other_clients_send_only_the_jwt(
+    anna: Cli, server: ServerProcess, creds: Path, *, is_signed: bool
+) -> None:
     """nats.go, nats.js and nats-py do so with a `.creds` file."""
     del anna
     with RawClient(server.host, server.port) as client:
@@ -106,7 +123,9 @@ def test_an_unknown_jwt_does_not_replace_a_password(server: ServerProcess) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("text", ["", "a token", SEED[:-1] + ("A" if SEED[-1] != "A" else "B"), "SAAB"])
+@pytest.mark.parametrize(
+    "text", ["", "a token", SEED[:-1] + ("A" if SEED[-1] != "A" else "B"), "SAAB"]
+)
 def test_a_file_without_a_seed_is_named(anna: Cli, creds: Path, text: str) -> None:
     creds.write_text(text)
     done = anna("mailbox", "create", "--creds", str(creds))
@@ -114,16 +133,30 @@ def test_a_file_without_a_seed_is_named(anna: Cli, creds: Path, text: str) -> No
 
 
 @pytest.mark.slow
-def test_contexts_of_the_nats_command_line(anna: Cli, server: ServerProcess, creds: Path, tmp_path: Path) -> None:
+def test_contexts_of_the_nats_command_line(
+    anna: Cli, server: ServerProcess, creds: Path, tmp_path: Path
+) -> None:
     folder = tmp_path / "nats" / "context"
     folder.mkdir(parents=True)
-    fields = {"description": "", "url": server.url, "token": "", "user": "", "password": "", "nkey": "", "cert": ""}
+    fields = {
+        "description": "",
+        "url": server.url,
+        "token": "",
+        "user": "",
+        "password": "",
+        "nkey": "",
+        "cert": "",
+    }
     (folder / "anna.json").write_text(json.dumps({**fields, "creds": "$FOLDER/anna.creds"}))
     (folder / "admin.json").write_bytes(json.dumps({**fields, "token": TOKEN}).encode("utf-8-sig"))
     (folder / "other.json").write_text(json.dumps({**fields, "nsc": "nsc://operator/account/user"}))
     anna.env["FOLDER"] = str(tmp_path)
     del anna.env["MQ9_URL"]
-    assert anna.ok("context", "ls").lines == [f"\tadmin\t{server.url}\t-", f"\tanna\t{server.url}\t-", "\tother\t-\t-"]
+    assert anna.ok("context", "ls").lines == [
+        f"\tadmin\t{server.url}\t-",
+        f"\tanna\t{server.url}\t-",
+        "\tother\t-\t-",
+    ]
     assert anna("--context", "anna", "mailbox", "create").code == 0
     assert anna("--context", "anna", "user", "list").code == 4
     assert anna("--context", "admin", "user", "list").code == 0
@@ -146,7 +179,9 @@ async def test_a_nats_server_accepts_the_key(tmp_path: Path, creds: Path) -> Non
 
 
 @pytest.mark.slow
-def test_gateway_does_not_lend_its_key_to_callers(anna: Cli, server: ServerProcess, creds: Path) -> None:
+def test_gateway_does_not_lend_its_key_to_callers(
+    anna: Cli, server: ServerProcess, creds: Path
+) -> None:
     operator = Cli(server.url)
     operator.env["MQ9_TOKEN"] = TOKEN
     operator.ok("grant", "add", "anna may send, receive, manage >", "anna may receive $agents")
@@ -155,5 +190,7 @@ def test_gateway_does_not_lend_its_key_to_callers(anna: Cli, server: ServerProce
     anna.env |= {"PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": ""}
     with running(anna, "a2a", "desk", "--port", "0", "--creds", str(creds)) as gateway:
         url = read_until(gateway.stdout, "desk: http").split()[-1]
-        reply = httpx.post(url, json={}, auth=("anna", "wrong"), timeout=60, follow_redirects=True, trust_env=False)
+        reply = httpx.post(
+            url, json={}, auth=("anna", "wrong"), timeout=60, follow_redirects=True, trust_env=False
+        )
     assert reply.status_code == 401

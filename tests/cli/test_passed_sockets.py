@@ -46,7 +46,9 @@ def exchange(client: RawClient, box: bytes, number: int) -> None:
     assert client.call(b"$mq9.AI.MSG.SEND." + box, number) == {"error": "", "msg_id": number}
     [message] = client.call(b"$mq9.AI.MSG.FETCH." + box, {"group_name": "g"})["messages"]
     assert (message["msg_id"], message["deliveries"]) == (number, 1)
-    assert client.call(b"$mq9.AI.MSG.ACK." + box, {"group_name": "g", "msg_id": number}) == {"error": ""}
+    assert client.call(b"$mq9.AI.MSG.ACK." + box, {"group_name": "g", "msg_id": number}) == {
+        "error": ""
+    }
 
 
 @pytest.mark.slow
@@ -54,19 +56,38 @@ def exchange(client: RawClient, box: bytes, number: int) -> None:
 def test_no_request_is_forwarded_in_the_end(tmp_path: Path) -> None:
     data = tmp_path / "data"
     prepare_cluster(data, brokers=2, metas=1, is_shared=True)
-    flags = ["--workers", "2", "--port", "0", "--monitor-port", str(free_ports(1)[0]), "--embedding", "none"]
+    flags = [
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--monitor-port",
+        str(free_ports(1)[0]),
+        "--embedding",
+        "none",
+    ]
     flags += ["--proxy-networks", "127.0.0.1"]
-    server = Process([*COMMAND, "server", *flags, "--data-dir", str(data)], tmp_path / "log", environment(MQ9_TOKEN="s3cret"))
+    server = Process(
+        [*COMMAND, "server", *flags, "--data-dir", str(data)],
+        tmp_path / "log",
+        environment(MQ9_TOKEN="s3cret"),
+    )
     server.spawn()
     with ExitStack() as stack:
         stack.callback(server.stop)
         ready = re.search(r"ready nats://(\S+):(\d+)", server.read_line(60))
         assert ready is not None, server.log
         server.drain_output()
-        monitors = [int(flags[5]), json.loads((data / "cluster.json").read_text())["brokers"]["broker2"]["monitor"]]
+        monitors = [
+            int(flags[5]),
+            json.loads((data / "cluster.json").read_text())["brokers"]["broker2"]["monitor"],
+        ]
         # earlier clients would move much later
         asyncio.run(until("both workers to lead", partial(all_lead, monitors), 60))
-        clients = {b"box%d" % number: stack.enter_context(proxied(int(ready[2]))) for number in range(CLIENTS)}
+        clients = {
+            b"box%d" % number: stack.enter_context(proxied(int(ready[2])))
+            for number in range(CLIENTS)
+        }
         for box, client in clients.items():
             client.connect(auth_token="s3cret", verbose=False)
             client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": box.decode()})
@@ -78,7 +99,9 @@ def test_no_request_is_forwarded_in_the_end(tmp_path: Path) -> None:
                 client.send(b"PUB $mq9.AI.MSG.DONE.%b.none 0\r\n\r\n" % box * 40)
                 exchange(client, box, number)
             before, forwarded = forwarded, sum(cluster_page(port)["forwarded"] for port in monitors)
-        assert sum(cluster_page(port)["moved_connections"] for port in monitors) in range(1, CLIENTS + 1)
+        assert sum(cluster_page(port)["moved_connections"] for port in monitors) in range(
+            1, CLIENTS + 1
+        )
         with urlopen(f"http://127.0.0.1:{monitors[0]}/connz", timeout=20) as page:
             assert {each["ip"] for each in json.load(page)["connections"]} == {"192.0.2.7"}
     assert server.stop() == 0, server.log

@@ -23,7 +23,12 @@ def test_nothing_but_the_quarantine_has_what_was_found(
 ) -> None:
     settings = {"workers": workers} if workers > 1 else {}
     server = start_server(
-        access_file=str(document), token=TOKEN, monitor_port=0, audit_retention_s=60, log_level="debug", **settings
+        access_file=str(document),
+        token=TOKEN,
+        monitor_port=0,
+        audit_retention_s=60,
+        log_level="debug",
+        **settings,
     )
     cli = Cli(server.url)
     cli.env["MQ9_TOKEN"] = TOKEN
@@ -45,7 +50,10 @@ def test_nothing_but_the_quarantine_has_what_was_found(
     audit = cli.ok("audit", "--json").out
     details = {json.loads(each).get("detail") for each in audit.splitlines()}
     assert details >= {"policy tag: iban (1)", "policy quarantine: secret (1)"}
-    metrics = "".join(urllib.request.urlopen(f"{url}/metrics").read().decode() for url in server.monitor_urls)  # noqa: S310
+    metrics = "".join(
+        urllib.request.urlopen(f"{url}/metrics").read().decode()  # noqa: S310
+        for url in server.monitor_urls
+    )
     for kind, action in (("card", "reject"), ("iban", "tag"), ("secret", "quarantine")):
         assert f'mq9_policy_findings_total{{action="{action}",kind="{kind}"}} 1.0' in metrics
     cli.ok("policy", "remove", "check >")
@@ -59,15 +67,22 @@ def test_nothing_but_the_quarantine_has_what_was_found(
 
 
 def test_file_is_tested_without_a_broker(offline: Cli, document: Path, tmp_path: Path) -> None:
-    document.write_text(DOCUMENT + "check hr.> staff-id=reject card=tag unless=group:hr\n", "utf-16", newline="\r\n")
+    document.write_text(
+        DOCUMENT + "check hr.> staff-id=reject card=tag unless=group:hr\n", "utf-16", newline="\r\n"
+    )
     file = tmp_path / "export.csv"
     file.write_text(f"id;card\r\nEMP-123456;{CARD}\r\n", "utf-16")
     test = ("policy", "test", "--access-file", str(document))
     rejected = offline(*test, str(file), "--to", "hr.in")
     assert (rejected.code, rejected.lines[0]) == (1, "reject: card (1), staff-id (1)")
     assert offline.ok(*test, str(file), "--to", "hr.in", "--sender", "anna").lines[0] == "accept"
-    assert offline.ok(*test, str(file), "--to", "other").lines == ["accept", "line: none applies to this address"]
-    assert offline.ok(*test, "-", "--to", "hr.in", "--json", stdin=CARD).json["findings"] == {"card": 1}
+    assert offline.ok(*test, str(file), "--to", "other").lines == [
+        "accept",
+        "line: none applies to this address",
+    ]
+    assert offline.ok(*test, "-", "--to", "hr.in", "--json", stdin=CARD).json["findings"] == {
+        "card": 1
+    }
     assert "cannot read" in offline(*test, "missing", "--to", "hr.in").err
     assert "--to" in offline(*test, str(file)).err
     # the second one is what the shell leaves of `check > card=reject`
@@ -77,9 +92,16 @@ def test_file_is_tested_without_a_broker(offline: Cli, document: Path, tmp_path:
 
 @pytest.mark.slow
 def test_addresses_of_other_clusters(start_server: MakeServer, document: Path) -> None:
-    document.write_text(DOCUMENT + "anna may send >\ncheck $peers.eu.> card=reject\ncheck orders card=tag\n")
-    cli = Cli(start_server(access_file=str(document), token=TOKEN, cluster_name="us", peers="eu").url)
+    document.write_text(
+        DOCUMENT + "anna may send >\ncheck $peers.eu.> card=reject\ncheck orders card=tag\n"
+    )
+    cli = Cli(
+        start_server(access_file=str(document), token=TOKEN, cluster_name="us", peers="eu").url
+    )
     cli.env["MQ9_TOKEN"] = TOKEN
-    for address, grant, action in (("orders@eu", "forbidden", "reject"), ("orders@us", "permitted", "tag")):
+    for address, grant, action in (
+        ("orders@eu", "forbidden", "reject"),
+        ("orders@us", "permitted", "tag"),
+    ):
         assert cli.ok("grant", "explain", "anna", "send", address).out.startswith(grant)
         assert cli("policy", "test", "-", "--to", address, stdin=CARD).out.startswith(action)

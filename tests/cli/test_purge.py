@@ -16,9 +16,14 @@ async def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
         await client.command("TASKGROUP.CREATE", box, fields={"count": 1})
         await client.send(box, "later", delay_s=3600)
         assert "in 0 uploads and 1 empty task groups" in cli.ok("mailbox", "info", box).out
-        assert cli.ok("mailbox", "purge", box, "--of", "nobody").out == "removed 0 uploads, 0 empty task groups\n"
+        assert (
+            cli.ok("mailbox", "purge", box, "--of", "nobody").out
+            == "removed 0 uploads, 0 empty task groups\n"
+        )
         assert await mailbox_purge(client, box) == {"uploads": 0, "empty_task_groups": 1}
-        assert cli.ok("mailbox", "purge", box, "--what", "delayed", "--json").json == {"removed": {"delayed": 1}}
+        assert cli.ok("mailbox", "purge", box, "--what", "delayed", "--json").json == {
+            "removed": {"delayed": 1}
+        }
         assert (await client.mailbox_info(box)).bytes == 0
 
 

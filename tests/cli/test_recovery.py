@@ -53,7 +53,10 @@ def clocked() -> Iterator[MemoryServer]:
 async def check_redrive(cli: Cli, client: mq9.Client) -> None:
     shop = await Shop(client, "resumed.shop").open()
     await client.mailbox_create(shop.letters)
-    task, group = await client.submit(shop.name, "tea"), await client.submit_many(shop.name, ["cup", "pot"])
+    task, group = (
+        await client.submit(shop.name, "tea"),
+        await client.submit_many(shop.name, ["cup", "pot"]),
+    )
     await shop.work(is_down=True)
     assert await client.fetch(shop.letters, deliver="from_id", from_id=3, max_wait_s=20)
     assert cli.ok("dlq", "redrive", shop.letters, "--all").out == "3\n"
@@ -61,7 +64,11 @@ async def check_redrive(cli: Cli, client: mq9.Client) -> None:
     await shop.work()
     assert [await task.result(), *await group.results()] == ["tea", "cup", "pot"]
     assert len([each async for each in group.as_completed()]) == 2
-    assert (len(shop.charges), len(shop.shipping_keys), await client.query(shop.letters)) == (3, 3, [])
+    assert (len(shop.charges), len(shop.shipping_keys), await client.query(shop.letters)) == (
+        3,
+        3,
+        [],
+    )
 
 
 async def test_redrive_resumes_tasks(cli: Cli, shared_server: ServerProcess) -> None:
@@ -75,7 +82,10 @@ async def test_redrive_takes_the_name_of_an_agent(clocked: MemoryServer, words: 
         shop, task = Shop(client), await client.submit("shop", "tea")
         await shop.work(is_down=True)
         assert await client.fetch("shop.dead", deliver="earliest", max_wait_s=20)
-        assert Cli(clocked.url).ok("dlq", "redrive", *words.split(), "--all", "--allow-new").out == "1\n"
+        assert (
+            Cli(clocked.url).ok("dlq", "redrive", *words.split(), "--all", "--allow-new").out
+            == "1\n"
+        )
         await shop.work()
         assert (await task.result(), shop.charges) == ("tea", ["tea"])
 
@@ -83,7 +93,9 @@ async def test_redrive_takes_the_name_of_an_agent(clocked: MemoryServer, words: 
 @pytest.mark.parametrize("line", ["tenant acme", "tenant acme prefix=always"])
 async def test_redrive_resumes_tasks_in_a_tenant(tmp_path: Path, line: str) -> None:
     (key, user), access = new_api_key("ada"), tmp_path / "access"
-    access.write_text("\n".join([user.replace("ada", "ada groups=tenant:acme", 1), line, *grants_of("acme")]))
+    access.write_text(
+        "\n".join([user.replace("ada", "ada groups=tenant:acme", 1), line, *grants_of("acme")])
+    )
     with MemoryServer(access_file=str(access)) as server:
         cli = Cli(server.url)
         cli.env["MQ9_TOKEN"] = key
@@ -150,7 +162,9 @@ async def test_one_bad_item_does_not_stop_the_others(clocked: MemoryServer) -> N
 
 
 @pytest.mark.parametrize("is_group", [False, True])
-async def test_answer_passes_a_question_that_refuses_it(clocked: MemoryServer, is_group: bool) -> None:
+async def test_answer_passes_a_question_that_refuses_it(
+    clocked: MemoryServer, is_group: bool
+) -> None:
     async def ask(choices: list[str], task: mq9.RunningTask) -> object:
         return await task.ask("Colour?", choices=choices)
 

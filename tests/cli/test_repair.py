@@ -22,7 +22,9 @@ from tests.storage.damage import flip_text
 
 async def run(command: str) -> subprocess.CompletedProcess[str]:
     arguments = [sys.executable, "-m", "mq9.cli", *shlex.split(command)[1:]]
-    return await asyncio.to_thread(subprocess.run, arguments, capture_output=True, text=True, check=False)
+    return await asyncio.to_thread(
+        subprocess.run, arguments, capture_output=True, text=True, check=False
+    )
 
 
 @pytest.mark.slow
@@ -51,7 +53,9 @@ async def test_server_names_the_loss_and_starts_after_repair(start_server: MakeS
     server.start()
     async with mq9.connect(server.url) as client:
         assert await client.send("orders", "new") == 21 + LOST_IDS_MAX
-        messages = await client.fetch("orders", group_name="readers", deliver="earliest", max_wait_s=0)
+        messages = await client.fetch(
+            "orders", group_name="readers", deliver="earliest", max_wait_s=0
+        )
         assert [message.payload for message in messages] == [b"order 01", b"order 02", b"new"]
     connection = await nats.connect(server.url, allow_reconnect=False)
     streams = connection.jetstream(timeout=30)

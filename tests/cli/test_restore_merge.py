@@ -22,7 +22,16 @@ from mq9.access.passwords import hash_password
 from mq9.backups import MANIFEST, STATUS
 from mq9.cli.cluster_files import load
 from tests.cli.conftest import COMMAND, Cli, environment
-from tests.cli.test_worker_conversion import BOXES, DOCUMENT, PASSWORD, SETTINGS, WAIT_S, fill, read, use
+from tests.cli.test_worker_conversion import (
+    BOXES,
+    DOCUMENT,
+    PASSWORD,
+    SETTINGS,
+    WAIT_S,
+    fill,
+    read,
+    use,
+)
 from tests.conftest import MakeServer
 from tests.storage import test_releases
 from tests.storage.test_formats import needs_this_machine
@@ -45,7 +54,8 @@ bert may publish $KV.prices.>
 FILE: Final = bytes(range(256)) * 10_000
 BROKERS: Final = ("broker1", "broker2", "broker3")
 _SETTINGS: Final = {name: value for name, value in SETTINGS.items() if "PORT" not in name} | {
-    "MQ9_TOKEN": TOKEN, "MQ9_META_DISK_RESERVE": "0",
+    "MQ9_TOKEN": TOKEN,
+    "MQ9_META_DISK_RESERVE": "0",
 }
 
 pytestmark = pytest.mark.timeout(600)
@@ -73,7 +83,9 @@ def running(data: Path, *command: str) -> Iterator[Running]:
         str(mqtt_port),
         *(["--monitor-port", "-1"] if mqtt_port else []),
     ]
-    process = Process([*COMMAND, *command, *flags], data.with_suffix(".log"), environment(**_SETTINGS))
+    process = Process(
+        [*COMMAND, *command, *flags], data.with_suffix(".log"), environment(**_SETTINGS)
+    )
     process.spawn()
     try:
         while " ready nats://" not in (line := process.read_line(WAIT_S)):
@@ -82,7 +94,10 @@ def running(data: Path, *command: str) -> Iterator[Running]:
         address = line.partition("nats://")[2].split()[0].split(",")[0]
         mqtt_port = mqtt_port or load(data).brokers["broker1"]["mqtt"]
         yield Running(
-            f"nats://anna:{PASSWORD}@{address}", f"nats://bert:{PASSWORD}@{address}", f"nats://{TOKEN}@{address}", mqtt_port
+            f"nats://anna:{PASSWORD}@{address}",
+            f"nats://bert:{PASSWORD}@{address}",
+            f"nats://{TOKEN}@{address}",
+            mqtt_port,
         )
     finally:
         code = process.stop()
@@ -90,7 +105,9 @@ def running(data: Path, *command: str) -> Iterator[Running]:
 
 
 def device(port: int, name: str) -> RawDevice:
-    return RawDevice(port).connect(name, is_clean=False, session_expiry_s=3600, user="bert", password=PASSWORD.encode())
+    return RawDevice(port).connect(
+        name, is_clean=False, session_expiry_s=3600, user="bert", password=PASSWORD.encode()
+    )
 
 
 async def _fill_more(at: Running, folder: Path) -> None:
@@ -107,7 +124,9 @@ async def _fill_more(at: Running, folder: Path) -> None:
         await streams.add_stream(name="ORDERS", subjects=["orders.*"])
         for text in (b"1", b"2", b"3"):
             await streams.publish("orders.new", text)
-        [first] = await (await streams.pull_subscribe("orders.*", "reader")).fetch(1, timeout=WAIT_S)
+        [first] = await (await streams.pull_subscribe("orders.*", "reader")).fetch(
+            1, timeout=WAIT_S
+        )
         await first.ack_sync(WAIT_S)
         await (await streams.create_key_value(bucket="prices")).put("tea", b"3")
     if "protocols.mqtt" not in FOLDERS:
@@ -129,7 +148,11 @@ async def _check_more(at: Running, folder: Path) -> None:
         streams = connection.jetstream(timeout=WAIT_S)
         assert (await streams.publish("orders.new", b"4")).seq == 4
         reader = await streams.pull_subscribe_bind("reader", "ORDERS")
-        assert [(await reader.fetch(1, timeout=WAIT_S))[0].data for _ in range(3)] == [b"2", b"3", b"4"]
+        assert [(await reader.fetch(1, timeout=WAIT_S))[0].data for _ in range(3)] == [
+            b"2",
+            b"3",
+            b"4",
+        ]
         assert (await (await streams.key_value("prices")).get("tea")).value == b"3"
     if "protocols.mqtt" not in FOLDERS:
         return
@@ -164,9 +187,14 @@ def make_original(folder: Path, *flags: str) -> Original:
     with running(data, "cluster", "up", "--meta", "1", *flags) as at:
         cli.ok("backup", str(data), str(folder / "whole"))
         names = {name: name for name in load(data).brokers} | {"meta1": "meta"}
-        commands = [[*COMMAND, "backup", str(data / name), str(folder / "parts" / part)] for name, part in names.items()]
+        commands = [
+            [*COMMAND, "backup", str(data / name), str(folder / "parts" / part)]
+            for name, part in names.items()
+        ]
         cli.ok("cluster", "backup", *map(shlex.join, commands))
-        return Original(folder / "whole", folder / "parts", read(at.anna), fence, use(at.anna, fence))
+        return Original(
+            folder / "whole", folder / "parts", read(at.anna), fence, use(at.anna, fence)
+        )
 
 
 @pytest.fixture(scope="module")
@@ -175,10 +203,20 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Original:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["server", "server --workers 2", "cluster up --nodes 2 --meta 1"])
-def test_cluster_is_restored_into_another_size(original: Original, offline: Cli, tmp_path: Path, command: str) -> None:
+@pytest.mark.parametrize(
+    "command", ["server", "server --workers 2", "cluster up --nodes 2 --meta 1"]
+)
+def test_cluster_is_restored_into_another_size(
+    original: Original, offline: Cli, tmp_path: Path, command: str
+) -> None:
     data = tmp_path / "data"
-    offline.ok("restore", "--merge", "--keep-ids", str(original.whole if command == "server" else original.parts), str(data))
+    offline.ok(
+        "restore",
+        "--merge",
+        "--keep-ids",
+        str(original.whole if command == "server" else original.parts),
+        str(data),
+    )
     offline.ok("verify", str(data))
     with running(data, *command.split()) as at:
         original.check(at, tmp_path)
@@ -193,7 +231,9 @@ def test_cluster_with_other_slots_becomes_workers(offline: Cli, tmp_path: Path) 
     with running(data, "server", "--workers", "2") as at:
         offline.ok("backup", str(data), str(tmp_path / "of-workers"))
         original.check(at, tmp_path)
-    offline.ok("restore", "--merge", "--keep-ids", str(tmp_path / "of-workers"), str(tmp_path / "single"))
+    offline.ok(
+        "restore", "--merge", "--keep-ids", str(tmp_path / "of-workers"), str(tmp_path / "single")
+    )
     with running(tmp_path / "single", "server") as at:
         assert read(at.anna) == original.content
         assert use(at.anna, original.fence) == original.use
@@ -210,11 +250,21 @@ def test_parts_in_s3_are_restored_once(original: Original, offline: Cli, tmp_pat
         for path in filter(Path.is_file, original.parts.rglob("*")):
             store.upload_file(str(path), BUCKET, f"mq9/monday/{path.relative_to(original.parts)}")
         url = f"s3://{BUCKET}/mq9/monday"
-        assert offline.ok("restore", "--merge", "--json", url, str(tmp_path / "listed")).json["files"] == 4
-        store.put_object(Bucket=BUCKET, Key=f"mq9/monday/{STATUS}", Body=json.dumps({"brokers": BROKERS[:2], "cluster": {}}))
+        assert (
+            offline.ok("restore", "--merge", "--json", url, str(tmp_path / "listed")).json["files"]
+            == 4
+        )
+        store.put_object(
+            Bucket=BUCKET,
+            Key=f"mq9/monday/{STATUS}",
+            Body=json.dumps({"brokers": BROKERS[:2], "cluster": {}}),
+        )
         restore = ("restore", "--merge", "--if-empty", "--json", url, str(tmp_path / "data"))
         assert [offline.ok(*restore).json["files"] for _ in range(2)] == [3, 0]
-        assert "is not one backup" in offline("restore", "--merge", f"s3://{BUCKET}/mq9", str(tmp_path / "other")).err
+        assert (
+            "is not one backup"
+            in offline("restore", "--merge", f"s3://{BUCKET}/mq9", str(tmp_path / "other")).err
+        )
         store.close()
     with running(tmp_path / "data", "server") as at:
         assert Cli(at.anna).ok("send", BOXES[0], "new", "--json").json["msg_id"] > 10**15
@@ -242,36 +292,53 @@ def test_missing_and_damaged_parts(original: Original, offline: Cli, tmp_path: P
     assert "parts of several backups" in restore("mixed")[1]
     for name in ("another", "broker3"):
         shutil.rmtree(parts / name)
-    assert "256 of 256 slots; it lacks an intact part of broker1, broker2, broker3" in restore("nothing")[1]
+    assert (
+        "256 of 256 slots; it lacks an intact part of broker1, broker2, broker3"
+        in restore("nothing")[1]
+    )
     with running(tmp_path / "one-replica", "server") as at:
         assert read(at.anna) == original.content
     with running(tmp_path / "no-meta", "server") as at:
-        assert len(Cli(at.operator).ok("query", BOXES[0], "--limit", "100", "--json").lines) == len(original.content[BOXES[0]][0])
+        assert len(Cli(at.operator).ok("query", BOXES[0], "--limit", "100", "--json").lines) == len(
+            original.content[BOXES[0]][0]
+        )
 
 
 @pytest.mark.slow
-def test_nothing_starts_after_an_unfinished_restore(start_server: MakeServer, offline: Cli, tmp_path: Path) -> None:
+def test_nothing_starts_after_an_unfinished_restore(
+    start_server: MakeServer, offline: Cli, tmp_path: Path
+) -> None:
     server = start_server()
     Cli(server.url).ok("mailbox", "create", "box")
     backup, data = tmp_path / "backups" / "monday", tmp_path / "restored"
     offline.ok("backup", str(server.data_dir), str(backup))
     assert "--merge" in offline("restore", str(backup.parent), str(data)).err
-    assert "is not one backup" in offline("restore", "--merge", str(tmp_path / "wrong"), str(data)).err
+    assert (
+        "is not one backup" in offline("restore", "--merge", str(tmp_path / "wrong"), str(data)).err
+    )
     (data / PARTIAL_FILE / "slots").write_bytes(b"as after a kill")
     shutil.copy(backup / "data.mdb", data)
     for command in ("server", "server --workers 2", "cluster up"):
-        assert "has not finished" in offline(*command.split(), "--port", "0", "--data-dir", str(data)).err
+        assert (
+            "has not finished"
+            in offline(*command.split(), "--port", "0", "--data-dir", str(data)).err
+        )
     offline.ok("restore", "--merge", "--if-empty", str(backup.parent), str(data))
     assert offline.ok("verify", str(data)).out.endswith("rows of 1 mailboxes are intact\n")
     assert "is not empty" in offline("restore", "--merge", str(backup), str(data)).err
     shutil.copytree(backup, backup.with_name("tuesday"))
-    assert "several backups" in offline("restore", "--merge", str(backup.parent), str(tmp_path / "other")).err
+    assert (
+        "several backups"
+        in offline("restore", "--merge", str(backup.parent), str(tmp_path / "other")).err
+    )
 
 
 @pytest.mark.slow
 @needs_this_machine
 @pytest.mark.parametrize("release", test_releases.cluster_releases)
-def test_cluster_of_an_older_release_becomes_a_server(release: str, offline: Cli, tmp_path: Path) -> None:
+def test_cluster_of_an_older_release_becomes_a_server(
+    release: str, offline: Cli, tmp_path: Path
+) -> None:
     test_releases.unpack(f"{release}-cluster", tmp_path)
     for name, folder in {"broker": "b0/data", "meta": "meta/n0"}.items():
         offline.ok("backup", str(tmp_path / folder), str(tmp_path / "backup" / name))

@@ -53,7 +53,9 @@ def test_messages(cli: Cli, box: str, keys: Keys) -> None:
 
 
 @pytest.mark.anyio
-async def test_redrive_keeps_a_message_sealed(cli: Cli, shared_server: ServerProcess, keys: Keys) -> None:
+async def test_redrive_keeps_a_message_sealed(
+    cli: Cli, shared_server: ServerProcess, keys: Keys
+) -> None:
     async with mq9.connect(shared_server.url, **keys.options("translator")) as client:
         dead = await client.mailbox_create(ttl_s=600)
         box = await client.mailbox_create(ttl_s=600, dead_letter=dead.send_address)
@@ -74,7 +76,10 @@ async def test_task(cli: Cli, box: str, shared_server: ServerProcess, keys: Keys
 
     planner = keys.flags("planner")
     task = cli.ok("task", "submit", box, "Paris", "--seal-for", "translator", *planner).out.strip()
-    async with mq9.connect(shared_server.url, **keys.options("translator")) as client, client.work(box, book):
+    async with (
+        mq9.connect(shared_server.url, **keys.options("translator")) as client,
+        client.work(box, book),
+    ):
         listed = client.task(task.rsplit(".", 2)[0])
         async for event in listed.events():
             if event.state == "input-required":

@@ -19,8 +19,18 @@ from tests.support.raw import RawClient
 from tests.support.server import Ready, parse_ready
 
 FREE = [
-    "--port", "0", "--monitor-port", "-1", "--embedding", "none", "--lame-duck-grace-s", "0.05", "--lame-duck-close-s", "0.05",
-    "--disk-reserve", "0",
+    "--port",
+    "0",
+    "--monitor-port",
+    "-1",
+    "--embedding",
+    "none",
+    "--lame-duck-grace-s",
+    "0.05",
+    "--lame-duck-close-s",
+    "0.05",
+    "--disk-reserve",
+    "0",
 ]
 
 
@@ -40,7 +50,11 @@ def test_server_prints_its_ready_line_and_exits_with_0(tmp_path: Path) -> None:
     with _server(tmp_path, *FREE, "--data-dir", str(tmp_path / "data")) as (process, ready):
         assert ready.data == str(tmp_path / "data")
         assert ready.monitor_port is None
-        assert Cli(f"nats://127.0.0.1:{ready.port}").ok("check", "connection").out.startswith("connection OK")
+        assert (
+            Cli(f"nats://127.0.0.1:{ready.port}")
+            .ok("check", "connection")
+            .out.startswith("connection OK")
+        )
         process.signal(signal.SIGINT)
         assert process.wait() == 0
 
@@ -58,7 +72,10 @@ def test_server_does_not_start_on_a_disk_that_is_too_small(tmp_path: Path) -> No
 def test_console_uses_the_port_of_the_running_server(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     with _server(tmp_path, *FREE, "--monitor-port", "0", "--data-dir", data) as (_, ready):
-        assert f"http://127.0.0.1:{ready.monitor_port}/console/#key=" in Cli(None).ok("console", "--data-dir", data).out
+        assert (
+            f"http://127.0.0.1:{ready.monitor_port}/console/#key="
+            in Cli(None).ok("console", "--data-dir", data).out
+        )
 
 
 @pytest.mark.slow
@@ -66,7 +83,10 @@ def test_interrupted_server_does_not_wait_for_clients(tmp_path: Path) -> None:
     """The client stays connected. SIGTERM would give it an hour to move."""
     patient = ["--lame-duck-grace-s", "3600", "--lame-duck-close-s", "3600"]
     with (
-        _server(tmp_path, *FREE, *patient, "--data-dir", str(tmp_path / "data")) as (process, ready),
+        _server(tmp_path, *FREE, *patient, "--data-dir", str(tmp_path / "data")) as (
+            process,
+            ready,
+        ),
         RawClient("127.0.0.1", ready.port) as client,
     ):
         client.connect()
@@ -80,8 +100,14 @@ def test_settings_precedence_is_flag_variable_file_default(tmp_path: Path) -> No
     file.write_text(
         f'data_dir = "{tmp_path}/file"\nnaming = "extended"\nmax_payload = 3000\nuser = "from the file"\npassword = "p"\n'
     )
-    variables = {"MQ9_DATA_DIR": str(tmp_path / "variable"), "MQ9_MAX_PAYLOAD": "2000", "MQ9_USER": "from the variable"}
-    with _server(tmp_path, *FREE, "--config", str(file), "--user", "from-the-flag", **variables) as (_, ready):
+    variables = {
+        "MQ9_DATA_DIR": str(tmp_path / "variable"),
+        "MQ9_MAX_PAYLOAD": "2000",
+        "MQ9_USER": "from the variable",
+    }
+    with _server(
+        tmp_path, *FREE, "--config", str(file), "--user", "from-the-flag", **variables
+    ) as (_, ready):
         assert ready.data == str(tmp_path / "variable")
         cli = Cli(f"nats://from-the-flag:p@127.0.0.1:{ready.port}")
         cli.ok("mailbox", "create", "under_score")
@@ -95,7 +121,15 @@ def _command_line(pid: int) -> bytes:
 
 @pytest.mark.slow
 def test_server_arguments_contain_no_secret(tmp_path: Path) -> None:
-    flags = [*FREE, "--data-dir", str(tmp_path / "data"), "--user", "agent", "--password", "hush-hush"]
+    flags = [
+        *FREE,
+        "--data-dir",
+        str(tmp_path / "data"),
+        "--user",
+        "agent",
+        "--password",
+        "hush-hush",
+    ]
     with _server(tmp_path, *flags) as (process, ready):
         shown = _command_line(process.pid)
         assert b"--user\0agent" in shown
@@ -111,7 +145,11 @@ def test_server_arguments_contain_no_secret(tmp_path: Path) -> None:
 def test_client_arguments_contain_no_secret(tmp_path: Path, cli: Cli, box: str) -> None:
     url = cli.env["MQ9_URL"].replace("://", "://someone:hush-hush@")
     cli.ok("send", box, "it watches")
-    watching = Process([*COMMAND, "watch", box, "--raw", "-s", url, "--token=hush-hush"], tmp_path / "watch.log", environment())
+    watching = Process(
+        [*COMMAND, "watch", box, "--raw", "-s", url, "--token=hush-hush"],
+        tmp_path / "watch.log",
+        environment(),
+    )
     watching.spawn()
     assert watching.read_line() == "it watches\n"
     shown = _command_line(watching.pid)
@@ -134,7 +172,9 @@ def test_client_arguments_contain_no_secret(tmp_path: Path, cli: Cli, box: str) 
         ([], [], {}),
     ],
 )
-def test_split_secrets_moves_secrets_to_variables(given: list[str], kept: list[str], moved: dict[str, str]) -> None:
+def test_split_secrets_moves_secrets_to_variables(
+    given: list[str], kept: list[str], moved: dict[str, str]
+) -> None:
     assert secrets.split_secrets(given) == (kept, moved)
 
 
@@ -145,7 +185,11 @@ def test_split_secrets_knows_every_secret_setting() -> None:
 
 def test_server_help_lists_every_setting(offline: Cli) -> None:
     shown = offline.ok("server", "--help").out
-    missing = [flag(name) for name in FIELDS if f"{flag(name)} " not in shown and f"{flag(name)}\n" not in shown]
+    missing = [
+        flag(name)
+        for name in FIELDS
+        if f"{flag(name)} " not in shown and f"{flag(name)}\n" not in shown
+    ]
     assert not missing
     assert "--no-sync" in shown
 
@@ -177,7 +221,9 @@ def test_unknown_setting_in_the_file_is_reported(offline: Cli, tmp_path: Path) -
 def test_second_server_on_a_directory_fails(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     with _server(tmp_path, *FREE, "--data-dir", data) as (process, _):
-        second = Process([*COMMAND, "server", *FREE, "--data-dir", data], tmp_path / "second.log", environment())
+        second = Process(
+            [*COMMAND, "server", *FREE, "--data-dir", data], tmp_path / "second.log", environment()
+        )
         second.spawn()
         with pytest.raises(StartError) as refused:
             second.read_line()
@@ -223,5 +269,12 @@ def test_server_removes_secrets_from_its_environment(tmp_path: Path) -> None:
         "main()\n"
     )
     command = [sys.executable, "-c", program]
-    done = subprocess.run(command, env=environment(MQ9_PASSWORD="hush"), capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        command,
+        env=environment(MQ9_PASSWORD="hush"),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.stdout.split() == ["hush", "None"], done.stderr

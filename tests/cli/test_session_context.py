@@ -35,7 +35,9 @@ def converse(url: str) -> None:
             box, talk = client.mailbox_create(name=f"box{number}"), client.mailbox_create()
             for text in ("a", "b", "c"):
                 client.send(box, text, session=talk, context=1024)
-            assert [[each["text"] for each in message.context] for message in client.query(box)] == [[], ["a"], ["a", "b"]]
+            assert [
+                [each["text"] for each in message.context] for message in client.query(box)
+            ] == [[], ["a"], ["a", "b"]]
             with pytest.raises(mq9.Forbidden):
                 client.send(box, "d", session=talk.send_address, context=1024)
 
@@ -43,7 +45,16 @@ def converse(url: str) -> None:
 @pytest.mark.slow
 def test_context_with_workers(tmp_path: Path) -> None:
     prepare_cluster(tmp_path / "data", brokers=2, metas=1, is_shared=True)
-    flags = ["--workers", "2", "--port", "0", "--monitor-port", "-1", "--data-dir", str(tmp_path / "data")]
+    flags = [
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--monitor-port",
+        "-1",
+        "--data-dir",
+        str(tmp_path / "data"),
+    ]
     server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment())
     server.spawn()
     try:

@@ -21,23 +21,35 @@ def _shout(text: str) -> str:
     return f"{text.upper()}\n!"
 
 
-def test_file_becomes_a_group(cli: Cli, box: str, shared_server: ServerProcess, tmp_path: Path) -> None:
+def test_file_becomes_a_group(
+    cli: Cli, box: str, shared_server: ServerProcess, tmp_path: Path
+) -> None:
     path = tmp_path / "from-windows.txt"
     path.write_bytes("thé\r\nno\r\n\r\n".encode("utf-16"))
     group = cli.ok("task", "submit-many", box, str(path), "--msg-id", "job").out.strip()
-    assert cli.ok("task", "submit-many", box, "--msg-id", "job", "--json", stdin="thé\nno").json == {"id": group, "count": 2}
+    assert cli.ok(
+        "task", "submit-many", box, "--msg-id", "job", "--json", stdin="thé\nno"
+    ).json == {"id": group, "count": 2}
     with mq9.connect_sync(shared_server.url) as worker:
         thread = threading.Thread(target=worker.work, args=[box, _shout])
         thread.start()
         done = cli("task", "group", "wait", group)
     thread.join()
-    assert (done.code, sorted(done.lines)) == (1, ["0\tcompleted\tTHÉ !", "1\tfailed\tnot this one"])
+    assert (done.code, sorted(done.lines)) == (
+        1,
+        ["0\tcompleted\tTHÉ !", "1\tfailed\tnot this one"],
+    )
     assert "1 of 2 tasks are not completed" in done.err
-    assert {"completed\t1", "failed\t1", "ended\tyes"} <= set(cli.ok("task", "group", "status", group).lines)
+    assert {"completed\t1", "failed\t1", "ended\tyes"} <= set(
+        cli.ok("task", "group", "status", group).lines
+    )
 
 
 def test_group_is_canceled(cli: Cli, box: str) -> None:
-    assert "line 2 of standard input" in cli("task", "submit-many", box, "--type", "json", stdin="1\n{\n").err
+    assert (
+        "line 2 of standard input"
+        in cli("task", "submit-many", box, "--type", "json", stdin="1\n{\n").err
+    )
     group = cli.ok("task", "submit-many", box, stdin="a\n").out.strip()
     cli.ok("task", "group", "cancel", group, "--reason", "too late")
     [end] = cli("task", "group", "wait", group, "--json").json_lines
@@ -53,28 +65,52 @@ def test_delayed_message_is_moved_and_canceled(cli: Cli, box: str) -> None:
 
 
 def test_delayed_task_with_options_is_moved(cli: Cli, box: str) -> None:
-    options = ("--fair-key", "anna", "--attempt-timeout", "1m", "--max-deliver", "2", "--retry-delay", "1", "--retry-delay", "5s")
+    options = (
+        "--fair-key",
+        "anna",
+        "--attempt-timeout",
+        "1m",
+        "--max-deliver",
+        "2",
+        "--retry-delay",
+        "1",
+        "--retry-delay",
+        "5s",
+    )
     task = cli.ok("task", "submit", box, "work", "--delay", "1h", *options).out.strip()
     assert "\tdue " in cli.ok("task", "ls", box).out
     cli.ok("task", "move", task, "--at", "2020-01-01")
-    headers = cli.ok("watch", box, "--deliver", "earliest", "--count", "1", "--json").json["headers"]
+    headers = cli.ok("watch", box, "--deliver", "earliest", "--count", "1", "--json").json[
+        "headers"
+    ]
     assert (headers["mq9-fair-key"], headers["mq9-max-deliver"]) == ("anna", "2")
-    assert [float(each) for each in (headers["mq9-attempt-timeout"], *headers["mq9-retry-delay"].split(","))] == [60, 1, 5]
+    assert [
+        float(each)
+        for each in (headers["mq9-attempt-timeout"], *headers["mq9-retry-delay"].split(","))
+    ] == [60, 1, 5]
 
 
 def _greet(name: str, task: mq9.SyncRunningTask) -> str:
     return f"{task.ask('Which language?' if name == 'Ann' else 'Which  greeting?')} {name}"
 
 
-def test_questions_of_a_group_are_answered(cli: Cli, box: str, shared_server: ServerProcess) -> None:
+def test_questions_of_a_group_are_answered(
+    cli: Cli, box: str, shared_server: ServerProcess
+) -> None:
     group = cli.ok("task", "submit-many", box, stdin="Ann\nBob\nCy\n").out.strip()
     with mq9.connect_sync(shared_server.url) as worker:
         thread = threading.Thread(target=worker.work, args=[box, _greet])
         thread.start()
         ids = [task.id for task in islice(worker.task_group(group).questions(), 3)]
         lines = cli.ok("task", "group", "questions", group).lines
-        assert lines == [f"0\t{ids[0]}\tWhich language?", f"1\t{ids[1]}\tWhich greeting?", f"2\t{ids[2]}\tWhich greeting?"]
-        assert sorted(cli.ok("task", "group", "answer", group, "GREETING", "Hi").lines) == sorted(ids[1:])
+        assert lines == [
+            f"0\t{ids[0]}\tWhich language?",
+            f"1\t{ids[1]}\tWhich greeting?",
+            f"2\t{ids[2]}\tWhich greeting?",
+        ]
+        assert sorted(cli.ok("task", "group", "answer", group, "GREETING", "Hi").lines) == sorted(
+            ids[1:]
+        )
         assert "no task waits" in cli("task", "group", "answer", group, "greeting", "Hi").err
         cli.ok("task", "answer", ids[0], "Hola")
         assert worker.task_group(group).results() == ["Hola Ann", "Hi Bob", "Hi Cy"]

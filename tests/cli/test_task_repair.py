@@ -7,7 +7,10 @@ from tests.cli.conftest import Cli
 
 def test_commands_accept_a_msg_id(cli: Cli, box: str) -> None:
     msg_id = "2027/Müller 7.1"
-    [task] = {cli.ok("task", "submit", box, "a lamp", "--msg-id", msg_id, "--signal", each).out.strip() for each in ("a", "b=2")}
+    [task] = {
+        cli.ok("task", "submit", box, "a lamp", "--msg-id", msg_id, "--signal", each).out.strip()
+        for each in ("a", "b=2")
+    }
     named = f"{box}/{msg_id}"
     cli.ok("task", "signal", named, "c")
     shown = cli.ok("task", "show", named, "--json").json
@@ -26,9 +29,15 @@ def test_commands_accept_a_msg_id(cli: Cli, box: str) -> None:
 def test_filters_select_the_tasks_of_a_command(cli: Cli, box: str) -> None:
     for tag in ("eu", "eu", "us"):
         cli.ok("task", "submit", box, "x", "--tag", tag)
-    assert cli.ok("task", "cancel", box, "--tag", "eu", "--dry-run").out == "2 tasks would be canceled\n"
+    assert (
+        cli.ok("task", "cancel", box, "--tag", "eu", "--dry-run").out
+        == "2 tasks would be canceled\n"
+    )
     assert cli("task", "cancel", box, "--tag", "").code != 0
-    assert cli.ok("task", "cancel", box, "--tag", "eu", "--reason", "a recall").out == "2 of 2 tasks canceled\n"
+    assert (
+        cli.ok("task", "cancel", box, "--tag", "eu", "--reason", "a recall").out
+        == "2 of 2 tasks canceled\n"
+    )
     assert cli.ok("task", "count", box, "--json").json["states"] == {"canceled": 2, "submitted": 1}
     assert "skipping 2 tasks" in cli.ok("task", "retry", box, "--tag", "eu").err
     retry = ("task", "retry", box, "--state", "canceled", "--error", "Recall")
@@ -43,6 +52,10 @@ def test_ambiguous_filters_delete_nothing(cli: Cli, box: str) -> None:
 
 
 def test_update_keeps_hold_key_unless_it_names_it(cli: Cli, box: str) -> None:
-    for flags, is_held in ((["--key-limit", "1", "--hold-key"], True), (["--key-limit", "2"], True), (["--no-hold-key"], False)):
+    for flags, is_held in (
+        (["--key-limit", "1", "--hold-key"], True),
+        (["--key-limit", "2"], True),
+        (["--no-hold-key"], False),
+    ):
         cli.ok("mailbox", "update", box, *flags)
         assert cli.ok("mailbox", "info", box, "--json").json["hold_key"] is is_held

@@ -47,7 +47,8 @@ def clocked() -> Iterator[MemoryServer]:
 
 
 @pytest.mark.parametrize(
-    ("words", "value"), [(b"true", True), (b"350", "350"), (b'{"cents": 350}\n', {"cents": 350}), (b"{paid", "{paid")]
+    ("words", "value"),
+    [(b"true", True), (b"350", "350"), (b'{"cents": 350}\n', {"cents": 350}), (b"{paid", "{paid")],
 )
 def test_value_of_a_signal_is_read_like_an_answer(words: bytes, value: object) -> None:
     assert signal_value(words, None) == value
@@ -58,7 +59,10 @@ def test_person_follows_steps_and_sends_a_signal(cli: Cli, box: str, tmp_path: P
     (tmp_path / "shop.py").write_text(SHOP)
     # only a receiver gets results
     task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)
-    with running(cli, "work", f"{tmp_path}/shop.py:shop", "--mailbox", box), running(cli, "task", "watch", task) as watch:
+    with (
+        running(cli, "work", f"{tmp_path}/shop.py:shop", "--mailbox", box),
+        running(cli, "task", "watch", task) as watch,
+    ):
         watched = read_until(watch.stdout, "waiting: waits for the signal")
         shown = cli.ok("task", "show", task).out
         assert "paid" in cli.ok("task", "ls", box).out
@@ -72,12 +76,17 @@ def test_person_follows_steps_and_sends_a_signal(cli: Cli, box: str, tmp_path: P
         assert step.endswith("2 attempts  = draft 2 about tea")
     assert watched.count('  signal paid  = {"cents": 350}\n') == 1
     assert watched.endswith('["draft 2 about tea", {"cents": 350}]\n')
-    assert [each["kind"] for each in cli.ok("task", "show", task, "--json").json["steps"]][:2] == ["failure", "step"]
+    assert [each["kind"] for each in cli.ok("task", "show", task, "--json").json["steps"]][:2] == [
+        "failure",
+        "step",
+    ]
     assert "the task has ended" in cli("task", "signal", task, "paid").err
 
 
 @pytest.mark.slow
-async def test_long_timeline_is_shortened_and_runs_again_from_a_step(cli: Cli, box: str, shared_server: ServerProcess) -> None:
+async def test_long_timeline_is_shortened_and_runs_again_from_a_step(
+    cli: Cli, box: str, shared_server: ServerProcess
+) -> None:
     calls = itertools.count()
 
     async def write() -> str:
@@ -92,9 +101,16 @@ async def test_long_timeline_is_shortened_and_runs_again_from_a_step(cli: Cli, b
         task = await client.submit(box, "x")
         await client.work(box, book, until_empty=True)
         of_receiver = task.id.replace(box.partition("~")[0], box)
-        short, whole = cli.ok("task", "show", of_receiver), cli.ok("task", "show", of_receiver, "--all")
+        short, whole = (
+            cli.ok("task", "show", of_receiver),
+            cli.ok("task", "show", of_receiver, "--all"),
+        )
         assert " more lines\n" in short.out
-        assert ("step page 30 " in short.out, "--all" in short.err, short.lines[-1].endswith("no paper")) == (False, True, True)
+        assert (
+            "step page 30 " in short.out,
+            "--all" in short.err,
+            short.lines[-1].endswith("no paper"),
+        ) == (False, True, True)
         assert (whole.out.count("word"), "\x1b" in whole.out) == (100 * 100, False)
         assert "page 100" in cli("task", "retry", task.id, "--from-step", "page 100").err
         cli.ok("task", "retry", task.id, "--from-step", "page 98")
@@ -103,7 +119,9 @@ async def test_long_timeline_is_shortened_and_runs_again_from_a_step(cli: Cli, b
 
 
 @pytest.mark.slow
-async def test_caller_gets_no_results_and_a_sealed_task_has_no_names(cli: Cli, box: str, shared_server: ServerProcess) -> None:
+async def test_caller_gets_no_results_and_a_sealed_task_has_no_names(
+    cli: Cli, box: str, shared_server: ServerProcess
+) -> None:
     async def greet(name: str) -> str:
         return f"Dear {name}"
 
@@ -113,21 +131,36 @@ async def test_caller_gets_no_results_and_a_sealed_task_has_no_names(cli: Cli, b
         raise mq9.TaskFailed
 
     async with mq9.connect(shared_server.url, key=new_key("me").private_line()) as client:
-        plain, sealed = await client.submit(box, "Ada"), await client.submit(box, "Bob", seal_for="me")
+        plain, sealed = (
+            await client.submit(box, "Ada"),
+            await client.submit(box, "Bob", seal_for="me"),
+        )
         await client.work(box, letter, until_empty=True)
     of_caller, of_agent = (
-        cli.ok("task", "show", f"{each}/{plain.id.rpartition('/')[2]}").out for each in (box.split("~", maxsplit=1)[0], box)
+        cli.ok("task", "show", f"{each}/{plain.id.rpartition('/')[2]}").out
+        for each in (box.split("~", maxsplit=1)[0], box)
     )
-    assert ("step greeting" in of_caller, "Dear Ada" in of_caller, "Dear Ada" in of_agent) == (True, False, True)
-    cleanup = next(line for line in of_agent.splitlines() if line.startswith("clean-up\t")).split("\t")[1]
+    assert ("step greeting" in of_caller, "Dear Ada" in of_caller, "Dear Ada" in of_agent) == (
+        True,
+        False,
+        True,
+    )
+    cleanup = next(line for line in of_agent.splitlines() if line.startswith("clean-up\t")).split(
+        "\t"
+    )[1]
     assert "clean-up of" in cli.ok("task", "show", cleanup).out
     short_id = f"{box}/{sealed.id.rpartition('/')[2].partition('.')[0]}"
     assert "step (sealed)" in cli.ok("task", "show", short_id).out
-    assert {(each["name"], each["result"]) for each in cli.ok("task", "show", short_id, "--json").json["steps"]} == {("", None)}
+    assert {
+        (each["name"], each["result"])
+        for each in cli.ok("task", "show", short_id, "--json").json["steps"]
+    } == {("", None)}
 
 
 @pytest.mark.slow
-def test_questions_of_the_subtasks_of_a_group(cli: Cli, box: str, shared_server: ServerProcess) -> None:
+def test_questions_of_the_subtasks_of_a_group(
+    cli: Cli, box: str, shared_server: ServerProcess
+) -> None:
     group, raw = cli.ok("task", "submit-many", box, stdin="a").out.strip(), shared_server.raw()
 
     def command(name: str, body: dict[str, Any]) -> dict[str, Any]:
@@ -155,7 +188,11 @@ async def test_commands_work_in_a_tenant(tmp_path: Path) -> None:
         raise mq9.TaskFailed(await task.wait_for("stop"))
 
     (key, user), access = new_api_key("ada"), tmp_path / "access"
-    access.write_text("\n".join([user.replace("ada", "ada groups=tenant:acme", 1), "tenant acme", *grants_of("acme")]))
+    access.write_text(
+        "\n".join(
+            [user.replace("ada", "ada groups=tenant:acme", 1), "tenant acme", *grants_of("acme")]
+        )
+    )
     with MemoryServer(access_file=str(access)) as server:
         cli = Cli(server.url)
         cli.env["MQ9_TOKEN"] = key
@@ -167,7 +204,11 @@ async def test_commands_work_in_a_tenant(tmp_path: Path) -> None:
             shown = cli.ok("task", "show", task.id).out
             cli.ok("task", "retry", task.id, "--from-step", "")
             assert await task.steps() == []
-    assert ("= 12\n" in shown, "signal stop  = sold out\n" in shown, "acme" in shown) == (True, True, False)
+    assert ("= 12\n" in shown, "signal stop  = sold out\n" in shown, "acme" in shown) == (
+        True,
+        True,
+        False,
+    )
 
 
 @pytest.mark.slow
@@ -191,7 +232,9 @@ async def test_cleanup_is_not_exported_and_its_dead_letter_cleans_up(clocked: Me
         for _ in range(2):
             await client.work("rooms", book, until_empty=True)
             clocked.advance(3)
-        assert [each["payload"] for each in cli.ok("mailbox", "export", "rooms").json_lines] == ["Lisbon"]
+        assert [each["payload"] for each in cli.ok("mailbox", "export", "rooms").json_lines] == [
+            "Lisbon"
+        ]
         assert cli.ok("dlq", "redrive", "letters", "--all").out == "1\n"
         await client.work("rooms", book, until_empty=True)
     assert (calls, cli.ok("dlq", "ls", "letters").out) == (["book", "undo", "undo"], "")
@@ -203,17 +246,26 @@ def test_bad_release_is_found_paused_and_rolled_back(cli: Cli, box: str, tmp_pat
     # agent names are unique on the shared server
     source = SHOP.replace("def shop", "def released_shop")
     (tmp_path / "good_shop.py").write_text(source)
-    (tmp_path / "bad_shop.py").write_text(source.replace("def write(topic)", "def write(topic) -> int"))
+    (tmp_path / "bad_shop.py").write_text(
+        source.replace("def write(topic)", "def write(topic) -> int")
+    )
     task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)
     cli.ok("work", good, "--mailbox", box, "--until-empty")
     with running(cli, "task", "replay", box, bad) as check:
         assert ("would pause" in check.stdout.read(), check.wait()) == (True, 1)
     with running(cli, "task", "replay", box, good) as check:
-        assert (check.stdout.read(), check.wait()) == ("open tasks with a journal: 1; none would pause\n", 0)
+        assert (check.stdout.read(), check.wait()) == (
+            "open tasks with a journal: 1; none would pause\n",
+            0,
+        )
     cli.ok("task", "signal", task, "paid")
     cli.ok("task", "signal", task, "refunded")
     cli.ok("work", bad, "--mailbox", box, "--until-empty", "--worker-version", "v2")
-    assert re.search(r"expected call\tstep 'draft'.*worker version\tv2", cli.ok("task", "show", task).out, re.DOTALL)
+    assert re.search(
+        r"expected call\tstep 'draft'.*worker version\tv2",
+        cli.ok("task", "show", task).out,
+        re.DOTALL,
+    )
     with running(cli, "work", good, "--mailbox", box):
         assert "draft 2 about tea" in cli.ok("task", "watch", task).out
     shown = cli.ok("task", "show", task).out

@@ -35,7 +35,10 @@ async def program(url: str, tenant: str, key: str) -> None:
         return await task.call("Spell Checker", order) if order else tenant
 
     async def check(order: dict[str, Any], task: mq9.RunningTask) -> Any:
-        return {"answer": await task.ask("Go on?", type=bool), "copy": mq9.File(await order["file"].aread())}
+        return {
+            "answer": await task.ask("Go on?", type=bool),
+            "copy": mq9.File(await order["file"].aread()),
+        }
 
     async with (
         mq9.connect(url, token=key, tenant=tenant) as client,
@@ -44,10 +47,16 @@ async def program(url: str, tenant: str, key: str) -> None:
         translator.work(translate),
         checker.work(check),
     ):
-        assert {each["name"] for each in await client.agent_discover()} == {"translator", "Spell Checker"}
+        assert {each["name"] for each in await client.agent_discover()} == {
+            "translator",
+            "Spell Checker",
+        }
         talk = await client.mailbox_create()
         for target in ("translator", mq9.Capability("translates letters")):
-            assert await (await client.submit(target, {}, session=talk, context=2048)).result() == tenant
+            assert (
+                await (await client.submit(target, {}, session=talk, context=2048)).result()
+                == tenant
+            )
         assert await client.query(talk)
         task = await client.submit("translator", {"file": mq9.File(large)})
         async for part in task.stream(questions=True):
@@ -57,7 +66,12 @@ async def program(url: str, tenant: str, key: str) -> None:
         assert await (await task.result())["copy"].aread() == large
         assert [node.agent for node in await task.tree()] == ["translator", "Spell Checker"]
         assert await (await client.submit_many("translator", [{}, {}])).results() == [tenant] * 2
-        assert await client.mailbox_create("jobs", max_deliver=1, dead_letter=await client.mailbox_create("failed")) == "jobs"
+        assert (
+            await client.mailbox_create(
+                "jobs", max_deliver=1, dead_letter=await client.mailbox_create("failed")
+            )
+            == "jobs"
+        )
         await client.send("jobs", mq9.File(large))
         await (await client.receive("jobs")).nack()
         assert await (await client.receive("failed")).file.aread() == large
@@ -68,14 +82,20 @@ async def program(url: str, tenant: str, key: str) -> None:
         assert stays["mailbox"] == talk.send_address
         assert "~" not in str(stays)
         await client.agent_register({"name": "old", "state": "revoked"})
-        await call_api(client, "STREAM.CREATE", f"{tenant}_S", subjects=[f"{tenant}.s"], name=f"{tenant}_S")
+        await call_api(
+            client, "STREAM.CREATE", f"{tenant}_S", subjects=[f"{tenant}.s"], name=f"{tenant}_S"
+        )
 
 
-def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: ServerProcess, document: Path) -> None:
+def test_two_tenants_run_one_program_and_are_removed(
+    operator: Cli, server: ServerProcess, document: Path
+) -> None:
     keys = {name: operator.ok("tenant", "add", name).out.strip() for name in ("acme", "acme2")}
 
     async def both() -> None:
-        await asyncio.wait_for(asyncio.gather(*(program(server.url, *each) for each in keys.items())), 40)
+        await asyncio.wait_for(
+            asyncio.gather(*(program(server.url, *each) for each in keys.items())), 40
+        )
 
     asyncio.run(both())
     assert operator.ok("query", "jobs", "--tenant", "acme2", "--raw").lines[-1] == "acme2"
@@ -89,7 +109,9 @@ def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: Serv
     assert document.read_text() == DOCUMENT
 
 
-def test_an_interrupted_removal_continues(operator: Cli, server: ServerProcess, document: Path) -> None:
+def test_an_interrupted_removal_continues(
+    operator: Cli, server: ServerProcess, document: Path
+) -> None:
     operator.ok("mailbox", "create", "acme.jobs")
     assert "--adopt" in operator("tenant", "add", "acme").err
     key = operator.ok("tenant", "add", "acme", "--adopt").out.strip()
@@ -97,13 +119,24 @@ def test_an_interrupted_removal_continues(operator: Cli, server: ServerProcess, 
     assert "already has lines" in operator("tenant", "add", "anna").err
     assert "--yes" in operator("tenant", "rm", "acme").err
     assert "x and acme.x are one name" in operator.ok("tenant", "ls").err
-    assert server.raw(auth_token=key).call(b"$mq9.AI.MAILBOX.INFO.acme.jobs", {})["mail_address"] == "jobs"
-    interrupted = [DOCUMENT.strip(), "tenant acme", *grants_of("acme", "never"), "anna may send acme.jobs"]
+    assert (
+        server.raw(auth_token=key).call(b"$mq9.AI.MAILBOX.INFO.acme.jobs", {})["mail_address"]
+        == "jobs"
+    )
+    interrupted = [
+        DOCUMENT.strip(),
+        "tenant acme",
+        *grants_of("acme", "never"),
+        "anna may send acme.jobs",
+    ]
     change = {"document": "\n".join(interrupted), "previous": document.read_text()}
     assert server.raw(auth_token=TOKEN).call(b"$mq9.AI.ACCESS.SET", change)["error"] == ""
     assert operator.ok("tenant", "ls", "--json").json["tenants"][0]["state"] == "removing"
     removed = operator.ok("tenant", "rm", "acme", "--yes")
-    assert (removed.lines, "Line 3 of the access document" in removed.err) == (["removed mailboxes: 1"], True)
+    assert (removed.lines, "Line 3 of the access document" in removed.err) == (
+        ["removed mailboxes: 1"],
+        True,
+    )
     assert document.read_text() == DOCUMENT + "anna may send acme.jobs\n"
 
 

@@ -28,7 +28,9 @@ def test_errors_commands(offline: Cli) -> None:
     lines = offline.ok("errors", "lookup", "storage_full").lines
     assert lines[:2] == ["code\tSTORAGE_FULL", "text\tstorage full"]
     assert offline.ok("errors", "lookup", "TIMEOUT", "--json").json["retryable"] is True
-    assert {row["code"] for row in offline.ok("errors", "ls", "--json").json["errors"]} == CODES.keys()
+    assert {
+        row["code"] for row in offline.ok("errors", "ls", "--json").json["errors"]
+    } == CODES.keys()
     assert len(offline.ok("errors", "ls").lines) == len(CODES)
     done = offline("errors", "lookup", "NONSENSE")
     assert (done.code, done.out) == (5, "")
@@ -46,7 +48,9 @@ def test_check_connection(cli: Cli, offline: Cli) -> None:
     assert cli("check", "connection", "--warn", "0").code == 1
     gone = offline("check", "connection", "--server", "nats://127.0.0.1:1")
     assert gone.code == 2
-    assert gone.out.startswith("connection CRITICAL: unavailable: no server at nats://127.0.0.1:1: start one with `mq9 server`")
+    assert gone.out.startswith(
+        "connection CRITICAL: unavailable: no server at nats://127.0.0.1:1: start one with `mq9 server`"
+    )
 
 
 @pytest.mark.slow
@@ -69,7 +73,9 @@ def test_check_mailbox(cli: Cli, box: str) -> None:
 
 
 def test_bench(cli: Cli) -> None:
-    sent = cli.ok("bench", "send", "-m", "200", "--size", "100", "-w", "10", "-c", "2", "--json").json
+    sent = cli.ok(
+        "bench", "send", "-m", "200", "--size", "100", "-w", "10", "-c", "2", "--json"
+    ).json
     assert (sent["bench"], sent["messages"], sent["size"]) == ("send", 200, 100)
     assert list(sent["latency_ms"]["SEND"]) == ["p50", "p99", "p99.9", "max"]
     fetched = cli.ok("bench", "fetch", "-m", "200", "-b", "50", "--json").json
@@ -110,12 +116,23 @@ def _loaded_by(*arguments: str) -> set[str]:
 
 
 HEAVY = {
-    "asyncio", "nats", "msgspec", "lmdb", "aiohttp", "uvloop", "numpy", "broker_node", "mq9.client.client", "mq9.storage",
+    "asyncio",
+    "nats",
+    "msgspec",
+    "lmdb",
+    "aiohttp",
+    "uvloop",
+    "numpy",
+    "broker_node",
+    "mq9.client.client",
+    "mq9.storage",
     "mq9.access",
 }
 
 
-@pytest.mark.parametrize("arguments", [["send", "--help"], ["user", "add", "--help"], ["server", "--help"], ["version"]])
+@pytest.mark.parametrize(
+    "arguments", [["send", "--help"], ["user", "add", "--help"], ["server", "--help"], ["version"]]
+)
 @pytest.mark.slow
 def test_help_loads_no_heavy_module(arguments: list[str]) -> None:
     """This keeps the start fast. A test of the time itself would depend on the machine."""
@@ -134,15 +151,24 @@ def test_client_command_loads_no_server_module() -> None:
 
 
 def test_shell_completion_completes_a_noun(offline: Cli) -> None:
-    assert offline(_MQ9_COMPLETE="bash_complete", COMP_WORDS="mq9 mail", COMP_CWORD="1").out == "plain,mailbox\n"
+    assert (
+        offline(_MQ9_COMPLETE="bash_complete", COMP_WORDS="mq9 mail", COMP_CWORD="1").out
+        == "plain,mailbox\n"
+    )
 
 
 @pytest.mark.slow
 def test_install_completion_adds_a_line_to_the_startup_file(offline: Cli, tmp_path: Path) -> None:
     installed = offline("--install-completion", HOME=str(tmp_path), SHELL="/bin/bash")
-    assert (installed.code, installed.out) == (0, f"{tmp_path}/.bashrc now loads the completion; start a new shell\n")
+    assert (installed.code, installed.out) == (
+        0,
+        f"{tmp_path}/.bashrc now loads the completion; start a new shell\n",
+    )
     assert (tmp_path / ".bashrc").read_text() == 'eval "$(mq9 --show-completion)"\n'
-    assert "complete -o nosort -F _mq9_completion mq9" in offline("--show-completion", SHELL="/bin/bash").out
+    assert (
+        "complete -o nosort -F _mq9_completion mq9"
+        in offline("--show-completion", SHELL="/bin/bash").out
+    )
     assert offline("--install-completion", SHELL="/bin/tcsh").code == 2
 
 
@@ -151,7 +177,16 @@ def test_install_completion_adds_a_line_to_the_startup_file(offline: Cli, tmp_pa
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("90", 90), ("90s", 90), ("1.5h", 5400), ("7d", 604_800), ("2W", 1_209_600), ("250ms", 0.25), ("15m", 900), (".5", 0.5)],
+    [
+        ("90", 90),
+        ("90s", 90),
+        ("1.5h", 5400),
+        ("7d", 604_800),
+        ("2W", 1_209_600),
+        ("250ms", 0.25),
+        ("15m", 900),
+        (".5", 0.5),
+    ],
 )
 def test_duration_units(text: str, seconds: float) -> None:
     assert duration(text) == seconds
@@ -168,15 +203,33 @@ def test_time_formats() -> None:
     assert time("2026-01-31T12:00+00:00") == 1_769_860_800
     assert time("1700000000123") == 1_700_000_000.123
     assert time("0") == 0
-    assert time("2026-01-31") == time("20260131") == datetime.fromisoformat("2026-01-31").astimezone().timestamp()
+    assert (
+        time("2026-01-31")
+        == time("20260131")
+        == datetime.fromisoformat("2026-01-31").astimezone().timestamp()
+    )
     assert time("1h") < time("1m")
-    for text in ("", "yesterday", "2026-13-01", "2026", "20261301", "202601311200", "20260131120000", "31.01.2026", "0001-01-01"):
+    for text in (
+        "",
+        "yesterday",
+        "2026-13-01",
+        "2026",
+        "20261301",
+        "202601311200",
+        "20260131120000",
+        "31.01.2026",
+        "0001-01-01",
+    ):
         with pytest.raises(click.BadParameter):
             time(text)
 
 
 def test_header_formats() -> None:
-    assert [header(text) for text in ("A: 1", "B:2", "C : x: y ")] == [("A", "1"), ("B", "2"), ("C", "x: y")]
+    assert [header(text) for text in ("A: 1", "B:2", "C : x: y ")] == [
+        ("A", "1"),
+        ("B", "2"),
+        ("C", "x: y"),
+    ]
     for text in ("no colon", ": no name", ""):
         with pytest.raises(click.BadParameter):
             header(text)

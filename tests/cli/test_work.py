@@ -73,9 +73,22 @@ def user(server: ServerProcess, token: str) -> Cli:
 def test_one_command_grants_what_agents_need(server: ServerProcess) -> None:
     Path("desk.py").write_text(DESK)
     boss = user(server, TOKEN)
-    web, back = (user(server, boss.ok("user", "add", name, "--key").out) for name in ("web", "billing"))
+    web, back = (
+        user(server, boss.ok("user", "add", name, "--key").out) for name in ("web", "billing")
+    )
     boss.ok("grant", "agent", "billing")
-    added = boss.ok("user", "add", "front", "--key", "--agent", "front-desk", "--caller", "web", "--calls", "billing")
+    added = boss.ok(
+        "user",
+        "add",
+        "front",
+        "--key",
+        "--agent",
+        "front-desk",
+        "--caller",
+        "web",
+        "--calls",
+        "billing",
+    )
     front = user(server, added.out)
     work = ("work", "desk:triage", "--name", "front-desk", "--max-deliver", "1")
     with running(front, *work) as first, running(back, "work", "desk.py:billing") as second:
@@ -97,7 +110,9 @@ def test_one_command_grants_what_agents_need(server: ServerProcess) -> None:
     assert boss.ok("dlq", "list").out.startswith(f"{address}.dead\t1\t")
     assert "ValueError" in front.ok("dlq", "ls", "front-desk").out
     for words in (("--id", task[:-2]), ("-a", "--to", "Front-", "--key", "anna", "--since", "1h")):
-        assert [each["id"] for each in boss.ok("task", "ls", *words, "--json").json["tasks"]] == [task]
+        assert [each["id"] for each in boss.ok("task", "ls", *words, "--json").json["tasks"]] == [
+            task
+        ]
     assert not boss.ok("task", "ls", "-a", "--until", "1h").out
 
     web.ok("task", "retry", task)
@@ -107,7 +122,10 @@ def test_one_command_grants_what_agents_need(server: ServerProcess) -> None:
     assert web.ok("task", "show", scheduled, "--json").json["waiting"]
     Path("desk.py").write_text("def triage(text): return text.upper()")
     front.ok(*work, "--until-empty")
-    assert [web.ok("task", "watch", each).lines[-1] for each in (task, scheduled)] == ["BAD", "DAILY"]
+    assert [web.ok("task", "watch", each).lines[-1] for each in (task, scheduled)] == [
+        "BAD",
+        "DAILY",
+    ]
 
 
 @pytest.mark.slow
@@ -147,11 +165,20 @@ def test_wrong_function_is_explained(cli: Cli) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("payload", [b"\x89PNG\xff\x1b[2J", "\x1b]0;x\x07\x9b\u202e".encode(), b"[" * 900 + b"]" * 900], ids=len)
+@pytest.mark.parametrize(
+    "payload",
+    [b"\x89PNG\xff\x1b[2J", "\x1b]0;x\x07\x9b\u202e".encode(), b"[" * 900 + b"]" * 900],
+    ids=len,
+)
 def test_no_input_controls_the_terminal(cli: Cli, box: str, payload: bytes) -> None:
     task = cli.ok("task", "submit", box, stdin=payload).out.strip()
     cli.ok("task", "cancel", task, "--reason", "\x1b[2J")
-    for words in (("task", "show", task), ("task", "show", task, "--json"), ("task", "watch", task), ("query", box)):
+    for words in (
+        ("task", "show", task),
+        ("task", "show", task, "--json"),
+        ("task", "watch", task),
+        ("query", box),
+    ):
         done = cli(*words)
         assert done.out
         assert "".join((done.out + done.err).split()).isprintable()
@@ -159,11 +186,20 @@ def test_no_input_controls_the_terminal(cli: Cli, box: str, payload: bytes) -> N
 
 def test_answers_have_the_type_of_their_question() -> None:
     for words, kind, choices, wanted, value in (
-        (b"false\n", None, [], "", False), (b"false", "text", [], "", "false"), (b"false", None, [], "string", "false"),
-        (b"no", None, [], "", b"no"), (b"No", None, [], "boolean", False), (b"no", None, ["yes", "no"], "", "no"),
-        (b"5", None, [], "", b"5"), (b"5", None, [], "integer", 5), (b"5", None, [5, 6], "", 5), (b"5", None, ["5"], "", "5"),
+        (b"false\n", None, [], "", False),
+        (b"false", "text", [], "", "false"),
+        (b"false", None, [], "string", "false"),
+        (b"no", None, [], "", b"no"),
+        (b"No", None, [], "boolean", False),
+        (b"no", None, ["yes", "no"], "", "no"),
+        (b"5", None, [], "", b"5"),
+        (b"5", None, [], "integer", 5),
+        (b"5", None, [5, 6], "", 5),
+        (b"5", None, ["5"], "", "5"),
     ):
-        assert repr(answer_value(words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted))) == repr(value)
+        assert repr(
+            answer_value(words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted))
+        ) == repr(value)
 
 
 PLACES = """
@@ -177,7 +213,10 @@ async def places(text, task):
 @pytest.mark.slow
 def test_parent_gives_up_its_place_by_default(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "places.py").write_text(PLACES)
-    with running(cli, "work", "places:places", "--name", "approver") as child, running(cli, "work", "places:places") as parent:
+    with (
+        running(cli, "work", "places:places", "--name", "approver") as child,
+        running(cli, "work", "places:places") as parent,
+    ):
         for each in (child, parent):
             read_until(each.stdout, "ready")
         cli.ok("task", "submit", "places", "parent")

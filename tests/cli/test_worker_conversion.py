@@ -39,8 +39,14 @@ anna may manage $mailboxes
 limit anna mailboxes=16
 """
 SETTINGS: Final = {
-    "MQ9_PORT": "0", "MQ9_MONITOR_PORT": "-1", "MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0", "MQ9_ARCHIVE_AFTER_S": "0",
-    "MQ9_AUDIT_RETENTION_S": "86400", "MQ9_LAME_DUCK_GRACE_S": "0.05", "MQ9_LAME_DUCK_CLOSE_S": "0.05",
+    "MQ9_PORT": "0",
+    "MQ9_MONITOR_PORT": "-1",
+    "MQ9_EMBEDDING": "none",
+    "MQ9_DISK_RESERVE": "0",
+    "MQ9_ARCHIVE_AFTER_S": "0",
+    "MQ9_AUDIT_RETENTION_S": "86400",
+    "MQ9_LAME_DUCK_GRACE_S": "0.05",
+    "MQ9_LAME_DUCK_CLOSE_S": "0.05",
 }
 
 
@@ -56,8 +62,18 @@ class Server(Process):
         access = data.parent / "access"
         if not access.exists():
             access.write_text(DOCUMENT)
-        command = [*COMMAND, "server", "--data-dir", str(data), "--access-file", str(access), *flags]
-        super().__init__(command, data.with_name("unused.log"), environment(**SETTINGS), log_to_output=True)
+        command = [
+            *COMMAND,
+            "server",
+            "--data-dir",
+            str(data),
+            "--access-file",
+            str(access),
+            *flags,
+        ]
+        super().__init__(
+            command, data.with_name("unused.log"), environment(**SETTINGS), log_to_output=True
+        )
 
     def wait_for(self, text: str) -> str:
         """The next line of its output that contains this. Other lines go to the output of the test."""
@@ -101,7 +117,9 @@ async def fill(url: str) -> str:
             await client.mailbox_create(box, max_deliver=1, dead_letter="dead.letters", **options)
             for text in range(20):
                 priority, ttl_s = list(mq9.Priority)[text % 4], 1800 if text % 3 else None
-                await client.send(box, f"{box} {text}", priority=priority, ttl_s=ttl_s, tags=[f"tag{text % 2}"])
+                await client.send(
+                    box, f"{box} {text}", priority=priority, ttl_s=ttl_s, tags=[f"tag{text % 2}"]
+                )
             await client.send(box, "old", key="key")
             await client.send(box, "new", key="key", headers={"X-From": box})
             await client.send(box, "later", delay_s=3600)
@@ -110,10 +128,14 @@ async def fill(url: str) -> str:
             await client.nack(box, "readers", fetched[5].msg_id)
         await client.send(BOXES[0], "once", msg_id="the id")
         for number in range(AGENTS):
-            await client.agent_register({"name": f"agent{number}", "mailbox": BOXES[number], "payload": "translates"})
+            await client.agent_register(
+                {"name": f"agent{number}", "mailbox": BOXES[number], "payload": "translates"}
+            )
         await client.submit(BOXES[3], "work", msg_id="task", session=session)
         await client.submit_many(BOXES[4], ["one", "two"], msg_id="group", delay_s=3600)
-        [leased] = await client.fetch(BOXES[5], group_name="workers", num_msgs=1, ack_wait_s=3600, fence=True)
+        [leased] = await client.fetch(
+            BOXES[5], group_name="workers", num_msgs=1, ack_wait_s=3600, fence=True
+        )
         return leased.fence
 
 
@@ -128,7 +150,11 @@ async def _read(url: str) -> dict[str, Any]:
             info = await client.mailbox_info(box)
             # reading them is a use
             groups = tuple(replace(group, used_at=0) for group in info.groups)
-            found[box] = await client.query(box, limit=1000), replace(info, groups=groups), await client.task_list(box)
+            found[box] = (
+                await client.query(box, limit=1000),
+                replace(info, groups=groups),
+                await client.task_list(box),
+            )
     return found
 
 
@@ -139,11 +165,17 @@ async def _use(url: str, fence: str) -> dict[str, Any]:
         for group in ("readers", "workers"):
             for box in BOXES:
                 messages = await client.fetch(box, group_name=group, num_msgs=100)
-                found[f"{group} {box}"] = [(message.msg_id, message.payload) for message in messages]
+                found[f"{group} {box}"] = [
+                    (message.msg_id, message.payload) for message in messages
+                ]
         await client.ack(BOXES[5], "workers", 1, fence=fence)
         tasks = await client.submit_many(BOXES[4], ["one", "two"], msg_id="group", delay_s=3600)
         await tasks.cancel()
-        found["task group"] = tasks.id, await tasks.status(), (await client.mailbox_info(BOXES[4])).delayed
+        found["task group"] = (
+            tasks.id,
+            await tasks.status(),
+            (await client.mailbox_info(BOXES[4])).delayed,
+        )
         created = []
         with pytest.raises(mq9.CapacityError):
             while True:
@@ -225,4 +257,6 @@ def test_directories_of_others_are_rejected(original: Original, tmp_path: Path) 
     prepare(tmp_path / "cluster", brokers=1, metas=1, port=0)
     assert "`mq9 cluster up`" in reason(tmp_path / "cluster")
     prepare(tmp_path / "workers", brokers=1, metas=1, port=0, is_shared=True)
-    assert "--kafka-port 0 (any free port) needs a single broker" in reason(tmp_path / "workers", "--kafka-port", "0")
+    assert "--kafka-port 0 (any free port) needs a single broker" in reason(
+        tmp_path / "workers", "--kafka-port", "0"
+    )

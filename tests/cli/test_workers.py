@@ -58,9 +58,22 @@ def check(server: Process) -> str:
 
 @pytest.mark.slow
 def test_workers_share_a_port_and_restart(tmp_path: Path) -> None:
-    flags = ["--workers", "2", "--port", "0", "--monitor-port", "-1", "--embedding", "none", "--data-dir", str(tmp_path / "data")]
+    flags = [
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--monitor-port",
+        "-1",
+        "--embedding",
+        "none",
+        "--data-dir",
+        str(tmp_path / "data"),
+    ]
     prepare_cluster(tmp_path / "data", brokers=2, metas=1, is_shared=True)
-    server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment(MQ9_TOKEN="s3cret"))
+    server = Process(
+        [*COMMAND, "server", *flags], tmp_path / "server.log", environment(MQ9_TOKEN="s3cret")
+    )
     server.spawn()
     try:
         with mq9.connect_sync(check(server)) as client:
@@ -81,9 +94,30 @@ def test_workers_with_certificates_for_clients(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority")
     [ws_port] = free_ports(1)
     files = SecretVolume(tmp_path / "tls", authority.issue("server"))
-    flags = [text for name, path in files.settings().items() for text in (f"--{name.replace('_', '-')}", path)]
-    flags += ["--tls-verify", "--workers", "2", "--port", "0", "--ws-port", str(ws_port), "--monitor-port", "-1"]
-    flags += ["--embedding", "none", "--lame-duck-grace-s", "0", "--data-dir", str(tmp_path / "data")]
+    flags = [
+        text
+        for name, path in files.settings().items()
+        for text in (f"--{name.replace('_', '-')}", path)
+    ]
+    flags += [
+        "--tls-verify",
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--ws-port",
+        str(ws_port),
+        "--monitor-port",
+        "-1",
+    ]
+    flags += [
+        "--embedding",
+        "none",
+        "--lame-duck-grace-s",
+        "0",
+        "--data-dir",
+        str(tmp_path / "data"),
+    ]
     prepare_cluster(tmp_path / "data", brokers=2, metas=1, is_shared=True)
     server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment())
     server.spawn()
@@ -94,7 +128,9 @@ def test_workers_with_certificates_for_clients(tmp_path: Path) -> None:
         pair = authority.issue("client")
         for address in (url[1], f"wss://127.0.0.1:{ws_port}"):
             for box in BOXES[:4]:  # each with a connection of its own
-                with mq9.connect_sync(address, tls_ca=str(pair.ca), tls_cert=str(pair.cert), tls_key=str(pair.key)) as client:
+                with mq9.connect_sync(
+                    address, tls_ca=str(pair.ca), tls_cert=str(pair.cert), tls_key=str(pair.key)
+                ) as client:
                     client.mailbox_create(box, exist_ok=True)
                     client.send(box, "hello")
         assert Cli(url[1])("send", BOXES[0], "no certificate").code == exits.NOT_REACHABLE
@@ -115,15 +151,40 @@ def _status(host: str, port: int, path: str) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux supports all addresses of 127.0.0.0/8")
+@pytest.mark.skipif(
+    sys.platform != "linux", reason="only Linux supports all addresses of 127.0.0.0/8"
+)
 def test_monitoring_of_workers_is_at_the_monitor_host(tmp_path: Path) -> None:
     """The directory has a worker, and the command has no --workers, as after `helm rollback`. Access tokens work too."""
     host, (monitor, metrics) = "127.0.0.2", free_ports(2)
     key = ECAlgorithm.to_jwk(ec.generate_private_key(ec.SECP256R1()).public_key(), as_dict=True)
     (tmp_path / "keys").write_text(json.dumps({"keys": [key]}))
-    flags = ["--port", "0", "--monitor-host", host, "--monitor-port", str(monitor), "--metrics-port", str(metrics)]
-    flags += ["--oauth-issuer", "https://issuer.invalid", "--oauth-audience", "mq9", "--oauth-keys", str(tmp_path / "keys")]
-    flags += ["--access-file", str(tmp_path / "access"), "--embedding", "none", "--data-dir", str(tmp_path / "data")]
+    flags = [
+        "--port",
+        "0",
+        "--monitor-host",
+        host,
+        "--monitor-port",
+        str(monitor),
+        "--metrics-port",
+        str(metrics),
+    ]
+    flags += [
+        "--oauth-issuer",
+        "https://issuer.invalid",
+        "--oauth-audience",
+        "mq9",
+        "--oauth-keys",
+        str(tmp_path / "keys"),
+    ]
+    flags += [
+        "--access-file",
+        str(tmp_path / "access"),
+        "--embedding",
+        "none",
+        "--data-dir",
+        str(tmp_path / "data"),
+    ]
     prepare_cluster(tmp_path / "data", brokers=1, metas=1, is_shared=True)
     server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment())
     server.spawn()
@@ -142,9 +203,22 @@ def test_monitoring_of_workers_is_at_the_monitor_host(tmp_path: Path) -> None:
 def test_refused_workers_leave_the_data_of_the_server(tmp_path: Path) -> None:
     data = tmp_path / "data"
     LmdbStore(data).close()
-    flags = ["--workers", "2", "--open", "--access-file", str(tmp_path / "access"), "--data-dir", str(data)]
+    flags = [
+        "--workers",
+        "2",
+        "--open",
+        "--access-file",
+        str(tmp_path / "access"),
+        "--data-dir",
+        str(data),
+    ]
     done = subprocess.run(
-        [*COMMAND, "server", *flags], env=environment(), capture_output=True, text=True, timeout=60, check=False
+        [*COMMAND, "server", *flags],
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert "would accept everybody" in done.stderr
     assert (data / "data.mdb").exists()

@@ -11,7 +11,9 @@ library: Any = import_module(NAME)
 patch = import_module("gevent.monkey").patch_all if NAME == "gevent" else library.monkey_patch
 if WHEN == "early":
     patch()
-asyncio, logging, mq9, os, signal, socket = map(import_module, ("asyncio", "logging", "mq9", "os", "signal", "socket"))
+asyncio, logging, mq9, os, signal, socket = map(
+    import_module, ("asyncio", "logging", "mq9", "os", "signal", "socket")
+)
 client = mq9.connect_sync(URL, tls_ca=CA, timeout_s=60)
 if WHEN == "late":
     patch()
@@ -62,7 +64,9 @@ def check_background() -> None:
     handler = logging.Handler()
     handler.emit = lambda _: threads.append(import_module("threading").get_native_id())
     logging.getLogger("mq9.client").addHandler(handler)
-    client._thread.loop.call_soon_threadsafe(lambda: has_run.put(logging.getLogger("mq9.client").warning("hello")))
+    client._thread.loop.call_soon_threadsafe(
+        lambda: has_run.put(logging.getLogger("mq9.client").warning("hello"))
+    )
     has_run.get(timeout=30)  # no library patches this wait
     client._thread.loop.call_soon_threadsafe(client._client._connection.exchange.link.abort)
     client.mailbox_create()

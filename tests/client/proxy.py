@@ -11,7 +11,9 @@ from typing import Self
 class Proxy:
     """`async with Proxy(port) as proxy:` then connect to `proxy.url`."""
 
-    def __init__(self, port: int, *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self, port: int, *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
+    ) -> None:
         """With `tls`, the proxy terminates TLS."""
         self.host = host
         self._tls = tls
@@ -33,7 +35,9 @@ class Proxy:
 
     async def listen(self) -> None:
         """Accept connections. After `refuse`, the port stays the same."""
-        self._server = await asyncio.start_server(self._accepted, "127.0.0.1", self._own_port, ssl=self._tls)
+        self._server = await asyncio.start_server(
+            self._accepted, "127.0.0.1", self._own_port, ssl=self._tls
+        )
         self._own_port = self._server.sockets[0].getsockname()[1]
 
     def refuse(self) -> None:
@@ -41,7 +45,12 @@ class Proxy:
         assert self._server is not None
         self._server.close()
 
-    async def __aexit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.refuse()
         self.cut()
         for link in tuple(self._links):
@@ -73,7 +82,9 @@ class Proxy:
 class _Link:
     """The connection of one client, and the connection to the server."""
 
-    def __init__(self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         self._proxy = proxy
         self._reader = reader
         self._writers = [writer]
@@ -86,7 +97,8 @@ class _Link:
             reader, writer = await asyncio.open_connection(self._proxy.host, port)
             self._writers.append(writer)
             await asyncio.gather(
-                self._copy(self._reader, writer, from_server=False), self._copy(reader, self._writers[0], from_server=True)
+                self._copy(self._reader, writer, from_server=False),
+                self._copy(reader, self._writers[0], from_server=True),
             )
         except OSError:
             # the server does not run or has closed the connection: close that of the client too
@@ -95,7 +107,9 @@ class _Link:
             self.close()
             self._ended.set()
 
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, from_server: bool) -> None:
+    async def _copy(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, from_server: bool
+    ) -> None:
         while data := await reader.read(65536):
             if self.frozen:
                 await self._closed.wait()  # reads nothing more from either side

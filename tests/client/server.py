@@ -35,7 +35,12 @@ class ScriptedServer:
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         assert self._server is not None
         self._server.close()
         self.end()
@@ -65,7 +70,10 @@ class ScriptedServer:
             while data := await reader.read(65536):
                 for frame in parser.feed(data):
                     # it has no reply
-                    if not (isinstance(frame, Publish) and frame.subject.startswith(b"$mq9.AI.WAIT.END.")):
+                    if not (
+                        isinstance(frame, Publish)
+                        and frame.subject.startswith(b"$mq9.AI.WAIT.END.")
+                    ):
                         self._answer(frame, writer)
         self._writers.discard(writer)
         writer.close()
@@ -86,4 +94,8 @@ class ScriptedServer:
                     writer.close()
                     self.is_silent = False
                 elif not self.is_silent:
-                    writer.write(encoder.msg(frame.reply, b"1", b"", self.replies.pop(0) if self.replies else REPLY))
+                    writer.write(
+                        encoder.msg(
+                            frame.reply, b"1", b"", self.replies.pop(0) if self.replies else REPLY
+                        )
+                    )

@@ -16,7 +16,9 @@ from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
 
-VECTORS = json.loads((Path(__file__).parents[2] / "sdk/conformance/vectors/agents.json").read_text())["addresses"]
+VECTORS = json.loads(
+    (Path(__file__).parents[2] / "sdk/conformance/vectors/agents.json").read_text()
+)["addresses"]
 DEADLINE_S = 30  # only a failing test reaches it
 
 
@@ -27,12 +29,20 @@ def name() -> str:
 
 
 async def _find(client: mq9.Client, name: str) -> list[str]:
-    return [agent["mailbox"] for agent in await client.agent_discover(name, keywords=True) if agent["name"] == name]
+    return [
+        agent["mailbox"]
+        for agent in await client.agent_discover(name, keywords=True)
+        if agent["name"] == name
+    ]
 
 
-async def test_agent_can_be_found_and_contacted(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
+async def test_agent_can_be_found_and_contacted(
+    client: mq9.Client, shared_server: ServerProcess, name: str
+) -> None:
     async with asyncio.timeout(DEADLINE_S), mq9.connect(shared_server.url) as worker:
-        async with worker.agent(name, "Translates French into English", card={"tags": ["text"]}) as me:
+        async with worker.agent(
+            name, "Translates French into English", card={"tags": ["text"]}
+        ) as me:
             (address,) = await _find(client, name)
             assert address == me.address == address_of(name)
             await client.send(address, "bonjour")
@@ -84,7 +94,9 @@ async def test_another_program_with_the_same_name_is_reported(
 
 
 @pytest.mark.slow
-async def test_agent_stays_online_while_a_function_blocks(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
+async def test_agent_stays_online_while_a_function_blocks(
+    client: mq9.Client, shared_server: ServerProcess, name: str
+) -> None:
     """For example a synchronous call of a language model, which takes a minute."""
 
     def wait_for_heartbeat() -> None:
@@ -105,7 +117,9 @@ async def test_agent_without_a_name_is_rejected(client: mq9.Client) -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["address"])
-async def test_agents_with_different_names_have_different_mailboxes(client: mq9.Client, vector: dict[str, str]) -> None:
+async def test_agents_with_different_names_have_different_mailboxes(
+    client: mq9.Client, vector: dict[str, str]
+) -> None:
     async with client.agent(vector["name"]) as me:
         assert me.address == vector["address"]
         await client.mailbox_remove(me.address)
@@ -119,7 +133,13 @@ async def test_only_programs_with_the_key_read_the_mail_of_an_agent(
     async with client.agent(name, key="secret") as me, mq9.connect(shared_server.url) as other:
         found = (await _find(other, name))[0]
         await other.send(found, "one")
-        for call in (other.fetch, other.query, other.mailbox_info, other.mailbox_remove, other.task_list):
+        for call in (
+            other.fetch,
+            other.query,
+            other.mailbox_info,
+            other.mailbox_remove,
+            other.task_list,
+        ):
             with pytest.raises(mq9.NotFound):
                 await call(found)
         with pytest.raises(mq9.Forbidden, match="MQ9_AGENT_KEY"):
@@ -148,7 +168,9 @@ async def test_other_programs_of_the_user_read_the_mail_by_address(
         assert (await client.mailbox_info(me.address)).messages == 0
 
 
-async def test_mailbox_can_have_the_name_of_an_agent(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
+async def test_mailbox_can_have_the_name_of_an_agent(
+    client: mq9.Client, shared_server: ServerProcess, name: str
+) -> None:
     """As in release 0.4, it is a separate mailbox. Other programs still reach the agent by its name."""
     name = name.lower().replace(" ", "-")
     async with client.agent(name) as me, mq9.connect(shared_server.url) as other:
@@ -157,7 +179,10 @@ async def test_mailbox_can_have_the_name_of_an_agent(client: mq9.Client, shared_
         await other.send(name, "for the agent")
         await other.send(await other.mailbox_create(name, public=True), "also for the agent")
         assert [message.text for message in await client.query(name)] == ["for the mailbox"]
-        assert [message.text for message in await client.query(me.address)] == ["for the agent", "also for the agent"]
+        assert [message.text for message in await client.query(me.address)] == [
+            "for the agent",
+            "also for the agent",
+        ]
         await client.mailbox_remove(name)
 
 
@@ -167,7 +192,9 @@ async def test_name_that_is_no_address_exists(client: mq9.Client, name: str) -> 
         assert (await me.receive()).text == "for the agent"
 
 
-async def test_agent_has_the_address_of_earlier_releases_too(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
+async def test_agent_has_the_address_of_earlier_releases_too(
+    client: mq9.Client, shared_server: ServerProcess, name: str
+) -> None:
     """They made it from the Latin letters and digits of the name."""
     earlier = name.lower().replace(" ", ".")
     async with client.agent(name) as me, mq9.connect(shared_server.url) as other:
@@ -176,7 +203,10 @@ async def test_agent_has_the_address_of_earlier_releases_too(client: mq9.Client,
         assert task.id.startswith(f"{me.address}/")
         assert [message.text for message in await other.fetch(earlier, group_name="g")] == ["one"]
         await other.ack(earlier, "g", 1)
-        async with client.agent(name.replace(" ", "-")) as second, mq9.connect(shared_server.url) as third:
+        async with (
+            client.agent(name.replace(" ", "-")) as second,
+            mq9.connect(shared_server.url) as third,
+        ):
             with pytest.raises(mq9.NotFound):  # earlier releases gave both agents the same mailbox
                 await third.send(earlier, "for whom?")
             await client.mailbox_remove(second.address)
@@ -190,7 +220,10 @@ async def test_agent_keeps_the_mail_of_earlier_releases(client: mq9.Client, name
     await client.send(earlier, "old")
     for _ in range(2):
         async with client.agent(name) as me:
-            assert (me.address, [message.text for message in await client.query(earlier)]) == (earlier, ["old"])
+            assert (me.address, [message.text for message in await client.query(earlier)]) == (
+                earlier,
+                ["old"],
+            )
     # earlier releases gave it the same mailbox
     async with client.agent(name.replace(" ", "-")) as other:
         assert other.address == address_of(other.name)

@@ -13,8 +13,29 @@ from mq9.testing import After, InOrder, simulate
 pytestmark = pytest.mark.anyio
 
 YES = [True, "yes", " Yes\r\n", "TRUE", "y", "approve", {"approved": True}, '{"approved": "yes"}']
-NO = [False, "no", "No.", " no\r\n", "\ufeffNO", "false", "deny", {"approved": False}, {"approved": "no"}, '{"approved": false}']
-UNUSABLE = ["maybe", "yes, but not today", "yes?", "", None, 7, [False], {"approved": "perhaps"}, b"\xff"]
+NO = [
+    False,
+    "no",
+    "No.",
+    " no\r\n",
+    "\ufeffNO",
+    "false",
+    "deny",
+    {"approved": False},
+    {"approved": "no"},
+    '{"approved": false}',
+]
+UNUSABLE = [
+    "maybe",
+    "yes, but not today",
+    "yes?",
+    "",
+    None,
+    7,
+    [False],
+    {"approved": "perhaps"},
+    b"\xff",
+]
 
 
 async def condition(_: str, task: mq9.RunningTask) -> str:
@@ -73,13 +94,23 @@ async def outcome_of(function: Any, *answers: Any) -> tuple[Any, int]:
     return outcome.result, len(outcome.questions)
 
 
-APPROVALS = [condition, variable_without_async, logged, unless_small, with_a_helper, field, looks_for_no]
+APPROVALS = [
+    condition,
+    variable_without_async,
+    logged,
+    unless_small,
+    with_a_helper,
+    field,
+    looks_for_no,
+]
 
 
 @pytest.mark.parametrize("function", [*APPROVALS, reported, looks_for_yes])
 async def test_each_spelling_decides(function: Any) -> None:
     for answer in YES + NO:
-        assert await outcome_of(function, answer) == ("paid" if answer in YES else "kept", 1), answer
+        assert await outcome_of(function, answer) == ("paid" if answer in YES else "kept", 1), (
+            answer
+        )
 
 
 @pytest.mark.parametrize("function", APPROVALS)
@@ -88,12 +119,19 @@ async def test_unusable_answer_reopens_the_question(function: Any) -> None:
 
 
 async def test_comparison_gets_other_text_unchanged() -> None:
-    assert [await outcome_of(looks_for_yes, each) for each in ("Sure", "maybe")] == [("paid", 1), ("kept", 1)]
+    assert [await outcome_of(looks_for_yes, each) for each in ("Sure", "maybe")] == [
+        ("paid", 1),
+        ("kept", 1),
+    ]
 
 
 async def test_no_as_a_choice_or_a_default_does_not_approve() -> None:
     async def choose(_: str, task: mq9.RunningTask) -> str:
-        return "paid" if await task.ask("Pay?", choices=["Yes", "No"], timeout_s=60, default="No") else "kept"
+        return (
+            "paid"
+            if await task.ask("Pay?", choices=["Yes", "No"], timeout_s=60, default="No")
+            else "kept"
+        )
 
     assert [await outcome_of(choose, each) for each in ("Yes", "No")] == [("paid", 1), ("kept", 1)]
     assert await outcome_of(choose, After(3600, "Yes")) == ("kept", 1)

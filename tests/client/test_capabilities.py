@@ -16,14 +16,24 @@ from mq9.integrations.durable.agent_run import ask_agent, tool_name_for
 from mq9.testing import NO_AGENT, InOrder, simulate_sync
 
 ROUTED = {"send", "post", "submit", "submit_many", "signal_or_submit"}
-ARGUMENTS = {"msg_id": 1, "function": lambda text: text, "messages": [], "when": 60, "url": "https://hooks.invalid/"}
+ARGUMENTS = {
+    "msg_id": 1,
+    "function": lambda text: text,
+    "messages": [],
+    "when": 60,
+    "url": "https://hooks.invalid/",
+}
 READER = mq9.Capability("read a long\n source " * 20)
 WRITTEN = " ".join(READER.split())
 
 
 async def use(method: Any, address: str) -> None:
     _, *parameters = inspect.signature(method).parameters.values()
-    required = [each.name for each in parameters if each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD]
+    required = [
+        each.name
+        for each in parameters
+        if each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD
+    ]
     result = method(address, *(ARGUMENTS.get(name, "x") for name in required))
     is_loop = isinstance(result, AsyncIterable) and "function" not in required
     await (anext(aiter(result)) if is_loop else result)
@@ -34,8 +44,16 @@ async def use(method: Any, address: str) -> None:
 async def test_no_call_takes_a_description_for_an_address(client: mq9.Client) -> None:
     address = await client.mailbox_create()
     await client.send(address, "x")
-    methods = {name: method for name, method in inspect.getmembers(client, inspect.ismethod) if not name.startswith("_")}
-    names = [name for name in methods.keys() - ROUTED if "mail_address" in inspect.signature(methods[name]).parameters]
+    methods = {
+        name: method
+        for name, method in inspect.getmembers(client, inspect.ismethod)
+        if not name.startswith("_")
+    }
+    names = [
+        name
+        for name in methods.keys() - ROUTED
+        if "mail_address" in inspect.signature(methods[name]).parameters
+    ]
     assert len(names) > 15
     for name in names:
         for text in (address, "read a source"):
@@ -60,8 +78,15 @@ def test_replay_keeps_the_child_and_the_refusal() -> None:
         return answers
 
     outcome = simulate_sync(parent, "go", subtasks={WRITTEN: InOrder(NO_AGENT, "notes")})
-    assert ("has no result" in outcome.result[0], outcome.result[1], outcome.runs > 1) == (True, "notes", True)
-    assert (outcome.subtasks, outcome.sent) == ([(WRITTEN, "a", "completed")], [("archive notes", "filed")])
+    assert ("has no result" in outcome.result[0], outcome.result[1], outcome.runs > 1) == (
+        True,
+        "notes",
+        True,
+    )
+    assert (outcome.subtasks, outcome.sent) == (
+        [(WRITTEN, "a", "completed")],
+        [("archive notes", "filed")],
+    )
 
 
 @pytest.mark.parametrize("name", [None, "quote"])
@@ -69,15 +94,24 @@ def test_tags_distinguish_children_in_another_order(name: str | None) -> None:
     regions = ["eu", "us"]
 
     def parent(_: str, task: mq9.SyncRunningTask) -> dict[str, str]:
-        quotes = {each: task.call(mq9.Capability("quote a price", tags=each), "tea", name=name) for each in regions}
+        quotes = {
+            each: task.call(mq9.Capability("quote a price", tags=each), "tea", name=name)
+            for each in regions
+        }
         regions.sort(reverse=True)
         task.sleep("pause", 60)
         return quotes
 
-    assert simulate_sync(parent, "go", subtasks={"quote a price": InOrder("€3", "$4")}).result == {"eu": "€3", "us": "$4"}
+    assert simulate_sync(parent, "go", subtasks={"quote a price": InOrder("€3", "$4")}).result == {
+        "eu": "€3",
+        "us": "$4",
+    }
 
 
 def test_different_capabilities_are_different_tools() -> None:
-    capabilities = [*map(mq9.Capability, ("翻译", "付款", "pay", READER, f"{READER} aloud")), mq9.Capability("pay", tags="eu")]
+    capabilities = [
+        *map(mq9.Capability, ("翻译", "付款", "pay", READER, f"{READER} aloud")),
+        mq9.Capability("pay", tags="eu"),
+    ]
     names = {tool_name_for(each, "ask") for each in capabilities}
     assert (len(names), max(map(len, names))) == (len(capabilities), 64)

@@ -15,7 +15,10 @@ from tests.support.server import ServerProcess
 def test_constructor_matches_the_published_sdk() -> None:
     parameters = inspect.signature(Mq9Client).parameters
     assert {name: parameter.default for name, parameter in parameters.items()} == {
-        "server": inspect.Parameter.empty, "request_timeout": 5.0, "reconnect_attempts": 5, "reconnect_delay": 2.0,
+        "server": inspect.Parameter.empty,
+        "request_timeout": 5.0,
+        "reconnect_attempts": 5,
+        "reconnect_delay": 2.0,
     }
     with pytest.raises(TypeError):
         Mq9Client()  # type: ignore[call-arg]
@@ -24,13 +27,19 @@ def test_constructor_matches_the_published_sdk() -> None:
 def test_message_constructor_matches_the_published_sdk() -> None:
     message = Message(msg_id=1, payload=b"x", priority=Priority.NORMAL, create_time=5)
     assert message == Message(1, b"x", Priority("normal"), 5)
-    assert (Priority.NORMAL.value, Priority.URGENT.value, Priority.CRITICAL.value) == ("normal", "urgent", "critical")
+    assert (Priority.NORMAL.value, Priority.URGENT.value, Priority.CRITICAL.value) == (
+        "normal",
+        "urgent",
+        "critical",
+    )
 
 
 @pytest.mark.anyio
 async def test_program_for_the_published_sdk_runs_unchanged(shared_server: ServerProcess) -> None:
     """Every call as in the published documentation, with the same results."""
-    async with Mq9Client(shared_server.url, request_timeout=5.0, reconnect_attempts=5, reconnect_delay=2.0) as client:
+    async with Mq9Client(
+        shared_server.url, request_timeout=5.0, reconnect_attempts=5, reconnect_delay=2.0
+    ) as client:
         address = await client.mailbox_create(name="compat.box", ttl=300)
         assert address == "compat.box"
         mid1 = await client.send(address, {"type": "task", "id": 1}, priority=Priority.NORMAL)
@@ -41,8 +50,14 @@ async def test_program_for_the_published_sdk_runs_unchanged(shared_server: Serve
         assert await client.send(address, {"delayed": True}, delay=5) == -1
         await client.send(address, b"\x00", tags=["billing", "vip"], ttl=10)
 
-        messages = await client.fetch(address, group_name="workers", deliver="earliest", num_msgs=10)
-        assert [message.priority.value for message in messages][:3] == ["critical", "urgent", "normal"]
+        messages = await client.fetch(
+            address, group_name="workers", deliver="earliest", num_msgs=10
+        )
+        assert [message.priority.value for message in messages][:3] == [
+            "critical",
+            "urgent",
+            "normal",
+        ]
         assert json.loads(messages[0].payload) == {"type": "abort"}
         await client.ack(address, "workers", messages[-1].msg_id)
         assert await client.fetch(address, group_name="workers", max_wait_ms=1) == []
@@ -65,7 +80,12 @@ async def test_program_for_the_published_sdk_runs_unchanged(shared_server: Serve
             errors.put_nowait((message.msg_id, str(failure)))
 
         consumer = await client.consume(
-            address, handler, group_name="more", deliver="earliest", auto_ack=True, error_handler=on_error
+            address,
+            handler,
+            group_name="more",
+            deliver="earliest",
+            auto_ack=True,
+            error_handler=on_error,
         )
         assert isinstance(consumer, Consumer)
         assert consumer.is_running
@@ -74,8 +94,12 @@ async def test_program_for_the_published_sdk_runs_unchanged(shared_server: Serve
         await consumer.stop()
         assert (consumer.is_running, consumer.processed_count) == (False, 3)
 
-        await client.agent_register({"name": "compat.agent", "mailbox": address, "payload": "reconciles invoices"})
-        await client.agent_report({"name": "compat.agent", "mailbox": address, "report_info": "running"})
+        await client.agent_register(
+            {"name": "compat.agent", "mailbox": address, "payload": "reconciles invoices"}
+        )
+        await client.agent_report(
+            {"name": "compat.agent", "mailbox": address, "report_info": "running"}
+        )
         agents = await client.agent_discover(text="reconciles", limit=5)
         assert [agent.get("mailbox") for agent in agents] == [address]
         assert isinstance(agents, list)

@@ -21,7 +21,10 @@ FAST: Any = {"reconnect_delay_s": 0.01, "timeout_s": 30}
 
 async def test_only_the_request_fails_that_ends_the_connection() -> None:
     """The client does not know this error. All waiting calls are repeated, and the others succeed."""
-    async with ScriptedServer(rejected="bad") as server, mq9.connect(server.address, **FAST) as client:
+    async with (
+        ScriptedServer(rejected="bad") as server,
+        mq9.connect(server.address, **FAST) as client,
+    ):
         good = [asyncio.create_task(client.send("good", "x")) for _ in range(20)]
         with pytest.raises(mq9.RequestError, match="Strange Violation"):
             await client.send("bad", "x")
@@ -74,7 +77,10 @@ async def test_requests_work_over_a_websocket(start_server: MakeServer) -> None:
 
 
 async def test_core_messages_reach_their_subscribers(nats_server: NatsServer) -> None:
-    async with nats_connection(nats_server.url, {}) as nats, nats_connection(nats_server.url, {}) as other:
+    async with (
+        nats_connection(nats_server.url, {}) as nats,
+        nats_connection(nats_server.url, {}) as other,
+    ):
         got: asyncio.Queue[object] = asyncio.Queue()
 
         async def reply(msg: Msg) -> None:
@@ -97,7 +103,10 @@ async def test_core_messages_reach_their_subscribers(nats_server: NatsServer) ->
 
 async def test_slow_subscriber_stops_the_reading(nats_server: NatsServer) -> None:
     """The program has a limited number of messages in memory, and loses none."""
-    async with nats_connection(nats_server.url, {}) as nats, nats_connection(nats_server.url, {}) as other:
+    async with (
+        nats_connection(nats_server.url, {}) as nats,
+        nats_connection(nats_server.url, {}) as other,
+    ):
         go_on, seen = asyncio.Event(), 0
 
         async def slow(_: object) -> None:

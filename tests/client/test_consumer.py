@@ -23,7 +23,9 @@ async def _fill(client: mq9.Client, mailbox: str, count: int) -> None:
     await asyncio.gather(*(client.send(mailbox, str(number)) for number in range(1, count + 1)))
 
 
-def _start(client: mq9.Client, mailbox: str, function: Callable[..., Any], **options: Any) -> mq9.Consumer:
+def _start(
+    client: mq9.Client, mailbox: str, function: Callable[..., Any], **options: Any
+) -> mq9.Consumer:
     consumer = client.work(mailbox, function, **options)
     consumer.start()
     return consumer
@@ -50,7 +52,9 @@ async def _deadline() -> AsyncIterator[None]:
         yield
 
 
-async def test_loop_reads_and_acknowledges_every_message_once(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_loop_reads_and_acknowledges_every_message_once(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 250)
     seen: list[int] = []
     async with _deadline(), client.consume(box, group_name="g", num_msgs=20) as consumer:
@@ -95,7 +99,9 @@ async def test_functions_run_concurrently(client: mq9.Client, box: mq9.Mailbox) 
     assert await _lag(client, box) == (0, 0)
 
 
-async def test_leaving_the_loop_returns_the_current_message(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_leaving_the_loop_returns_the_current_message(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 3)
     async with _deadline():
         async for message in client.consume(box, group_name="g", max_wait_s=0.05):
@@ -107,7 +113,9 @@ async def test_leaving_the_loop_returns_the_current_message(client: mq9.Client, 
         assert await _returned(client, box, 2) == [(2, 2), (3, 1)]
 
 
-async def test_exception_in_the_loop_returns_the_message(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_exception_in_the_loop_returns_the_message(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 1)
 
     async def read() -> None:
@@ -122,9 +130,13 @@ async def test_exception_in_the_loop_returns_the_message(client: mq9.Client, box
     assert message.deliveries == 2
 
 
-async def test_failed_function_gets_its_message_again(client: mq9.Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_function_gets_its_message_again(
+    client: mq9.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     dead = await client.mailbox_create()
-    mailbox = await client.mailbox_create(retry_delay_s=[0], max_deliver=3, dead_letter=dead.send_address)
+    mailbox = await client.mailbox_create(
+        retry_delay_s=[0], max_deliver=3, dead_letter=dead.send_address
+    )
     await _fill(client, mailbox, 2)
     tries: list[tuple[int, int]] = []
 
@@ -138,11 +150,17 @@ async def test_failed_function_gets_its_message_again(client: mq9.Client, caplog
     assert letter.headers["mq9-dead-letter-error"] == "ValueError: not yet"
     assert sorted(tries) == [(1, 1), (1, 2), (1, 3), (2, 1)]
     assert await _lag(client, mailbox) == (0, 0)
-    logged = [record.levelno for record in caplog.records if "the function failed for message 1" in record.message]
+    logged = [
+        record.levelno
+        for record in caplog.records
+        if "the function failed for message 1" in record.message
+    ]
     assert logged == [logging.ERROR] * 3
 
 
-async def test_final_error_of_any_class_fails_the_task(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_final_error_of_any_class_fails_the_task(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     async def function(_: str, task: mq9.RunningTask) -> None:
         failure = LookupError("too many turns")
         task.link.final_errors += (failure,)
@@ -173,14 +191,18 @@ async def test_manual_acknowledgement(client: mq9.Client, box: mq9.Mailbox) -> N
     assert await _lag(client, box) == (0, 0)
 
 
-async def test_ack_of_a_fetched_message_raises_request_error(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_ack_of_a_fetched_message_raises_request_error(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 1)
     (message,) = await client.fetch(box)
     with pytest.raises(mq9.RequestError, match=r"use Client\.receive"):
         await message.ack()
 
 
-async def test_busy_worker_leaves_the_other_messages_to_the_group(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_busy_worker_leaves_the_other_messages_to_the_group(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     """With default options, a worker that hangs blocks only its own message."""
     await _fill(client, box, 10)
     async with _deadline(), client.consume(box, group_name="g") as consumer:
@@ -191,7 +213,9 @@ async def test_busy_worker_leaves_the_other_messages_to_the_group(client: mq9.Cl
             break
 
 
-async def test_two_consumers_of_one_client_share_a_group(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_two_consumers_of_one_client_share_a_group(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 100)
     seen: list[int] = []
     both = asyncio.Barrier(2)
@@ -219,7 +243,9 @@ async def test_two_consumers_of_one_client_share_a_group(client: mq9.Client, box
     assert sorted(seen) == list(range(1, 101))
 
 
-async def test_drain_finishes_the_function_and_returns_the_rest(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_drain_finishes_the_function_and_returns_the_rest(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 5)
     inside, go_on = asyncio.Event(), asyncio.Event()
     seen: list[int] = []
@@ -265,7 +291,9 @@ async def test_drain_waits_for_the_body_of_the_loop(client: mq9.Client, box: mq9
     assert (await _lag(client, box))[0] == 4
 
 
-async def test_stop_cancels_the_function_and_returns_its_message(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_stop_cancels_the_function_and_returns_its_message(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     await _fill(client, box, 2)
     inside, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -306,7 +334,9 @@ async def test_stopped_function_can_clean_up(client: mq9.Client, box: mq9.Mailbo
     assert cleaned_up.is_set()
 
 
-async def test_stop_returns_messages_of_the_last_fetch(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_stop_returns_messages_of_the_last_fetch(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     async def handler(_: mq9.Message) -> None:
         pytest.fail("the consumer is stopped")
 
@@ -334,7 +364,9 @@ async def test_removed_mailbox_ends_the_loop_with_its_error(client: mq9.Client) 
             await read()
 
 
-async def test_missing_mailbox_ends_the_work_with_its_error(client: mq9.Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_mailbox_ends_the_work_with_its_error(
+    client: mq9.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     """The log does not contain the owner token in the address."""
 
     async def handler(_: mq9.Message) -> None:
@@ -356,7 +388,9 @@ class Order:
     count: int = 1
 
 
-async def _result(client: mq9.Client, mailbox: str, payload: Any, function: Callable[..., Any]) -> Any:
+async def _result(
+    client: mq9.Client, mailbox: str, payload: Any, function: Callable[..., Any]
+) -> Any:
     """What `function` returns for a message."""
     results: asyncio.Queue[Any] = asyncio.Queue()
     loop = asyncio.get_running_loop()
@@ -375,7 +409,9 @@ async def test_function_gets_what_the_sender_sent(client: mq9.Client, box: mq9.M
         assert await _result(client, box, payload, lambda value: value) == payload
 
 
-async def test_annotation_selects_the_type_of_the_input(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_annotation_selects_the_type_of_the_input(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     def text(value: str) -> str:
         return value
 
@@ -398,7 +434,9 @@ async def test_annotation_selects_the_type_of_the_input(client: mq9.Client, box:
     assert await _result(client, box, "x", message) == 1
 
 
-async def test_function_without_async_does_not_block_the_loop(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_function_without_async_does_not_block_the_loop(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     started, go_on = asyncio.Event(), threading.Event()
     loop = asyncio.get_running_loop()
     threads: list[str] = []
@@ -447,14 +485,18 @@ async def test_watch_of_new_messages_misses_none(client: mq9.Client, box: mq9.Ma
     assert seen == list(range(4, 54))
 
 
-async def test_watch_reports_messages_that_made_room(client: mq9.Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_watch_reports_messages_that_made_room(
+    client: mq9.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     box = await client.mailbox_create(retention="until_acked")
     await _fill(client, box, 2)
     tail = Tail(client, box, {})
     async with _deadline():
         assert len(await tail.read(0)) == 2
         await _fill(client, box, 2)
-        await client.ack(box, "g", [message.msg_id for message in await client.fetch(box, group_name="g")])
+        await client.ack(
+            box, "g", [message.msg_id for message in await client.fetch(box, group_name="g")]
+        )
         while (await client.mailbox_info(box)).removed_msg_id < 4:
             pass  # each request takes a moment
         await _fill(client, box, 1)

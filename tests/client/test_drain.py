@@ -24,8 +24,15 @@ class StoppedLoop(asyncio.SelectorEventLoop):
 
 
 @pytest.mark.parametrize(("work_s", "state"), [(29, "completed"), (31, "submitted")])
-def test_end_of_the_block_waits_for_a_slow_function(shared_server: ServerProcess, work_s: int, state: str) -> None:
-    loop, started, is_leaving, finished = StoppedLoop(), asyncio.Event(), asyncio.Event(), asyncio.Event()
+def test_end_of_the_block_waits_for_a_slow_function(
+    shared_server: ServerProcess, work_s: int, state: str
+) -> None:
+    loop, started, is_leaving, finished = (
+        StoppedLoop(),
+        asyncio.Event(),
+        asyncio.Event(),
+        asyncio.Event(),
+    )
 
     async def slow(_: str) -> None:
         started.set()
@@ -54,7 +61,10 @@ def test_end_of_the_block_waits_for_a_slow_function(shared_server: ServerProcess
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("second", "state"), [("drain", "completed"), ("close", "submitted"), ("impatient", "submitted")])
+@pytest.mark.parametrize(
+    ("second", "state"),
+    [("drain", "completed"), ("close", "submitted"), ("impatient", "submitted")],
+)
 async def test_all_callers_wait_for_one_end(shared_server, client, box, second, state):
     started, finished = asyncio.Event(), asyncio.Event()
 
@@ -130,7 +140,9 @@ def test_consumer_can_end_with_its_client_and_after_it(shared_server, method):
         consumer = worker.consume(await worker.mailbox_create(ttl_s=600))
         consumer.start()
         end = getattr(consumer, method)
-        await asyncio.gather(worker.drain(), worker.drain(), end(), asyncio.to_thread(asyncio.run, end()))
+        await asyncio.gather(
+            worker.drain(), worker.drain(), end(), asyncio.to_thread(asyncio.run, end())
+        )
         await end()
         return consumer
 
@@ -175,7 +187,9 @@ def test_synchronous_caller_of_drain_finishes_its_message(shared_server, caller)
                 for _ in worker.consume(box):
                     worker.drain(3600)
             else:
-                worker.work(box, interrupted if caller == "signal handler" else lambda _: worker.drain(3600))
+                worker.work(
+                    box, interrupted if caller == "signal handler" else lambda _: worker.drain(3600)
+                )
         signal.signal(signal.SIGUSR1, earlier)
         assert worker.is_closed
         assert client.mailbox_info(box).groups[0].lag == 0

@@ -45,7 +45,11 @@ async def test_time_passes_through_the_waits_of_a_tree(mq9_server):
         assert (days, (await task.status()).waiting_code) == ([1, 2], "signal")
         await mq9_server.elapse(task, DAY / 2)
         assert (await task.status()).result == "unpaid"
-        assert {attempt.outcome for attempt in await task.attempts()} <= {"waiting", "input-required", "completed"}
+        assert {attempt.outcome for attempt in await task.attempts()} <= {
+            "waiting",
+            "input-required",
+            "completed",
+        }
 
 
 def test_task_without_a_worker_is_an_error(mq9_server):
@@ -53,5 +57,8 @@ def test_task_without_a_worker_is_an_error(mq9_server):
         jobs = client.mailbox_create("jobs")
         mq9_server.elapse_sync(client.submit(jobs, "", delay_s=DAY), DAY / 2)
         task = client.submit(jobs, "")
-        with pytest.raises(TimeoutError, match=r"does not wait after 0\.05 s: a task of jobs is submitted; .*worker"):
+        with pytest.raises(
+            TimeoutError,
+            match=r"does not wait after 0\.05 s: a task of jobs is submitted; .*worker",
+        ):
             mq9_server.elapse_sync(task, DAY, timeout_s=0.05)

@@ -22,7 +22,12 @@ TLS = {"MQ9_URL": "a", "MQ9_TLS_CA": "ca", "MQ9_TLS_CERT": "cert", "MQ9_TLS_KEY"
         ("tls://own@a", {}, TOKEN, {}),
         ("tls://a", {"user": "anna"}, TOKEN, {}),
         ("tls://a", {"user": None}, TOKEN, {}),
-        ("localhost", {}, {"MQ9_USER": "u", "MQ9_PASSWORD": "p", "MQ9_TOKEN": ""}, {"user": "u", "password": "p"}),
+        (
+            "localhost",
+            {},
+            {"MQ9_USER": "u", "MQ9_PASSWORD": "p", "MQ9_TOKEN": ""},
+            {"user": "u", "password": "p"},
+        ),
         ("localhost", {}, {"NATS_URL": "a", "MQ9_TOKEN": "t"}, {}),
         ("localhost", {}, {"MQ9_URL": "http://localhost", "MQ9_TOKEN": "t"}, {}),
         ("a", {}, {"NATS_URL": "a", "NATS_CREDS": "n"}, {"credentials": "n"}),
@@ -33,5 +38,7 @@ TLS = {"MQ9_URL": "a", "MQ9_TLS_CA": "ca", "MQ9_TLS_CERT": "cert", "MQ9_TLS_KEY"
         ("a", {"tls_ca": "own"}, TLS, {}),
     ],
 )
-def test_options(servers: str, options: ConnectOptions, environ: dict[str, str], added: dict[str, str]) -> None:
+def test_options(
+    servers: str, options: ConnectOptions, environ: dict[str, str], added: dict[str, str]
+) -> None:
     assert dict(with_environment(server_list(servers), options, environ)) == {**options, **added}

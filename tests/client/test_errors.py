@@ -21,10 +21,18 @@ pytestmark = pytest.mark.anyio
 async def test_not_found_exits_with_5(client: mq9.Client, box: mq9.Mailbox) -> None:
     with pytest.raises(mq9.NotFound, match=r"mailbox no\.such\.box does not exist") as caught:
         await client.send("no.such.box", b"x")
-    assert (caught.value.code, caught.value.status, caught.value.retryable) == ("MAILBOX_NOT_FOUND", 404, False)
+    assert (caught.value.code, caught.value.status, caught.value.retryable) == (
+        "MAILBOX_NOT_FOUND",
+        404,
+        False,
+    )
     with pytest.raises(mq9.NotFound, match="message not found"):
         await client.delete(box, 42)
-    for call in (client.fetch("no.such.box"), client.query("no.such.box"), client.mailbox_remove("no.such.box")):
+    for call in (
+        client.fetch("no.such.box"),
+        client.query("no.such.box"),
+        client.mailbox_remove("no.such.box"),
+    ):
         with pytest.raises(mq9.NotFound):
             await call
 
@@ -43,7 +51,10 @@ async def test_invalid_mailbox_name_raises_invalid_address(client: mq9.Client, n
         await client.mailbox_create(name)
 
 
-@pytest.mark.parametrize("address", ["", "with space", "line\r\nPUB x 0", "wild.*", "all.>", ".a", "a.", "a..b", "nul\x00"])
+@pytest.mark.parametrize(
+    "address",
+    ["", "with space", "line\r\nPUB x 0", "wild.*", "all.>", ".a", "a.", "a..b", "nul\x00"],
+)
 async def test_address_with_unsafe_characters_is_not_sent(client: mq9.Client, address: str) -> None:
     with pytest.raises(mq9.RequestError, match=r"^invalid mail_address: "):
         await client.send(address, b"x")
@@ -57,16 +68,27 @@ async def test_public_mailbox_create_raises_the_same_errors(client: mq9.Client) 
 
 
 @pytest.mark.parametrize(
-    "headers", [{"X-A": "line\r\nbreak"}, {"X A": "space in name"}, {"": "no name"}, {"X-A:": "colon"}, {"X-A": "nul\x00"}]
+    "headers",
+    [
+        {"X-A": "line\r\nbreak"},
+        {"X A": "space in name"},
+        {"": "no name"},
+        {"X-A:": "colon"},
+        {"X-A": "nul\x00"},
+    ],
 )
-async def test_header_with_unsafe_characters_is_not_sent(client: mq9.Client, box: mq9.Mailbox, headers: dict[str, str]) -> None:
+async def test_header_with_unsafe_characters_is_not_sent(
+    client: mq9.Client, box: mq9.Mailbox, headers: dict[str, str]
+) -> None:
     with pytest.raises(mq9.RequestError) as caught:
         await client.send(box, b"x", headers=headers)
     assert caught.value.code == "INVALID_HEADER"
 
 
 @pytest.mark.parametrize("delay", [-1, 1e13, float("nan"), "soon"])
-async def test_invalid_delay_raises_invalid_header(client: mq9.Client, box: mq9.Mailbox, delay: float) -> None:
+async def test_invalid_delay_raises_invalid_header(
+    client: mq9.Client, box: mq9.Mailbox, delay: float
+) -> None:
     with pytest.raises(mq9.RequestError) as caught:
         await client.send(box, b"x", delay_s=delay)
     assert caught.value.code == "INVALID_HEADER"
@@ -74,7 +96,10 @@ async def test_invalid_delay_raises_invalid_header(client: mq9.Client, box: mq9.
 
 async def test_misspelt_argument_raises_type_error(client: mq9.Client, box: mq9.Mailbox) -> None:
     calls: list[Callable[..., Awaitable[object]]] = [
-        partial(client.send, box, b"x"), partial(client.fetch, box), client.mailbox_create, client.agent_discover,
+        partial(client.send, box, b"x"),
+        partial(client.fetch, box),
+        client.mailbox_create,
+        client.agent_discover,
     ]
     for call in calls:
         with pytest.raises(TypeError, match="unexpected keyword argument 'prioritty'"):
@@ -131,7 +156,9 @@ async def test_connect_without_server_raises_unavailable() -> None:
     assert "secret" not in str(caught.value)
 
 
-async def test_connect_succeeds_if_one_of_several_servers_runs(shared_server: ServerProcess) -> None:
+async def test_connect_succeeds_if_one_of_several_servers_runs(
+    shared_server: ServerProcess,
+) -> None:
     async with mq9.connect(f"nats://127.0.0.1:{_closed_port()}, {shared_server.url}") as client:
         await client.mailbox_list(limit=1)
 
@@ -171,7 +198,11 @@ async def test_a_client_that_was_closed_says_so(shared_server: ServerProcess) ->
 async def test_tls_url_rejects_a_server_without_tls(shared_server: ServerProcess) -> None:
     """The client sends nothing without encryption."""
     with pytest.raises(mq9.UnavailableError):
-        await mq9.connect(shared_server.url.replace("nats://", "tls://"), tls=ssl.create_default_context(), connect_timeout_s=2)
+        await mq9.connect(
+            shared_server.url.replace("nats://", "tls://"),
+            tls=ssl.create_default_context(),
+            connect_timeout_s=2,
+        )
 
 
 # --- Servers that are no mq9 broker -----------------------------------------------------------------------------

@@ -28,7 +28,12 @@ def test_program_without_async(shared_server: ServerProcess, tmp_path: Path) -> 
 async def test_mistakes_name_their_cause(shared_server: ServerProcess, tmp_path: Path) -> None:
     written = io.BytesIO()
     written.write(b"x")
-    mistakes = {"seek": written, '"rb"': io.StringIO("x"), "as a file": CONTENT * 2, "whole payload": {"file": tmp_path}}
+    mistakes = {
+        "seek": written,
+        '"rb"': io.StringIO("x"),
+        "as a file": CONTENT * 2,
+        "whole payload": {"file": tmp_path},
+    }
     async with mq9.connect(shared_server.url) as client:
         box = await client.mailbox_create(ttl_s=600)
         for hint, payload in mistakes.items():

@@ -65,7 +65,14 @@ async def _next() -> None:
 
 
 async def test_async_functions(client: mq9.Client, box: mq9.Mailbox) -> None:
-    functions = [_cancel_other, _cancel_itself, _cancel_itself_at_the_end, _exit, _raise_without_text, _next]
+    functions = [
+        _cancel_other,
+        _cancel_itself,
+        _cancel_itself_at_the_end,
+        _exit,
+        _raise_without_text,
+        _next,
+    ]
 
     async def run(index: int, task: mq9.RunningTask) -> str:
         if task.message.attempt == 1:
@@ -132,7 +139,9 @@ async def test_async_function_behind_a_decorator(client: mq9.Client, box: mq9.Ma
         assert await task.result() == "a5"
 
 
-async def test_question_that_json_changes_is_asked_once(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_question_that_json_changes_is_asked_once(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     async def run(_: str, task: mq9.RunningTask) -> Any:
         return await task.ask({1: ("a", "b"), "photo": None})
 
@@ -177,7 +186,9 @@ async def test_calls_that_cannot_work_say_so(client: mq9.Client, box: mq9.Mailbo
         (type("Agent", (), {})(), "this Agent is not a function.*agent_worker"),
     ],
 )
-async def test_wrong_function_is_rejected_at_once(client: mq9.Client, function: Any, reason: str) -> None:
+async def test_wrong_function_is_rejected_at_once(
+    client: mq9.Client, function: Any, reason: str
+) -> None:
     with pytest.raises(mq9.RequestError, match=reason):
         client.work("box", function)
 
@@ -187,7 +198,9 @@ async def test_forgotten_await_is_reported(client: mq9.Client) -> None:
         client.work("box", print)
 
 
-async def test_result_that_cannot_be_sent_fails_at_once(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_result_that_cannot_be_sent_fails_at_once(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     """Also the messages of a function: the message becomes a dead letter, and is not processed again."""
     results: list[Any] = [object(), Path("no-such-file")]
 
@@ -206,7 +219,9 @@ async def test_result_that_cannot_be_sent_fails_at_once(client: mq9.Client, box:
             assert (await task.status()).attempt == 1
 
 
-async def test_two_tasks_that_fetch_the_same_messages(client: mq9.Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_tasks_that_fetch_the_same_messages(
+    client: mq9.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     box = await client.mailbox_create(ttl_s=600)
 
     async def fetch() -> list[int]:
@@ -238,7 +253,9 @@ class FullBroker:
     def channel(self):
         return self
 
-    async def command(self, name: str, arguments: object, fields: dict[str, Any], *_: object) -> dict[str, Any]:
+    async def command(
+        self, name: str, arguments: object, fields: dict[str, Any], *_: object
+    ) -> dict[str, Any]:
         if self.failures:
             raise self.failures.pop()
         self.requests.append(fields)
@@ -257,4 +274,6 @@ async def test_finished_function_waits_for_room(code: str) -> None:
     assert caught.value.code == code
     task.end()
     assert await task.complete("done")
-    assert [(fields["state"], bytes(fields["result"])) for fields in broker.requests] == [("completed", b'"done"')]
+    assert [(fields["state"], bytes(fields["result"])) for fields in broker.requests] == [
+        ("completed", b'"done"')
+    ]

@@ -67,7 +67,11 @@ async def test_agents_report_only_if_the_broker_counts_fewer(scripted: Scripted)
     assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
     assert await scripted.beat(OK) == ["KEEPALIVE"]  # a shard has not replied
     assert await scripted.beat(failure("INTERNAL")) == ["KEEPALIVE"]
-    assert await scripted.beat(b'{"error":"","agents":1}', LEASED, LEASED) == ["KEEPALIVE", "REPORT", "REPORT"]
+    assert await scripted.beat(b'{"error":"","agents":1}', LEASED, LEASED) == [
+        "KEEPALIVE",
+        "REPORT",
+        "REPORT",
+    ]
     assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
 
 
@@ -82,7 +86,11 @@ async def test_agents_report_to_a_broker_without_keepalive(scripted: Scripted) -
 
 async def test_agent_that_cannot_unregister_lapses_with_the_old_lease(scripted: Scripted) -> None:
     heartbeats = scripted.client.reading().heartbeats
-    ada, bob, lease_id = await scripted.start("ada"), await scripted.start("bob"), heartbeats.lease_id
+    ada, bob, lease_id = (
+        await scripted.start("ada"),
+        await scripted.start("bob"),
+        heartbeats.lease_id,
+    )
     scripted.server.replies.append(failure("FORBIDDEN"))
     await ada.__aexit__()
     assert await scripted.beat(LEASED) == ["REPORT"]
@@ -115,14 +123,20 @@ async def test_forgotten_agent_returns_with_its_report(client: mq9.Client) -> No
         [found] = (await client.command("AGENT.DISCOVER", fields={"name": first.name}))["agents"]
         assert found["status"] == "busy"
         assert first._instance.lease_id == second._instance.lease_id
-        assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 2
-    assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 0
+        assert (
+            await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id})
+        )["agents"] == 2
+    assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))[
+        "agents"
+    ] == 0
 
 
 async def status_of(client: mq9.Client, agent: mq9.Agent) -> str:
     for _ in range(2):  # the first may only wait for an earlier report
         await beat(client)
-    [found] = (await client.command("AGENT.DISCOVER", fields={"name": agent.name, "status": "any"}))["agents"]
+    [found] = (
+        await client.command("AGENT.DISCOVER", fields={"name": agent.name, "status": "any"})
+    )["agents"]
     return str(found["status"])
 
 

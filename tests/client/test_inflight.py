@@ -22,9 +22,13 @@ def _lease(end_s: float = 30, fence: str = "f") -> Lease:
     return lease
 
 
-def _add(inflight: InflightMessages, msg_ids: Iterable[int], lease: Lease | None = None, now_s: float = 0) -> list[int]:
+def _add(
+    inflight: InflightMessages, msg_ids: Iterable[int], lease: Lease | None = None, now_s: float = 0
+) -> list[int]:
     """The ids of the messages that are new."""
-    return [message.msg_id for message in inflight.add(_messages(msg_ids), lease or _lease(), now_s)]
+    return [
+        message.msg_id for message in inflight.add(_messages(msg_ids), lease or _lease(), now_s)
+    ]
 
 
 def _next(inflight: InflightMessages, now_s: float = 0.0) -> int | None:
@@ -180,7 +184,11 @@ def test_message_that_was_acknowledged_too_late_is_known() -> None:
     assert _add(inflight, [1, 2]) == [1, 2]
     # a new mailbox with the same address uses the ids again
     other = Message(1, b"", Priority.NORMAL, 0, create_time_ms=5)
-    assert [inflight.is_finished(message) for message in (rejected, finished, finished)] == [False, True, False]
+    assert [inflight.is_finished(message) for message in (rejected, finished, finished)] == [
+        False,
+        True,
+        False,
+    ]
     inflight.on_ack_rejected(finished, is_finished=True)
     assert not inflight.is_finished(other)
 
@@ -209,7 +217,9 @@ def test_clear_buffer_returns_only_buffered_messages() -> None:
 EVENTS = st.lists(
     st.one_of(
         st.tuples(st.just("fetch"), st.lists(st.integers(1, 12), max_size=6, unique=True)),
-        st.tuples(st.sampled_from(["next", "finish", "ack", "lose", "return", "stall"]), st.just([])),
+        st.tuples(
+            st.sampled_from(["next", "finish", "ack", "lose", "return", "stall"]), st.just([])
+        ),
         st.tuples(st.just("time"), st.lists(st.integers(1, 40), min_size=1, max_size=1)),
     ),
     max_size=60,
@@ -217,7 +227,9 @@ EVENTS = st.lists(
 
 
 @given(EVENTS)
-def test_no_sequence_of_events_hands_out_a_message_twice(events: list[tuple[str, list[int]]]) -> None:
+def test_no_sequence_of_events_hands_out_a_message_twice(
+    events: list[tuple[str, list[int]]],
+) -> None:
     """A worker never gets a message that another worker handles, or a message whose lease has expired."""
     inflight = InflightMessages(5, 2)
     now_s = 0.0
@@ -250,4 +262,6 @@ def test_no_sequence_of_events_hands_out_a_message_twice(events: list[tuple[str,
             now_s += values[0]
         assert 0 <= inflight.fetch_size() <= 5
         # Exactly the messages that the program works on, or will work on, keep their leases.
-        assert {message.msg_id for message in working} <= {msg_id for lease in leases.values() for msg_id in lease.unfinished}
+        assert {message.msg_id for message in working} <= {
+            msg_id for lease in leases.values() for msg_id in lease.unfinished
+        }

@@ -22,7 +22,9 @@ async def _fill(client: mq9.Client, mailbox: str, count: int) -> None:
     await asyncio.gather(*(client.send(mailbox, str(number)) for number in range(1, count + 1)))
 
 
-async def test_two_workers_share_slow_jobs(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_two_workers_share_slow_jobs(
+    shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox
+) -> None:
     """With default options, the first worker does not take the job that the second one could do now."""
     both = asyncio.Barrier(2)
 
@@ -38,7 +40,9 @@ async def test_two_workers_share_slow_jobs(shared_server: ServerProcess, client:
 
 
 @pytest.mark.parametrize("crash", [False, True], ids=["stop", "crash"])
-async def test_worker_keeps_its_message_across_a_restart(server: ServerProcess, crash: bool) -> None:
+async def test_worker_keeps_its_message_across_a_restart(
+    server: ServerProcess, crash: bool
+) -> None:
     """The broker stores the lease of a task at once, and that of another message after a second or when it stops."""
     runs: list[int] = []
     started, go_on = asyncio.Event(), asyncio.Event()
@@ -48,7 +52,10 @@ async def test_worker_keeps_its_message_across_a_restart(server: ServerProcess, 
         started.set()
         await go_on.wait()
 
-    async with asyncio.timeout(DEADLINE_S), mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client:
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client,
+    ):
         mailbox = await client.mailbox_create()
         await (client.submit if crash else client.send)(mailbox, "job")
         async with client.work(mailbox, function) as consumer:
@@ -67,7 +74,10 @@ async def test_worker_keeps_its_message_across_a_restart(server: ServerProcess, 
 @pytest.mark.slow
 async def test_consumer_continues_after_a_restart(server: ServerProcess) -> None:
     """The consumer gets every message, and no acknowledged message a second time."""
-    async with asyncio.timeout(DEADLINE_S), mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client:
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client,
+    ):
         mailbox = await client.mailbox_create()
         seen: list[int] = []
         half, whole = asyncio.Event(), asyncio.Event()
@@ -100,7 +110,11 @@ async def test_message_of_a_killed_worker_goes_to_another(
         "        print(message.text, flush=True)\n"
         "        time.sleep(60)\n"
     )
-    worker = Process([sys.executable, "-c", program, shared_server.url, box], tmp_path / "worker.log", {"PYTHONPATH": ROOT})
+    worker = Process(
+        [sys.executable, "-c", program, shared_server.url, box],
+        tmp_path / "worker.log",
+        {"PYTHONPATH": ROOT},
+    )
     await client.send(box, "job")
     async with asyncio.timeout(DEADLINE_S):
         await asyncio.to_thread(worker.spawn)

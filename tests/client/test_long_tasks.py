@@ -30,7 +30,9 @@ def release(bank: list[str], *fields: Any) -> Any:
 
     async def function(_: str, task: mq9.RunningTask) -> None:
         async def branch(name: str) -> None:
-            await task.step(f"charge {name}", charge, invoice(name, *[""] * len(fields)), type=invoice)
+            await task.step(
+                f"charge {name}", charge, invoice(name, *[""] * len(fields)), type=invoice
+            )
 
         await task.on_abort("refund", bank.append, "refund")
         await asyncio.gather(branch("ann"), branch("bob"))
@@ -47,8 +49,14 @@ async def waiting_task(client: mq9.Client, function: Any) -> mq9.Task:
 
 async def test_new_optional_field_repeats_no_payment(client: mq9.Client) -> None:
     bank: list[str] = []
-    task, new = await waiting_task(client, release(bank)), release(bank, ("note", str, field(default="")))
-    [report], [strict] = await client.check_replay("box", new), await client.check_replay("box", new, strict=True)
+    task, new = (
+        await waiting_task(client, release(bank)),
+        release(bank, ("note", str, field(default=""))),
+    )
+    [report], [strict] = (
+        await client.check_replay("box", new),
+        await client.check_replay("box", new, strict=True),
+    )
     assert (report.problem, report.warnings) == ("", ())
     assert "charge" in strict.problem
     async with client.work("box", new):
@@ -63,7 +71,9 @@ async def other_input(_: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "bad", [release([], ("carrier", str)), other_input, lambda text: text.missing], ids=["type", "input", "bug"]
+    "bad",
+    [release([], ("carrier", str)), other_input, lambda text: text.missing],
+    ids=["type", "input", "bug"],
 )
 async def test_bad_release_pauses_until_the_rollback(client: mq9.Client, bad: Any) -> None:
     bank: list[str] = []
@@ -101,8 +111,15 @@ async def test_drain_hands_a_thread_over_between_steps(client: mq9.Client) -> No
     assert (turns, (await task.status()).failed_attempts) == ([0, 1, 2], 0)
 
 
-async def test_clean_up_waits_for_a_step_in_a_thread(clocked: MemoryServer, client: mq9.Client) -> None:
-    has_begun, may_end, is_cancelled, is_deleted = threading.Event(), threading.Event(), asyncio.Event(), threading.Event()
+async def test_clean_up_waits_for_a_step_in_a_thread(
+    clocked: MemoryServer, client: mq9.Client
+) -> None:
+    has_begun, may_end, is_cancelled, is_deleted = (
+        threading.Event(),
+        threading.Event(),
+        asyncio.Event(),
+        threading.Event(),
+    )
 
     async def function(_: str, task: mq9.RunningTask) -> None:
         await task.on_abort("delete", is_deleted.set)
@@ -122,7 +139,9 @@ async def test_clean_up_waits_for_a_step_in_a_thread(clocked: MemoryServer, clie
         assert await asyncio.to_thread(is_deleted.wait, 30)
 
 
-async def test_earlier_signal_wins_after_an_outage(clocked: MemoryServer, client: mq9.Client) -> None:
+async def test_earlier_signal_wins_after_an_outage(
+    clocked: MemoryServer, client: mq9.Client
+) -> None:
     async def function(_: str, task: mq9.RunningTask) -> Any:
         return await next(asyncio.as_completed([task.sleep("deadline", 60), task.wait_for("paid")]))
 
@@ -135,7 +154,9 @@ async def test_earlier_signal_wins_after_an_outage(clocked: MemoryServer, client
 
 
 @pytest.mark.parametrize("form", ["async", "thread", "inside with"])
-async def test_long_run_continues_without_a_replay(clocked: MemoryServer, client: mq9.Client, form: str) -> None:
+async def test_long_run_continues_without_a_replay(
+    clocked: MemoryServer, client: mq9.Client, form: str
+) -> None:
     starts, may_help = [], asyncio.Event()
 
     def calls(task: Any) -> Any:
@@ -159,7 +180,9 @@ async def test_long_run_continues_without_a_replay(clocked: MemoryServer, client
     async def helper(text: str) -> Any:
         return text == "help" and await may_help.wait()
 
-    work = {"async": function, "thread": lambda _, task: list(calls(task)), "inside with": guarded}[form]
+    work = {"async": function, "thread": lambda _, task: list(calls(task)), "inside with": guarded}[
+        form
+    ]
     async with client.work("box", work), client.work("other", helper) as other:
         await until(task := await client.submit("box", "go"), waiting_code="signal")
         await task.signal("paid", 5)

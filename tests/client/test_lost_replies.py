@@ -24,7 +24,9 @@ async def test_worker_gets_the_message_of_a_lost_reply(shared_server: ServerProc
         await client.fetch(mailbox, group_name="g", max_wait_s=0)  # connects, and creates the group
         await observer.send(mailbox, "job")
         proxy.lose_replies = True
-        fetching = asyncio.create_task(client.fetch(mailbox, group_name="g", fence=True, hold=True, max_wait_s=30))
+        fetching = asyncio.create_task(
+            client.fetch(mailbox, group_name="g", fence=True, hold=True, max_wait_s=30)
+        )
         while not (await observer.mailbox_info(mailbox)).groups[0].unacked:
             pass
         proxy.lose_replies = False

@@ -36,7 +36,10 @@ async def test_few_connections_begin_at_the_same_time() -> None:
     options: Any = {"reconnect_delay_s": 0.01, "connect_timeout_s": 30, "timeout_s": 60}
     async with CountingServer() as server, AsyncExitStack() as stack:
         clients = await asyncio.gather(
-            *(stack.enter_async_context(mq9.connect(server.address, **options)) for _ in range(CLIENTS))
+            *(
+                stack.enter_async_context(mq9.connect(server.address, **options))
+                for _ in range(CLIENTS)
+            )
         )
         assert len(server.connects) == CLIENTS
         server.end()

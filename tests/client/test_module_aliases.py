@@ -30,7 +30,9 @@ assert mq9.client.message.Message is wire.Message is mq9.Message
 
 
 def test_pickle_of_an_earlier_release():
-    assert pickle.loads(b"cmq9.client.live_output\nPart\n(Vpart\nVtext\ntR.") == mq9.Part("part", "text")  # noqa: S301  # a constant
+    assert pickle.loads(b"cmq9.client.live_output\nPart\n(Vpart\nVtext\ntR.") == mq9.Part(  # noqa: S301  # a constant
+        "part", "text"
+    )
 
 
 def test_unknown_module_is_missing():

@@ -53,7 +53,9 @@ async def test_nested_step_has_its_own_key_in_each_try(style: str) -> None:
 
 @pytest.mark.parametrize("second_try", ["bc", "bac"])
 @pytest.mark.parametrize("retry_delay_s", [0, 3600])
-async def test_try_that_skips_or_reorders_items_keeps_their_keys(second_try: str, retry_delay_s: int) -> None:
+async def test_try_that_skips_or_reorders_items_keeps_their_keys(
+    second_try: str, retry_delay_s: int
+) -> None:
     tries, charged = ["ab", second_try], {}
 
     async def charge(item: str) -> None:

@@ -51,7 +51,9 @@ async def test_arguments_of_the_first_release_work(shared_server: ServerProcess)
 
 
 @pytest.mark.parametrize("group_name", ["workers", None])
-async def test_consumer_with_a_handler_runs_in_the_background(shared_server: ServerProcess, group_name: str | None) -> None:
+async def test_consumer_with_a_handler_runs_in_the_background(
+    shared_server: ServerProcess, group_name: str | None
+) -> None:
     client: Any
     handled: asyncio.Queue[str] = asyncio.Queue()
     failures: asyncio.Queue[str] = asyncio.Queue()
@@ -68,7 +70,12 @@ async def test_consumer_with_a_handler_runs_in_the_background(shared_server: Ser
         box = await client.mailbox_create(exist_ok=True)
         with _warns("work(address, function)"):
             starting = client.consume(
-                box, handler, group_name=group_name, deliver="earliest", error_handler=error_handler, max_wait_ms=1000
+                box,
+                handler,
+                group_name=group_name,
+                deliver="earliest",
+                error_handler=error_handler,
+                max_wait_ms=1000,
             )
         consumer = await starting
         await client.send(box, "fails")
@@ -83,14 +90,22 @@ async def test_consumer_with_a_handler_runs_in_the_background(shared_server: Ser
 async def test_search_by_meaning_or_by_words(shared_server: ServerProcess) -> None:
     client: Any
     async with mq9.connect(shared_server.url) as client:
-        await client.agent_register({"name": "older.forms.agent", "mailbox": "older.forms.agent", "description": "Paints zebras"})
+        await client.agent_register(
+            {
+                "name": "older.forms.agent",
+                "mailbox": "older.forms.agent",
+                "description": "Paints zebras",
+            }
+        )
         for argument in ("semantic", "text"):
             with _warns("query='paints zebras'"):
                 searching = client.agent_discover(**{argument: "paints zebras"})
             assert "older.forms.agent" in [agent["name"] for agent in await searching]
 
 
-async def test_published_client_has_the_options_of_the_first_release(shared_server: ServerProcess) -> None:
+async def test_published_client_has_the_options_of_the_first_release(
+    shared_server: ServerProcess,
+) -> None:
     client: Any
     async with mq9.Mq9Client(shared_server.url) as client:
         assert all(isinstance(client, kind) for kind in (mq9.Client, mq9.Mq9Client))
@@ -118,7 +133,9 @@ async def test_unknown_arguments_are_still_errors(shared_server: ServerProcess) 
             await client.send("box", "x", dealy=1)
 
 
-async def test_sets_and_bytes_work_in_all_values_of_a_task(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_sets_and_bytes_work_in_all_values_of_a_task(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     value, arrived = {"tags": {"a"}, "data": b"\xff"}, {"tags": ["a"], "data": "/w=="}
 
     async def run(given: dict[str, Any], task: mq9.RunningTask) -> Any:

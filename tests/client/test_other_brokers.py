@@ -33,7 +33,10 @@ class _PublishedBroker:
             self.fetches.append(body)
             first = self.acknowledged + 1
             last = min(self.count, first + body["config"]["num_msgs"] - 1)
-            reply: dict[str, Any] = {"error": "", "messages": [self._message(each) for each in range(first, last + 1)]}
+            reply: dict[str, Any] = {
+                "error": "",
+                "messages": [self._message(each) for each in range(first, last + 1)],
+            }
         elif ".ACK." in msg.subject:
             self.acknowledged = max(self.acknowledged, body["msg_id"])
             reply = {"error": ""}
@@ -45,11 +48,18 @@ class _PublishedBroker:
 
     def _message(self, msg_id: int) -> dict[str, Any]:
         payload = base64.b64encode(str(msg_id).encode()).decode()
-        return {"msg_id": msg_id, "payload": payload, "priority": "normal", "create_time": 1_700_000_000}
+        return {
+            "msg_id": msg_id,
+            "payload": payload,
+            "priority": "normal",
+            "create_time": 1_700_000_000,
+        }
 
 
 @asynccontextmanager
-async def _published(server: NatsServer, count: int) -> AsyncIterator[tuple[_PublishedBroker, mq9.Client]]:
+async def _published(
+    server: NatsServer, count: int
+) -> AsyncIterator[tuple[_PublishedBroker, mq9.Client]]:
     broker = _PublishedBroker(count)
     async with mq9.connect(server.url) as behind, mq9.connect(server.url) as client:
         nats = behind._connection.nats
@@ -67,7 +77,11 @@ async def test_fetch_accepts_json_after_requesting_a_stream(nats_server: NatsSer
         first = broker.fetches[0]
     # The request equals that of the published clients, except for fields that such a broker ignores.
     assert first["config"] == {"num_msgs": 100, "max_wait_ms": 500, "stream": True}
-    assert (first["group_name"], first["deliver"], first["force_deliver"]) == ("g", "earliest", False)
+    assert (first["group_name"], first["deliver"], first["force_deliver"]) == (
+        "g",
+        "earliest",
+        False,
+    )
 
 
 async def test_consumer_handles_each_message_once(nats_server: NatsServer) -> None:

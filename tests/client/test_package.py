@@ -18,7 +18,9 @@ ROOT = Path(__file__).parents[2]
 def _loaded_by(program: str) -> set[str]:
     """The modules that a fresh interpreter has loaded after `program`."""
     program += "\nimport sys; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
+    )
     return set(done.stdout.split())
 
 

@@ -29,7 +29,9 @@ new_server = path_server.new_server
 
 def test_unknown_mode_names_its_source(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQ9_ANNOUNCED_SERVERS", "never")
-    with pytest.raises(mq9.RequestError, match="MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not 'never'"):
+    with pytest.raises(
+        mq9.RequestError, match="MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not 'never'"
+    ):
         mq9.connect()
     with pytest.raises(mq9.RequestError, match="`announced_servers` must be"):
         mq9.connect(announced_servers="off")
@@ -62,7 +64,10 @@ async def test_name_with_hung_and_dead_ip_addresses(new_server: NewServer) -> No
     """A port with a full backlog answers no packet."""
     hung, server = await new_server(), await new_server()
     hung.is_silent = True
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as dead, socket.create_connection(dead.getsockname()):
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as dead,
+        socket.create_connection(dead.getsockname()),
+    ):
         addresses = [("127.0.0.1", hung.port), dead.getsockname(), ("127.0.0.1", server.port)]
 
         class Resolving(asyncio.SelectorEventLoop):
@@ -82,7 +87,9 @@ async def test_name_with_hung_and_dead_ip_addresses(new_server: NewServer) -> No
 async def reply_on_blocking_socket(client: mq9.Client) -> bytes | None:
     direct = Direct(client.channel.connection)
     try:
-        return await asyncio.to_thread(lambda: [direct.request("$mq9.AI.MSG.SEND.a", b"", {}) for _ in range(OPEN_AFTER)][-1])
+        return await asyncio.to_thread(
+            lambda: [direct.request("$mq9.AI.MSG.SEND.a", b"", {}) for _ in range(OPEN_AFTER)][-1]
+        )
     finally:
         direct.close()
 
@@ -114,7 +121,9 @@ async def test_command_line_with_tls_first(new_server: NewServer, tmp_path: Path
     (contexts / "plain.json").write_text(json.dumps({"url": plain.address, "tls_first": True}))
 
     async def run(*options: str) -> Any:
-        return await asyncio.to_thread(Cli(balancer.address), "send", "box", "x", *options, XDG_CONFIG_HOME=str(tmp_path))
+        return await asyncio.to_thread(
+            Cli(balancer.address), "send", "box", "x", *options, XDG_CONFIG_HOME=str(tmp_path)
+        )
 
     assert (await run("--tls-ca", str(pair.ca))).code == 0
     assert "does not expect TLS first" in (await run("-s", plain.address, "--tls-first")).err
@@ -132,10 +141,17 @@ def test_cluster_token_takes_no_weaker_path() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_tls_first", [True, False])
-async def test_monitor_port_of_a_silent_server(new_server: NewServer, tmp_path: Path, is_tls_first: bool) -> None:
-    server = await new_server(Authority(tmp_path).issue("a").server_context(), is_tls_first=is_tls_first, monitor_port=7)
+async def test_monitor_port_of_a_silent_server(
+    new_server: NewServer, tmp_path: Path, is_tls_first: bool
+) -> None:
+    server = await new_server(
+        Authority(tmp_path).issue("a").server_context(), is_tls_first=is_tls_first, monitor_port=7
+    )
     server.delay_s = 0 if is_tls_first else 0.35
-    assert await asyncio.to_thread(endpoints(f"tls://{server.address}")[0].monitor, 20) == "http://127.0.0.1:7"
+    assert (
+        await asyncio.to_thread(endpoints(f"tls://{server.address}")[0].monitor, 20)
+        == "http://127.0.0.1:7"
+    )
 
 
 @pytest.mark.slow

@@ -32,7 +32,13 @@ def test_loop_acknowledges_in_each_mailbox(shared_server: ServerProcess) -> None
     with mq9.connect_sync(shared_server.url) as client:
         boxes = [client.mailbox_create(f"{base}.{name}", public=True) for name in "ab"]
         sent = [(box, client.send(box, "work")) for box in boxes for _ in range(20)]
-        assert sorted((each.mail_address, each.msg_id) for each in client.consume(f"{base}.*", until_empty=True)) == sent
+        assert (
+            sorted(
+                (each.mail_address, each.msg_id)
+                for each in client.consume(f"{base}.*", until_empty=True)
+            )
+            == sent
+        )
         assert [group.lag for box in boxes for group in client.mailbox_info(box).groups] == [0, 0]
         with pytest.raises(mq9.RequestError, match="write a pattern"):
             list(client.consume("a.>.b"))

@@ -30,7 +30,9 @@ DEADLINE_S = 60  # only a failing test reaches it
 def _in_children(count: int, function: object, *arguments: object) -> None:
     """Run a function in forked processes, as gunicorn and Celery do."""
     context = multiprocessing.get_context("fork")
-    children = [context.Process(target=function, args=(*arguments, number)) for number in range(count)]  # type: ignore[arg-type]
+    children = [
+        context.Process(target=function, args=(*arguments, number)) for number in range(count)
+    ]  # type: ignore[arg-type]
     # A child must not collect the garbage of other tests: an index writer would join threads that only the parent has.
     gc.freeze()
     try:
@@ -66,7 +68,11 @@ def test_forked_processes_can_use_a_connected_client(shared_server: ServerProces
         _in_children(3, _send, client, mailbox)
         client.send(mailbox, "parent again")
         texts = {message.text for message in client.query(mailbox)}
-        assert texts == {"parent", "parent again", *(f"{child}.{each}" for child in range(3) for each in range(3))}
+        assert texts == {
+            "parent",
+            "parent again",
+            *(f"{child}.{each}" for child in range(3) for each in range(3)),
+        }
         client.mailbox_remove(mailbox)
 
 
@@ -131,7 +137,9 @@ async def test_blocked_worker_leaves_other_messages_to_the_group(
 
 @pytest.mark.anyio
 @pytest.mark.slow
-async def test_drain_does_not_wait_for_a_thread_that_hangs(client: mq9.Client, shared_server: ServerProcess) -> None:
+async def test_drain_does_not_wait_for_a_thread_that_hangs(
+    client: mq9.Client, shared_server: ServerProcess
+) -> None:
     started, end = threading.Event(), threading.Event()
 
     def function(_: str) -> None:
@@ -150,7 +158,9 @@ async def test_drain_does_not_wait_for_a_thread_that_hangs(client: mq9.Client, s
 
 
 @pytest.mark.anyio
-async def test_function_can_drain_its_client(client: mq9.Client, shared_server: ServerProcess) -> None:
+async def test_function_can_drain_its_client(
+    client: mq9.Client, shared_server: ServerProcess
+) -> None:
     async with asyncio.timeout(DEADLINE_S / 2):
         mailbox = await client.mailbox_create()
         other = await mq9.connect(shared_server.url)
@@ -190,7 +200,8 @@ async def main():
 asyncio.run(main())
 """
 TWO_WORKERS = ASYNC_WORKER.format(wait="await asyncio.sleep(1)").replace(
-    "client.work(sys.argv[2], slow)", "asyncio.gather(client.work(sys.argv[2], slow), client.work(sys.argv[2], slow))"
+    "client.work(sys.argv[2], slow)",
+    "asyncio.gather(client.work(sys.argv[2], slow), client.work(sys.argv[2], slow))",
 )
 SYNC_WORKER = """
 import sys, time, mq9
@@ -231,8 +242,10 @@ with mq9.connect_sync(sys.argv[1]) as client:
 @pytest.mark.parametrize(
     "program",
     [
-        LOOP.format(wait="await asyncio.sleep(1)", after=""), LOOP.format(wait="time.sleep(1)", after=""),
-        LOOP.format(wait="await asyncio.sleep(1)", after="await message.ack(); break"), SYNC_LOOP.format(after=""),
+        LOOP.format(wait="await asyncio.sleep(1)", after=""),
+        LOOP.format(wait="time.sleep(1)", after=""),
+        LOOP.format(wait="await asyncio.sleep(1)", after="await message.ack(); break"),
+        SYNC_LOOP.format(after=""),
     ],
     ids=["async", "blocking", "break", "sync"],
 )
@@ -257,7 +270,8 @@ def test_signal_lets_a_loop_finish_its_message(
 
 
 RECEIVE_LOOP = LOOP.replace(
-    "async for message in client.consume(sys.argv[2]):", "while message := await client.receive(sys.argv[2]):"
+    "async for message in client.consume(sys.argv[2]):",
+    "while message := await client.receive(sys.argv[2]):",
 )
 SYNC_RECEIVE_LOOP = SYNC_LOOP.replace(
     "for message in client.consume(sys.argv[2]):", "while message := client.receive(sys.argv[2]):"
@@ -268,21 +282,30 @@ SYNC_RECEIVE_LOOP = SYNC_LOOP.replace(
     "program",
     [
         RECEIVE_LOOP.format(wait="await asyncio.sleep(1)", after=""),
-        RECEIVE_LOOP.format(wait="time.sleep(1); await message.ack(); await asyncio.sleep(0.2)", after=""),
-        RECEIVE_LOOP.format(wait="await asyncio.sleep(1)", after="break"), SYNC_RECEIVE_LOOP.format(after=""),
+        RECEIVE_LOOP.format(
+            wait="time.sleep(1); await message.ack(); await asyncio.sleep(0.2)", after=""
+        ),
+        RECEIVE_LOOP.format(wait="await asyncio.sleep(1)", after="break"),
+        SYNC_RECEIVE_LOOP.format(after=""),
     ],
     ids=["async", "ack", "break", "sync"],
 )
 @pytest.mark.slow
-def test_sigterm_lets_a_receive_loop_finish(shared_server: ServerProcess, tmp_path: Path, program: str) -> None:
+def test_sigterm_lets_a_receive_loop_finish(
+    shared_server: ServerProcess, tmp_path: Path, program: str
+) -> None:
     test_signal_lets_a_loop_finish_its_message(shared_server, tmp_path, program, signal.SIGTERM)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "program", [RECEIVE_LOOP.format(wait="pass", after=""), SYNC_RECEIVE_LOOP.format(after="")], ids=["async", "sync"]
+    "program",
+    [RECEIVE_LOOP.format(wait="pass", after=""), SYNC_RECEIVE_LOOP.format(after="")],
+    ids=["async", "sync"],
 )
-def test_sigterm_ends_a_receive_loop_that_waits(shared_server: ServerProcess, tmp_path: Path, program: str) -> None:
+def test_sigterm_ends_a_receive_loop_that_waits(
+    shared_server: ServerProcess, tmp_path: Path, program: str
+) -> None:
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
         worker = _worker(program, shared_server, mailbox, tmp_path)
@@ -327,7 +350,9 @@ with mq9.connect_sync(sys.argv[1]) as client:
         mailbox = client.mailbox_create()
         for number in range(3):
             client.send(mailbox, number)
-        assert _worker(program, shared_server, mailbox, tmp_path).wait(DEADLINE_S) == -signal.SIGTERM
+        assert (
+            _worker(program, shared_server, mailbox, tmp_path).wait(DEADLINE_S) == -signal.SIGTERM
+        )
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
@@ -337,8 +362,13 @@ def test_signal_ends_a_program_that_has_left_its_loop(
 ) -> None:
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
-        program = SYNC_LOOP.replace('client.send(sys.argv[2] + ".done", message.text)', "") + "time.sleep(60)"
-        worker = _worker(program.format(after="message.ack(); break"), shared_server, mailbox, tmp_path)
+        program = (
+            SYNC_LOOP.replace('client.send(sys.argv[2] + ".done", message.text)', "")
+            + "time.sleep(60)"
+        )
+        worker = _worker(
+            program.format(after="message.ack(); break"), shared_server, mailbox, tmp_path
+        )
         client.send(mailbox, "job")
         assert worker.read_line() == "job\n"
         worker.signal(number)
@@ -348,11 +378,18 @@ def test_signal_ends_a_program_that_has_left_its_loop(
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
 @pytest.mark.parametrize(
     "program",
-    [ASYNC_WORKER.format(wait="await asyncio.sleep(1)"), ASYNC_WORKER.format(wait="time.sleep(1)"), SYNC_WORKER, TWO_WORKERS],
+    [
+        ASYNC_WORKER.format(wait="await asyncio.sleep(1)"),
+        ASYNC_WORKER.format(wait="time.sleep(1)"),
+        SYNC_WORKER,
+        TWO_WORKERS,
+    ],
     ids=["async", "blocking", "sync", "two"],
 )
 @pytest.mark.slow
-def test_signal_lets_a_worker_finish(shared_server: ServerProcess, tmp_path: Path, program: str, number: signal.Signals) -> None:
+def test_signal_lets_a_worker_finish(
+    shared_server: ServerProcess, tmp_path: Path, program: str, number: signal.Signals
+) -> None:
     """A container stops its program with SIGTERM, and a developer with Ctrl+C. The program contains no code for it."""
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
@@ -367,14 +404,19 @@ def test_signal_lets_a_worker_finish(shared_server: ServerProcess, tmp_path: Pat
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
-@pytest.mark.parametrize("wait", ["await asyncio.sleep(600)", "time.sleep(600)"], ids=["async", "blocking"])
+@pytest.mark.parametrize(
+    "wait", ["await asyncio.sleep(600)", "time.sleep(600)"], ids=["async", "blocking"]
+)
 @pytest.mark.slow
 def test_second_signal_returns_the_message_at_once(
     shared_server: ServerProcess, tmp_path: Path, wait: str, number: signal.Signals
 ) -> None:
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
-        program = "import logging; logging.basicConfig(level='INFO', format='%(message)s')" + ASYNC_WORKER.format(wait=wait)
+        program = (
+            "import logging; logging.basicConfig(level='INFO', format='%(message)s')"
+            + ASYNC_WORKER.format(wait=wait)
+        )
         worker = _worker(program, shared_server, mailbox, tmp_path, log_to_output=True)
         client.send(mailbox, "job")
         assert worker.read_line() == "started\n"
@@ -427,14 +469,20 @@ threading.Timer(0.1, interrupt_main_thread, [signal.SIGTERM]).start()
 while True:
     time.sleep(0.1)
 """
-    process = Process([sys.executable, "-c", program], tmp_path / "program.log", {"PYTHONPATH": ROOT})
+    process = Process(
+        [sys.executable, "-c", program], tmp_path / "program.log", {"PYTHONPATH": ROOT}
+    )
     process.spawn()
     assert process.wait(DEADLINE_S) == 7
 
 
-def _worker(program: str, server: ServerProcess, mailbox: str, folder: Path, *, log_to_output: bool = False) -> Process:
+def _worker(
+    program: str, server: ServerProcess, mailbox: str, folder: Path, *, log_to_output: bool = False
+) -> Process:
     command = [sys.executable, "-c", program, server.url, mailbox]
-    worker = Process(command, folder / "worker.log", {"PYTHONPATH": ROOT}, log_to_output=log_to_output)
+    worker = Process(
+        command, folder / "worker.log", {"PYTHONPATH": ROOT}, log_to_output=log_to_output
+    )
     worker.spawn()
     return worker
 

@@ -22,7 +22,9 @@ async def _deliveries(client: mq9.Client, mailbox: str) -> list[tuple[str, int]]
     return [(message.text, message.deliveries) for message in messages]
 
 
-async def test_next_call_acknowledges_the_previous_message(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_next_call_acknowledges_the_previous_message(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     for text in ("question 1", "question 2"):
         await client.send(box, text)
         assert (await client.receive(box)).text == text
@@ -125,7 +127,9 @@ async def test_message_can_be_returned(client: mq9.Client, box: mq9.Mailbox) -> 
     assert await _deliveries(client, box) == []
 
 
-async def test_two_tasks_cannot_receive_from_one_mailbox(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_two_tasks_cannot_receive_from_one_mailbox(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     """The second call would acknowledge the message that the first task still processes."""
     go_on = asyncio.Event()
 

@@ -21,7 +21,12 @@ async def _stored(observer: mq9.Client, mailbox: str, count: int) -> None:
     seen: set[int] = set()
     while len(seen) < count:
         start = max(seen, default=0) + 1
-        seen |= {each.msg_id for each in await observer.fetch(mailbox, deliver="from_id", from_id=start, max_wait_s=10)}
+        seen |= {
+            each.msg_id
+            for each in await observer.fetch(
+                mailbox, deliver="from_id", from_id=start, max_wait_s=10
+            )
+        }
 
 
 async def _restart(server: ServerProcess) -> None:
@@ -35,19 +40,26 @@ async def test_calls_succeed_after_a_server_restart(server: ServerProcess) -> No
         before = [await client.send(mailbox, f"before {number}") for number in range(20)]
         await asyncio.to_thread(server.kill)
         # No server runs when these calls start. The next server replies to them.
-        waiting = [asyncio.create_task(client.send(mailbox, f"during {number}")) for number in range(20)]
+        waiting = [
+            asyncio.create_task(client.send(mailbox, f"during {number}")) for number in range(20)
+        ]
         await asyncio.to_thread(server.start)
         during = await asyncio.gather(*waiting)
         assert sorted([*before, *during]) == list(range(1, 41))
         texts = {message.text for message in await client.fetch(mailbox)}
-        assert texts == {f"{when} {number}" for when in ("before", "during") for number in range(20)}
+        assert texts == {
+            f"{when} {number}" for when in ("before", "during") for number in range(20)
+        }
         assert client.generation == 2
 
 
 async def test_send_retried_after_a_crash_is_stored_once(server: ServerProcess) -> None:
     """The responses are lost and the server is killed.
     The next server returns the same ids for the retried sends."""
-    async with Proxy(server.port) as proxy, mq9.connect(server.url, reconnect_delay_s=0.02) as observer:
+    async with (
+        Proxy(server.port) as proxy,
+        mq9.connect(server.url, reconnect_delay_s=0.02) as observer,
+    ):
         async with mq9.connect(proxy.url, timeout_s=30, reconnect_delay_s=0.02) as client:
             mailbox = await client.mailbox_create()
             proxy.lose_replies = True
@@ -80,7 +92,9 @@ async def test_deadline_applies_without_a_connection(server: ServerProcess) -> N
 
 
 async def test_client_closes_after_its_last_reconnect_attempt(server: ServerProcess) -> None:
-    async with mq9.connect(server.url, reconnect_attempts=1, reconnect_delay_s=0.02, timeout_s=60) as client:
+    async with mq9.connect(
+        server.url, reconnect_attempts=1, reconnect_delay_s=0.02, timeout_s=60
+    ) as client:
         await client.mailbox_create()
         await asyncio.to_thread(server.kill)
         with pytest.raises(mq9.UnavailableError, match="is closed"):
@@ -107,7 +121,9 @@ async def test_await_and_async_with_open_one_connection(shared_server: ServerPro
 
 
 @pytest.mark.slow
-async def test_close_does_not_wait_for_a_server_that_does_not_read(shared_server: ServerProcess) -> None:
+async def test_close_does_not_wait_for_a_server_that_does_not_read(
+    shared_server: ServerProcess,
+) -> None:
     async with Proxy(shared_server.port) as proxy, asyncio.timeout(30):
         client = await mq9.connect(proxy.url)
         mailbox = await client.mailbox_create(ttl_s=60)
@@ -119,7 +135,9 @@ async def test_close_does_not_wait_for_a_server_that_does_not_read(shared_server
         assert all(isinstance(result, mq9.Mq9Error) for result in results)
 
 
-async def test_delete_succeeds_if_a_lost_attempt_deleted_the_message(shared_server: ServerProcess) -> None:
+async def test_delete_succeeds_if_a_lost_attempt_deleted_the_message(
+    shared_server: ServerProcess,
+) -> None:
     async with _through_proxy(shared_server.port) as (proxy, client, observer):
         mailbox = await client.mailbox_create()
         msg_id = await client.send(mailbox, b"x")
@@ -135,7 +153,9 @@ async def test_delete_succeeds_if_a_lost_attempt_deleted_the_message(shared_serv
         await client.mailbox_remove(mailbox)
 
 
-async def test_create_notes_that_a_lost_attempt_may_have_succeeded(shared_server: ServerProcess) -> None:
+async def test_create_notes_that_a_lost_attempt_may_have_succeeded(
+    shared_server: ServerProcess,
+) -> None:
     """The client cannot know who created the mailbox.
     If it reported success, the mailbox could get two owners."""
     async with _through_proxy(shared_server.port) as (proxy, client, observer):
@@ -198,7 +218,10 @@ class PausedLoop(asyncio.SelectorEventLoop):
 
 def test_pause_of_the_client_is_no_silence_of_its_broker(shared_server: ServerProcess) -> None:
     async def run(loop: PausedLoop) -> None:
-        async with Proxy(shared_server.port) as proxy, mq9.connect(proxy.url, timeout_s=10_000, silence_s=1000) as client:
+        async with (
+            Proxy(shared_server.port) as proxy,
+            mq9.connect(proxy.url, timeout_s=10_000, silence_s=1000) as client,
+        ):
             mailbox = await client.mailbox_create(ttl_s=600)
             await loop.pause(1000)
             fetch = asyncio.create_task(client.fetch(mailbox, max_wait_s=20))

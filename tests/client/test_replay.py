@@ -66,7 +66,11 @@ async def test_approval_belongs_to_the_first_offer() -> None:
         return euros
 
     async def function(_: None, task: mq9.RunningTask) -> Any:
-        euros = await next(asyncio.as_completed([task.step("offer", offer, each) for each in (9000, 8000, 5, 7000)]))
+        euros = await next(
+            asyncio.as_completed(
+                [task.step("offer", offer, each) for each in (9000, 8000, 5, 7000)]
+            )
+        )
         is_decided.set()
         return await task.ask(euros, name="approval", type=bool) and euros
 
@@ -81,7 +85,11 @@ async def test_other_winner_after_io_pauses_the_task() -> None:
 
         async def offer(number: int) -> int:
             await task.step("offer", str, number)
-            await (asyncio.to_thread(threading.Event().wait, 0.05) if number == winner else asyncio.Event().wait())
+            await (
+                asyncio.to_thread(threading.Event().wait, 0.05)
+                if number == winner
+                else asyncio.Event().wait()
+            )
             return number
 
         await task.ask(await next(asyncio.as_completed([offer(1), offer(2)])), name="approval")
@@ -92,7 +100,10 @@ async def test_other_winner_after_io_pauses_the_task() -> None:
 
 async def test_paid_order_does_not_expire_in_a_replay() -> None:
     async def function(_: None, task: mq9.RunningTask) -> bool:
-        deadline, paid = asyncio.create_task(task.sleep("deadline", DAY_S)), asyncio.create_task(task.wait_for("paid"))
+        deadline, paid = (
+            asyncio.create_task(task.sleep("deadline", DAY_S)),
+            asyncio.create_task(task.wait_for("paid")),
+        )
         first, _others = await asyncio.wait([deadline, paid], return_when=asyncio.FIRST_COMPLETED)
         await task.sleep("delivery", 2 * DAY_S)
         return first == {paid}
@@ -112,16 +123,24 @@ async def test_branches_keep_their_letters_and_subtasks() -> None:
         async def branch(customer: list[str]) -> list[str]:
             await task.step("load", load, customer[0])
             async with limit:
-                return [await task.step("write", lambda: customer[0]), await task.call("echo", customer[0], name="read")]
+                return [
+                    await task.step("write", lambda: customer[0]),
+                    await task.call("echo", customer[0], name="read"),
+                ]
 
         letters = await asyncio.gather(branch(["ann"]), branch(["bob"]))
         await task.sleep("night", DAY_S)
         return letters
 
-    assert (await simulate(function, subtasks={"echo": lambda text: text})).result == [["ann", "ann"], ["bob", "bob"]]
+    assert (await simulate(function, subtasks={"echo": lambda text: text})).result == [
+        ["ann", "ann"],
+        ["bob", "bob"],
+    ]
 
 
-@pytest.mark.parametrize("form", ["loop", "gather", pytest.param("semaphore", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "form", ["loop", "gather", pytest.param("semaphore", marks=pytest.mark.slow)]
+)
 async def test_items_in_another_order_keep_their_results(form: str) -> None:
     """As from a set."""
     shop = Shop()
@@ -192,7 +211,9 @@ async def test_threads_keep_their_results_and_their_winner() -> None:
     def function(_: None, task: mq9.SyncRunningTask) -> None:
         def branch(name: str) -> str:
             with task.branch(name):
-                return task.step("ask", lambda: name if name == "fast" or is_decided.wait(30) else "")
+                return task.step(
+                    "ask", lambda: name if name == "fast" or is_decided.wait(30) else ""
+                )
 
         with ThreadPoolExecutor() as pool:
             futures = [pool.submit(branch, name) for name in ("slow", "fast")]
@@ -254,7 +275,9 @@ async def undo_in_new_branches(task: mq9.RunningTask, shop: Shop) -> None:
         raise
 
 
-@pytest.mark.parametrize("order", [undo_in_finally, undo_after_a_join, undo_in_a_branch, undo_in_new_branches])
+@pytest.mark.parametrize(
+    "order", [undo_in_finally, undo_after_a_join, undo_in_a_branch, undo_in_new_branches]
+)
 async def test_refunded_order_does_not_ship(order: Any) -> None:
     shop = Shop("ship")
     outcome = await simulate(lambda _, task: order(task, shop), attempts=3)
@@ -298,7 +321,9 @@ async def test_next_item_handles_no_error(batches: list[str]) -> None:
 
         async def branch(item: str) -> None:
             async with limit:
-                await asyncio.wait_for(task.step("do" if len(batches) > 1 else item, shop.do, item), 60)
+                await asyncio.wait_for(
+                    task.step("do" if len(batches) > 1 else item, shop.do, item), 60
+                )
 
         for batch in batches:
             results += await asyncio.gather(*map(branch, batch), return_exceptions=True)
@@ -379,17 +404,29 @@ async def test_random_names_do_not_retry_for_ever() -> None:
 )
 def test_exception_keeps_its_class_and_fields(failure: Exception) -> None:
     restored = replayed(failure)
-    assert [view(restored) for view in (type, str, repr, vars)] == [view(failure) for view in (type, str, repr, vars)]
+    assert [view(restored) for view in (type, str, repr, vars)] == [
+        view(failure) for view in (type, str, repr, vars)
+    ]
 
 
 def test_http_error_keeps_its_response_but_no_secret() -> None:
-    request = httpx.Request("GET", "http://ann:secret@127.0.0.1?key=secret", headers={"Authorization": "secret"})
-    response = httpx.Response(429, json={"why": "busy"}, headers={"Retry-After": "3"}, request=request)
-    stored = json.dumps(stored_error(httpx.HTTPStatusError("busy", request=request, response=response)))
+    request = httpx.Request(
+        "GET", "http://ann:secret@127.0.0.1?key=secret", headers={"Authorization": "secret"}
+    )
+    response = httpx.Response(
+        429, json={"why": "busy"}, headers={"Retry-After": "3"}, request=request
+    )
+    stored = json.dumps(
+        stored_error(httpx.HTTPStatusError("busy", request=request, response=response))
+    )
     failure = restored_error(json.loads(stored))
     restored = failure.response
     assert failure.request.url == "http://127.0.0.1"
-    assert (restored.status_code, restored.json(), restored.headers["Retry-After"]) == (429, {"why": "busy"}, "3")
+    assert (restored.status_code, restored.json(), restored.headers["Retry-After"]) == (
+        429,
+        {"why": "busy"},
+        "3",
+    )
     assert "secret" not in stored
 
 
@@ -427,7 +464,9 @@ def test_object_of_the_program_keeps_its_fields_but_no_secret() -> None:
     assert "secret" not in json.dumps(stored_error(ValueError(Account())))
 
 
-@pytest.mark.parametrize("use", [str, lambda each: each == "", lambda each: getattr(each, "lower", None)])
+@pytest.mark.parametrize(
+    "use", [str, lambda each: each == "", lambda each: getattr(each, "lower", None)]
+)
 def test_field_that_is_too_large_raises(use: Any) -> None:
     with pytest.raises(NotStored):
         use(replayed(ValueError("x" * 300_000)).args[0])
@@ -451,7 +490,9 @@ def test_class_of_a_function_is_that_of_each_run() -> None:
 
 
 def test_unknown_class_becomes_its_base() -> None:
-    restored = restored_error({"type": "os:system", "bases": ["gone:Gone9", "builtins:OSError"], "message": "text"})
+    restored = restored_error(
+        {"type": "os:system", "bases": ["gone:Gone9", "builtins:OSError"], "message": "text"}
+    )
     assert (isinstance(restored, OSError), str(restored)) == (True, "text")
 
 
@@ -511,21 +552,31 @@ async def test_member_of_a_union_keeps_its_type(kind: Any, value: Any) -> None:
 
 
 async def test_ambiguous_union_in_a_model_is_an_error() -> None:
-    outcome = await simulate(lambda _, task: task.step("judge", lambda: Verdict(decision=Reject("forged")), type=Verdict))
+    outcome = await simulate(
+        lambda _, task: task.step("judge", lambda: Verdict(decision=Reject("forged")), type=Verdict)
+    )
     assert "cannot tell the members of a union" in outcome.reason
 
 
 @pytest.mark.parametrize("call", ["signal", "answer", "step"])
-@pytest.mark.parametrize("value", [Reject("forged"), Escalate("forged")], ids=["ambiguous", "distinct"])
+@pytest.mark.parametrize(
+    "value", [Reject("forged"), Escalate("forged")], ids=["ambiguous", "distinct"]
+)
 async def test_object_from_json_becomes_no_other_member(call: str, value: Reject) -> None:
     async def function(_: None, task: mq9.RunningTask) -> str:
         kind = Approve | Reject | Escalate
         if call == "step":
             return type(await task.step("verdict", vars, value, type=kind)).__name__
-        return type(await (task.ask if call == "answer" else task.wait_for)("verdict", type=kind)).__name__
+        return type(
+            await (task.ask if call == "answer" else task.wait_for)("verdict", type=kind)
+        ).__name__
 
     outcome = await simulate(function, signals={"verdict": value}, answers={"verdict": value})
-    assert outcome.result == "Escalate" if type(value) is Escalate else "cannot tell the members" in outcome.reason
+    assert (
+        outcome.result == "Escalate"
+        if type(value) is Escalate
+        else "cannot tell the members" in outcome.reason
+    )
 
 
 async def test_function_cannot_change_a_stored_answer() -> None:
@@ -542,7 +593,10 @@ async def test_step_swallows_no_keyword_silently(caplog: pytest.LogCaptureFixtur
         return timeout_s
 
     def function(_: None, task: mq9.SyncRunningTask) -> list[int]:
-        return [task.step(name, search_web, timeout_s=600) for name in ("search", mq9.StepOptions("search", attempts=2))]
+        return [
+            task.step(name, search_web, timeout_s=600)
+            for name in ("search", mq9.StepOptions("search", attempts=2))
+        ]
 
     assert (await simulate(function)).result == [5, 600]
     assert "`timeout_s` is an option of the step, so search_web does not get it" in caplog.text

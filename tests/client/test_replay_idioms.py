@@ -40,7 +40,9 @@ async def test_result_of_wait_gets_no_approval_of_another() -> None:
     choices = [max, min]  # as from `done.pop()`
 
     async def function(_: None, task: mq9.RunningTask) -> None:
-        done, _pending = await asyncio.wait([asyncio.create_task(task.step("offer", echo, each)) for each in (5, 9000)])
+        done, _pending = await asyncio.wait(
+            [asyncio.create_task(task.step("offer", echo, each)) for each in (5, 9000)]
+        )
         await task.ask(choices.pop()(each.result() for each in done), name="approval")
 
     with pytest.raises(ScriptError, match=SHUFFLED):
@@ -85,7 +87,11 @@ async def test_timeout_that_cancels_no_step_replays(form: str) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
         slow = asyncio.create_task(task.step("model", is_notified.wait))
         with suppress(TimeoutError):
-            await (asyncio.wait([slow], timeout=0.1) if form == "wait" else asyncio.wait_for(asyncio.shield(slow), 0.1))
+            await (
+                asyncio.wait([slow], timeout=0.1)
+                if form == "wait"
+                else asyncio.wait_for(asyncio.shield(slow), 0.1)
+            )
         seen.append(slow.done())
         await task.step("notify", echo, "this takes longer")
         is_notified.set()
@@ -121,7 +127,9 @@ async def test_short_timeout_around_a_signal_fires(client: mq9.Client, limited) 
 
 
 @pytest.mark.parametrize("limited", [in_block, in_set, asyncio.wait_for])
-async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFixture, limited) -> None:
+async def test_timeout_that_cannot_fire_is_reported(
+    caplog: pytest.LogCaptureFixture, limited
+) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
         async def work() -> None:
             await task.step("model", echo, "text")
@@ -144,9 +152,15 @@ async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFix
         (asyncio.wait_for, "subtask", 60),
     ],
 )
-async def test_timeout_around_a_wait_outlasts_its_run(caplog: pytest.LogCaptureFixture, limited, call: str, delay_s: int) -> None:
+async def test_timeout_around_a_wait_outlasts_its_run(
+    caplog: pytest.LogCaptureFixture, limited, call: str, delay_s: int
+) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
-        calls = {"answer": task.ask, "signal": task.wait_for, "subtask": lambda name: task.call(name, "", name=name)}
+        calls = {
+            "answer": task.ask,
+            "signal": task.wait_for,
+            "subtask": lambda name: task.call(name, "", name=name),
+        }
         with suppress(TimeoutError):
             await limited(calls[call]("paid"), 3600)
         await task.sleep("night", 2 * DAY_S)
@@ -164,7 +178,11 @@ async def test_timeout_without_any_call_replays(form: str) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
         slow = asyncio.create_task(task.step("model", is_late.wait))
         with suppress(TimeoutError):
-            await (asyncio.wait([slow], timeout=0.1) if form == "wait" else asyncio.wait_for(asyncio.shield(slow), 0.1))
+            await (
+                asyncio.wait([slow], timeout=0.1)
+                if form == "wait"
+                else asyncio.wait_for(asyncio.shield(slow), 0.1)
+            )
         seen.append(slow.done())
         is_late.set()
         await slow
@@ -176,15 +194,24 @@ async def test_timeout_without_any_call_replays(form: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rival", ["steps", "sleeps", "subtask"])
-async def test_question_and_its_rival_do_not_block_each_other(client: mq9.Client, rival: str) -> None:
+async def test_question_and_its_rival_do_not_block_each_other(
+    client: mq9.Client, rival: str
+) -> None:
     is_asked = asyncio.Event()
 
     async def function(_: str, task: mq9.RunningTask) -> bool:
         stop = asyncio.create_task(task.ask("Stop?", name="stop"))
         if rival == "subtask":
-            await asyncio.wait([stop, asyncio.create_task(task.call(other, "", name="check"))], return_when="FIRST_COMPLETED")
+            await asyncio.wait(
+                [stop, asyncio.create_task(task.call(other, "", name="check"))],
+                return_when="FIRST_COMPLETED",
+            )
         while rival != "subtask" and not stop.done():
-            await (task.step("work", asyncio.sleep, 0.01) if rival == "steps" else task.sleep("tick", 0.02))
+            await (
+                task.step("work", asyncio.sleep, 0.01)
+                if rival == "steps"
+                else task.sleep("tick", 0.02)
+            )
         return stop.done()
 
     async def check(_: str) -> None:
@@ -196,7 +223,9 @@ async def test_question_and_its_rival_do_not_block_each_other(client: mq9.Client
         task = await client.submit(address, "order")
         async for part in task.stream(questions=True):
             if part.kind == "question":
-                is_asked.set() if rival == "subtask" else await task.answer(True, question=part.value.id)
+                is_asked.set() if rival == "subtask" else await task.answer(
+                    True, question=part.value.id
+                )
         assert await task.result() is (rival != "subtask")
 
 
@@ -273,7 +302,10 @@ async def test_new_optional_field_repeats_no_step_and_no_subtask() -> None:
         return reserved, await task.call("bank", {"lines": lines})
 
     outcome = await simulate(function, subtasks={"bank": After(DAY_S, "paid")})
-    assert (outcome.result, len(outcome.subtasks)) == ([[{"item": "lamp"}, {"item": "chair"}], "paid"], 1)
+    assert (outcome.result, len(outcome.subtasks)) == (
+        [[{"item": "lamp"}, {"item": "chair"}], "paid"],
+        1,
+    )
 
 
 # --- State that a replay does not have --------------------------------------------------------------------------
@@ -290,7 +322,9 @@ async def test_snapshot_with_numbers_as_keys_is_reported(caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize("in_branch", [True, False])
-async def test_end_of_a_sleep_in_a_branch_is_stored_first(client: mq9.Client, in_branch: bool) -> None:
+async def test_end_of_a_sleep_in_a_branch_is_stored_first(
+    client: mq9.Client, in_branch: bool
+) -> None:
     """It is the only open call, but the function can be about to make another one."""
 
     async def work(_: str, task: mq9.RunningTask) -> list[str]:
@@ -300,4 +334,6 @@ async def test_end_of_a_sleep_in_a_branch_is_stored_first(client: mq9.Client, in
 
     box = await client.mailbox_create()
     async with client.work(box, work):
-        assert await (await client.submit(box, "go")).result() == ["sleep", "calls"][: 1 + in_branch]
+        assert (
+            await (await client.submit(box, "go")).result() == ["sleep", "calls"][: 1 + in_branch]
+        )

@@ -30,7 +30,16 @@ class _Script:
 
 
 def test_backoff_doubles_up_to_a_limit_and_is_random() -> None:
-    assert list(islice(backoff_s(lambda _, high: high), 8)) == [0.05, 0.1, 0.2, 0.4, 0.8, 1.6, PAUSE_MAX_S, PAUSE_MAX_S]
+    assert list(islice(backoff_s(lambda _, high: high), 8)) == [
+        0.05,
+        0.1,
+        0.2,
+        0.4,
+        0.8,
+        1.6,
+        PAUSE_MAX_S,
+        PAUSE_MAX_S,
+    ]
     assert list(islice(backoff_s(lambda low, _: low), 2)) == [0.005, 0.01]
     assert len({next(backoff_s()) for _ in range(20)}) > 1
 

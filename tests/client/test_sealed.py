@@ -26,7 +26,9 @@ def keys(tmp_path: Path) -> Keys:
     return make_keys(tmp_path)
 
 
-def test_without_an_event_loop(shared_server: ServerProcess, keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_an_event_loop(
+    shared_server: ServerProcess, keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The planner has its keys in the variables."""
     with mq9.connect_sync(shared_server.url, **keys.options("translator")) as translator:
         monkeypatch.setenv("MQ9_KEY", keys.options("planner")["key"].read_text())
@@ -36,7 +38,9 @@ def test_without_an_event_loop(shared_server: ServerProcess, keys: Keys, monkeyp
             planner.send(box.send_address, {"a": 1}, seal_for="translator")
             (closed,) = planner.query(box)
         for read in (lambda: closed.value, lambda: closed.text, closed.json):
-            with pytest.raises(mq9.RequestError, match=r"for a key that this program does not have \(NOT_SEALED"):
+            with pytest.raises(
+                mq9.RequestError, match=r"for a key that this program does not have \(NOT_SEALED"
+            ):
                 read()
         message = translator.receive(box, sealed_only=True, timeout_s=30)
         assert (message.sender, message.json()) == ("planner", {"a": 1})
@@ -55,11 +59,16 @@ async def test_with_the_content_policy(server: ServerProcess, keys: Keys) -> Non
         return CARD
 
     async with asyncio.timeout(60), mq9.connect(server.url, **keys.options("translator")) as client:
-        sealed, cards, review = [await client.mailbox_create(f"{name}.box") for name in ("sealed", "cards", "review")]
+        sealed, cards, review = [
+            await client.mailbox_create(f"{name}.box") for name in ("sealed", "cards", "review")
+        ]
         async with client.work(sealed, answer), client.work(cards, answer):
             with pytest.raises(mq9.Forbidden, match="POLICY_VIOLATION"):
                 await client.send(sealed, "plain")
-            assert await (await client.submit(sealed, "result", seal_for="translator")).result() == CARD
+            assert (
+                await (await client.submit(sealed, "result", seal_for="translator")).result()
+                == CARD
+            )
             with pytest.raises(mq9.TaskFailed, match=CARD):
                 await (await client.submit(sealed, "fail", seal_for="translator")).result()
             for text in ("result", "progress"):

@@ -15,7 +15,10 @@ from tests.cluster.load import pause
 class World:
     def __init__(self):
         self.emails, self.prompts = [], []
-        self.effects = {"e-mails": lambda: len(self.emails), "model calls": lambda: len(self.prompts)}
+        self.effects = {
+            "e-mails": lambda: len(self.emails),
+            "model calls": lambda: len(self.prompts),
+        }
 
     def model(self, prompt):
         self.prompts.append(prompt)
@@ -46,7 +49,9 @@ async def test_correct_function_repeats_nothing(world):
             await task.step("send", world.send_email, text)
 
     async def function(_, task):
-        texts = await asyncio.gather(task.step("plan", world.model, "plan"), task.step("draft", world.slow_model, "draft"))
+        texts = await asyncio.gather(
+            task.step("plan", world.model, "plan"), task.step("draft", world.slow_model, "draft")
+        )
         await task.call("reader", texts[0], name="read")
         await deliver(texts[1], task)
         task.send("log", texts[1])
@@ -54,7 +59,12 @@ async def test_correct_function_repeats_nothing(world):
 
     script = {"answers": {"approval": True}, "subtasks": {"reader": "notes"}}
     report = await simulate_crashes(function, effects=world.effects, **script)
-    assert (report.repeats, report.calls, report.differences, report.outcome.state) == ([], [], [], "completed")
+    assert (report.repeats, report.calls, report.differences, report.outcome.state) == (
+        [],
+        [],
+        [],
+        "completed",
+    )
     assert [point.split()[0] for point in report.crashes] == [
         "step",
         "step",
@@ -81,7 +91,9 @@ def test_effect_outside_of_a_step_is_reported(world, has_async):
         task.step("summary", world.model, "summary")
 
     report = simulate_crashes_sync(function if has_async else without_async, effects=world.effects)
-    assert {(each.what, each.times, each.expected) for each in report.repeats} == {("e-mails", 2, 1)}
+    assert {(each.what, each.times, each.expected) for each in report.repeats} == {
+        ("e-mails", 2, 1)
+    }
     assert called(report) == ["World.send_email"]
     assert "e-mails: 2 and not 1, with a crash after step 'summary' (row 2)" in str(report)
     assert "outside of a step: test_simulated_crashes.py:" in str(report)
@@ -120,11 +132,17 @@ def test_first_run_is_the_oracle_for_branches(world, is_deterministic):
     async def function(_, task):
         if not is_deterministic:
             customers.reverse()
-        letters = await asyncio.gather(*(task.step("write", lambda each=each: world.model(each)) for each in customers))
+        letters = await asyncio.gather(
+            *(task.step("write", lambda each=each: world.model(each)) for each in customers)
+        )
         return {each[0]: letter for each, letter in zip(customers, letters, strict=True)}
 
     report = simulate_crashes_sync(function)
-    assert ("another result than the first run" in str(report)) == bool(report.differences) == (not is_deterministic)
+    assert (
+        ("another result than the first run" in str(report))
+        == bool(report.differences)
+        == (not is_deterministic)
+    )
 
 
 def test_pause_after_a_crash_is_reported(world):

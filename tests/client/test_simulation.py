@@ -48,7 +48,11 @@ def agent_without_async(topic: str, task):
     return [draft.text, notes, task.wait_for("paid")]
 
 
-SCRIPT = {"answers": {"approval": True}, "subtasks": {"Fact Checker": str.upper}, "signals": {"paid": 12}}
+SCRIPT = {
+    "answers": {"approval": True},
+    "subtasks": {"Fact Checker": str.upper},
+    "signals": {"paid": 12},
+}
 both_kinds = pytest.mark.parametrize("function", [agent, agent_without_async])
 
 
@@ -60,7 +64,11 @@ def test_outcome_has_all_that_the_function_did(function):
     assert outcome.steps == [("draft", {"text": text}, "")]
     assert outcome.questions == [("approval", f"Send {text}?", True)]
     assert outcome.subtasks == [("Fact Checker", text, "completed")]
-    assert (outcome.sent, outcome.output, outcome.progress) == ([("mail", text)], [text], ["drafted"])
+    assert (outcome.sent, outcome.output, outcome.progress) == (
+        [("mail", text)],
+        [text],
+        ["drafted"],
+    )
     assert (outcome.state, outcome.elapsed_s, outcome.cleanup) == ("completed", DAY_S, [])
     assert outcome.runs >= 3
 
@@ -104,18 +112,26 @@ async def test_each_question_of_a_loop_gets_its_answer():
     async def loop(_, task):
         return [await task.ask("Go on?") for _ in range(3)]
 
-    assert (await simulate(loop, answers={"Go on?": InOrder(True, "no", 3)})).result == [True, "no", 3]
+    assert (await simulate(loop, answers={"Go on?": InOrder(True, "no", 3)})).result == [
+        True,
+        "no",
+        3,
+    ]
     assert simulate_sync(loop, answers=lambda question: question * 2).result == ["Go on?Go on?"] * 3
 
 
-@pytest.mark.parametrize(("hours", "expected"), [(1, ["yes", 5]), (30, ["late", 5]), (50, ["late", None])])
+@pytest.mark.parametrize(
+    ("hours", "expected"), [(1, ["yes", 5]), (30, ["late", 5]), (50, ["late", None])]
+)
 def test_deadline_passes_before_a_late_value(hours, expected):
     async def patient(_, task):
         answer = await task.ask("Go on?", name="go", timeout_s=DAY_S, default="late")
         return [answer, await task.wait_for("paid", timeout_s=DAY_S)]
 
     late = timedelta(hours=hours)
-    outcome = simulate_sync(patient, answers={"go": After(late, "yes")}, signals={"paid": After(late, 5)})
+    outcome = simulate_sync(
+        patient, answers={"go": After(late, "yes")}, signals={"paid": After(late, 5)}
+    )
     assert (outcome.result, outcome.elapsed_s) == (expected, min(hours, 48) * 3600)
 
 
@@ -128,7 +144,12 @@ def test_question_beside_a_sleep_is_asked_once():
         return (await asyncio.gather(task.ask("Go on?", name="go"), remind(task)))[0]
 
     outcome = simulate_sync(function, answers={"go": InOrder(After(7200, "yes"))})
-    assert (outcome.result, len(outcome.questions), len(outcome.sent), outcome.elapsed_s) == ("yes", 1, 1, 7200)
+    assert (outcome.result, len(outcome.questions), len(outcome.sent), outcome.elapsed_s) == (
+        "yes",
+        1,
+        1,
+        7200,
+    )
 
 
 def test_pauses_between_tries_pass_at_once():
@@ -161,8 +182,14 @@ def test_subtask_is_a_real_task(name):
     async def parent(_, task):
         return await task.call("reader", "url", name=name)
 
-    outcome = simulate_sync(parent, subtasks={"reader": reader}, answers={"Which language?": "Dutch"})
-    assert (outcome.result, outcome.elapsed_s, outcome.runs == 1) == ("url in Dutch", 3660, name is None)
+    outcome = simulate_sync(
+        parent, subtasks={"reader": reader}, answers={"Which language?": "Dutch"}
+    )
+    assert (outcome.result, outcome.elapsed_s, outcome.runs == 1) == (
+        "url in Dutch",
+        3660,
+        name is None,
+    )
 
 
 def test_relayed_output_of_a_failed_attempt_is_withdrawn():
@@ -205,7 +232,9 @@ async def booking(_, task):
 
 @pytest.mark.parametrize("point", ["book", "pay", "bank", "confirm", "trip", "review"])
 def test_canceled_task_cleans_up(point):
-    outcome = simulate_sync(booking, subtasks={"bank": "paid"}, answers={"confirm": True}, cancel_at=point)
+    outcome = simulate_sync(
+        booking, subtasks={"bank": "paid"}, answers={"confirm": True}, cancel_at=point
+    )
     refund = ("refund", f"refunded {outcome.steps[0].result}", "")
     assert (outcome.state, outcome.cleanup) == ("canceled", [refund, ("free room", "freed", "")])
 
@@ -246,4 +275,9 @@ sys.modules.update(dict.fromkeys(["broker_node", "meta_service", "lmdb", "grpc",
 from mq9.testing import simulate_sync
 print(simulate_sync(lambda text, task: task.step("shout", text.upper), "tea").result)
 """
-    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "TEA\n"
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", program], capture_output=True, text=True, check=True
+        ).stdout
+        == "TEA\n"
+    )

@@ -58,7 +58,9 @@ async def result_of(client: mq9.Client, function: Callable[..., Any]) -> Any:
         return await (await client.submit("box", "go")).result(timeout_s=30)
 
 
-async def after_a_day(clocked: MemoryServer, client: mq9.Client, function: Callable[..., Any]) -> Any:
+async def after_a_day(
+    clocked: MemoryServer, client: mq9.Client, function: Callable[..., Any]
+) -> Any:
     """The result of a function that sleeps once."""
     async with client.work("box", function):
         task = await client.submit("box", "go")
@@ -97,7 +99,10 @@ async def test_arguments_that_differ_in_each_run(clocked: MemoryServer, client: 
     sent = []
 
     async def function(_: str, task: mq9.RunningTask) -> list[int]:
-        numbers = [await task.step("send", lambda *what: sent.append(what) or len(sent), model(), object()) for _ in range(2)]
+        numbers = [
+            await task.step("send", lambda *what: sent.append(what) or len(sent), model(), object())
+            for _ in range(2)
+        ]
         await task.sleep("day", DAY_S)
         return numbers
 
@@ -181,7 +186,9 @@ async def test_no_construct_hides_a_wait(
                 group.create_task(sleep)
         elif form == "background":
             awake = asyncio.Event()
-            asyncio.create_task(sleep).add_done_callback(lambda done: done.cancelled() or awake.set())
+            asyncio.create_task(sleep).add_done_callback(
+                lambda done: done.cancelled() or awake.set()
+            )
             await awake.wait()
         else:
             try:
@@ -206,7 +213,9 @@ async def test_function_without_async(clocked: MemoryServer, client: mq9.Client)
     def function(_: str, task: mq9.SyncRunningTask) -> list[Any]:
         with closing(sqlite3.connect(":memory:")) as database:
             text = task.step("query", tool, database, model())
-        threads.add(task.step("limited", threading.get_ident, timeout_s=30) == threading.get_ident())
+        threads.add(
+            task.step("limited", threading.get_ident, timeout_s=30) == threading.get_ident()
+        )
         echo = task.call("other", text, name="echo")
         task.sleep("day", DAY_S)
         return [text == echo, task.wait_for("paid", timeout_s=0, default="unpaid")]
@@ -260,7 +269,9 @@ async def test_own_loop_over_the_output_of_a_child(client: mq9.Client, is_async:
     assert page == "<RIGHT"
 
 
-async def test_changed_snapshot_object_is_not_stored_with_a_wait(clocked: MemoryServer, client: mq9.Client) -> None:
+async def test_changed_snapshot_object_is_not_stored_with_a_wait(
+    clocked: MemoryServer, client: mq9.Client
+) -> None:
     """The next run appends the result of the step again."""
 
     async def function(_: str, task: mq9.RunningTask) -> int:
@@ -284,7 +295,9 @@ def wrong_type() -> int:
 
 
 MISTAKES: dict[str, Callable[[mq9.RunningTask], Any]] = {
-    "the function itself, and then its arguments": lambda task: task.step("count", count_words("one two")),
+    "the function itself, and then its arguments": lambda task: task.step(
+        "count", count_words("one two")
+    ),
     "needs a name first": lambda task: task.sleep(5),
     "either a duration or `at`": lambda task: task.sleep("day"),
     "has no time zone": lambda task: task.sleep("day", at=datetime(2030, 1, 1)),  # noqa: DTZ001  # the mistake
@@ -335,4 +348,7 @@ async def test_steps_show_results_without_the_notes_of_the_journal(client: mq9.C
         await anext(part async for part in task.stream(questions=True))
         await task.answer(True)
         await task.result()
-    assert [(step.name, step.result) for step in await task.steps()] == [("parse", None), ("approval", True)]
+    assert [(step.name, step.result) for step in await task.steps()] == [
+        ("parse", None),
+        ("approval", True),
+    ]

@@ -43,16 +43,26 @@ async def test_typed_files(client: mq9.Client, box: mq9.Mailbox) -> None:
         return await task.call(second, ticket)
 
     def middle(form: Form, task: mq9.SyncRunningTask) -> Any:
-        return {"form": form, "text": task.submit(third, form.scan).result(), "empty": report, "large": "x" * 1_100_000}
+        return {
+            "form": form,
+            "text": task.submit(third, form.scan).result(),
+            "empty": report,
+            "large": "x" * 1_100_000,
+        }
 
     def last(scan: mq9.File) -> str:
         return f"{scan.name} {scan.media_type} {scan.read().decode()}"
 
     async with client.work(box, first), client.work(second, middle), client.work(third, last):
-        task = await client.submit(box, Form(subject="refund", scan=mq9.File(b"30", name="a.txt", media_type="text/plain")))
+        task = await client.submit(
+            box, Form(subject="refund", scan=mq9.File(b"30", name="a.txt", media_type="text/plain"))
+        )
         result = await task.result(timeout_s=20)
     assert result["text"] == "a.txt text/plain 30"
-    assert [await each.aread() for each in (result["form"]["scan"], result["empty"])] == [b"30", b""]
+    assert [await each.aread() for each in (result["form"]["scan"], result["empty"])] == [
+        b"30",
+        b"",
+    ]
     assert report.closed
     with pytest.raises(mq9.RequestError, match="32 files"):
         await client.submit(box, [mq9.File(b"") for _ in range(33)])
@@ -94,7 +104,9 @@ async def test_typed_answers(client: mq9.Client, box: mq9.Mailbox) -> None:
         task = await client.submit(box, "go")
         async for part in task.stream(questions=True):
             if part.kind == "question":
-                assert part.sse.startswith(f'id: {part.cursor}\nevent: question\ndata: {{"id":"{part.value.id}","value":')
+                assert part.sse.startswith(
+                    f'id: {part.cursor}\nevent: question\ndata: {{"id":"{part.value.id}","value":'
+                )
                 asked.append(part.value.choices or part.value.type)
                 assert await task.answer(answers.pop(0), question=part.value)
     assert (asked, part.value) == ([[1, 2], "object", "object"], repr([Size.LARGE, Ticket("tea")]))
@@ -102,16 +114,25 @@ async def test_typed_answers(client: mq9.Client, box: mq9.Mailbox) -> None:
 
 async def test_model_answers_no_to_a_child(client: mq9.Client, box: mq9.Mailbox) -> None:
     async def refund(step: str, task: mq9.RunningTask) -> Any:
-        return await task.call(box, "child") if step == "parent" else repr(await task.ask("Refund?", type=bool))
+        return (
+            await task.call(box, "child")
+            if step == "parent"
+            else repr(await task.ask("Refund?", type=bool))
+        )
 
-    async with client.work(box, refund), AgentTools(client, f"model{secrets.token_hex(4)}", "Asks") as tools:
+    async with (
+        client.work(box, refund),
+        AgentTools(client, f"model{secrets.token_hex(4)}", "Asks") as tools,
+    ):
         state = await tools.ask_agent(box, "parent")
         assert (state["question"], state["answer"]) == ("Refund?", "JSON of the type boolean")
         assert (await tools.ask_agent(state["task"], "false"))["result"] == "False"
 
 
 @pytest.mark.parametrize("form", ["desk-{}", "desk{}"])
-async def test_name_follows_its_agent(client: mq9.Client, shared_server: ServerProcess, form: str) -> None:
+async def test_name_follows_its_agent(
+    client: mq9.Client, shared_server: ServerProcess, form: str
+) -> None:
     name = form.format(secrets.token_hex(4))
     async with mq9.connect(shared_server.url) as owner:
         for _ in range(2):

@@ -32,7 +32,9 @@ def test_sync_client_executes_every_command(sync: mq9.SyncClient) -> None:
     assert sync.mailbox_info(mailbox).messages == 0
     sync.agent_register({"name": "sync.agent", "payload": "synchronises"})
     sync.agent_report({"name": "sync.agent", "status": "ok"})
-    assert [agent["name"] for agent in sync.agent_discover("synchronises", keywords=True)] == ["sync.agent"]
+    assert [agent["name"] for agent in sync.agent_discover("synchronises", keywords=True)] == [
+        "sync.agent"
+    ]
     sync.agent_unregister(name="sync.agent")
     sync.mailbox_remove(mailbox)
     with pytest.raises(mq9.NotFound):
@@ -40,7 +42,11 @@ def test_sync_client_executes_every_command(sync: mq9.SyncClient) -> None:
 
 
 def test_sync_client_has_every_method_of_the_client() -> None:
-    commands = {name for name, value in vars(mq9.Client).items() if inspect.iscoroutinefunction(value) and name[0] != "_"}
+    commands = {
+        name
+        for name, value in vars(mq9.Client).items()
+        if inspect.iscoroutinefunction(value) and name[0] != "_"
+    }
     assert commands - {"connect"} <= set(dir(mq9.SyncClient))
     assert inspect.signature(mq9.SyncClient.send) == inspect.signature(mq9.Client.send)
 

@@ -35,8 +35,17 @@ async def test_result_of_a_function(client: mq9.Client, box: mq9.Mailbox) -> Non
         task = await client.submit(box.send_address, [1, 2])
         assert await task.result() == {"sum": 3}
         status = await client.task(task.id).status()
-        assert (status.state, status.result, status.attempt, status.has_ended) == ("completed", {"sum": 3}, 1, True)
-        assert await _events(task) == [("submitted", [1, 2]), ("working", None), ("completed", None)]
+        assert (status.state, status.result, status.attempt, status.has_ended) == (
+            "completed",
+            {"sum": 3},
+            1,
+            True,
+        )
+        assert await _events(task) == [
+            ("submitted", [1, 2]),
+            ("working", None),
+            ("completed", None),
+        ]
     (listed,) = (await client.task_list(box, state="completed")).tasks
     assert (listed.id, listed.state) == (task.id, "completed")
     assert (await client.mailbox_info(box)).groups[0].lag == 0
@@ -68,8 +77,17 @@ async def test_progress_snapshot_and_retry(client: mq9.Client, box: mq9.Mailbox)
     async with asyncio.timeout(DEADLINE_S), client.work(box, count):
         task = await client.submit(box.send_address, "go")
         assert await task.result() == [0, 1, 2, 3]
-    assert [value for state, value in await _events(task) if state == "working"] == [None, 1, 2, None, 3, 4]
-    assert [event.reason async for event in task.events() if event.reason] == ["ConnectionError: the model does not answer"]
+    assert [value for state, value in await _events(task) if state == "working"] == [
+        None,
+        1,
+        2,
+        None,
+        3,
+        4,
+    ]
+    assert [event.reason async for event in task.events() if event.reason] == [
+        "ConnectionError: the model does not answer"
+    ]
 
 
 async def test_question_and_answer(client: mq9.Client, box: mq9.Mailbox) -> None:
@@ -94,7 +112,12 @@ async def test_question_and_answer(client: mq9.Client, box: mq9.Mailbox) -> None
         # another program sees the same questions, and answers too late
         async for event in client.task(task.id).events():
             assert event.state != "input-required" or not await task.answer("Tuesday")
-    assert inputs == [("Paris", None), ("Paris", "searched"), ("Paris", "searched"), ("Paris", "searched")]
+    assert inputs == [
+        ("Paris", None),
+        ("Paris", "searched"),
+        ("Paris", "searched"),
+        ("Paris", "searched"),
+    ]
 
 
 async def test_cancellation_stops_the_function(client: mq9.Client, box: mq9.Mailbox) -> None:
@@ -150,7 +173,10 @@ async def test_task_that_fails(client: mq9.Client, box: mq9.Mailbox) -> None:
         raise ConnectionError("no answer")
 
     async with asyncio.timeout(DEADLINE_S), client.work(box, fail):
-        final, temporary = await client.submit(box.send_address, "final"), await client.submit(box.send_address, "temporary")
+        final, temporary = (
+            await client.submit(box.send_address, "final"),
+            await client.submit(box.send_address, "temporary"),
+        )
         with pytest.raises(mq9.TaskFailed, match="there is no such city"):
             await final.result()
         with pytest.raises(mq9.TaskFailed, match="ConnectionError: no answer"):
@@ -185,7 +211,9 @@ async def test_messages_are_sent_with_the_result(client: mq9.Client, box: mq9.Ma
             await client.send(box, "message")
             while consumer.processed_count < 2:
                 await client.mailbox_info(box)
-        payloads = [(message.payload, message.tags, message.priority) for message in await client.query(out)]
+        payloads = [
+            (message.payload, message.tags, message.priority) for message in await client.query(out)
+        ]
         copies = [(text, ["copy"], "urgent") for text in (b"task", b"message")]
         assert payloads == [copies[0], (b"\xff", [], "normal"), copies[1], (b"\xff", [], "normal")]
 
@@ -211,7 +239,9 @@ async def test_timeout_names_the_last_problem(client: mq9.Client) -> None:
         task = await client.submit(box.send_address, -5)
         while not (await task.status()).reason:
             pass
-        with pytest.raises(mq9.RequestTimeout, match=r"the task is submitted; .*ValueError: it is negative"):
+        with pytest.raises(
+            mq9.RequestTimeout, match=r"the task is submitted; .*ValueError: it is negative"
+        ):
             await task.result(timeout_s=0)
 
 
@@ -222,10 +252,16 @@ async def test_session_contains_the_conversation(client: mq9.Client, box: mq9.Ma
         return text.upper()
 
     async with asyncio.timeout(DEADLINE_S), client.work(box, upper):
-        await (await client.submit(box.send_address, "hello", session=session.send_address)).result()
+        await (
+            await client.submit(box.send_address, "hello", session=session.send_address)
+        ).result()
     copies = await client.query(session)
     assert [copy.text for copy in copies if copy.tags != ["task"]] == ["hello"]
-    assert [copy.json()["state"] for copy in copies if copy.tags == ["task"]] == ["submitted", "working", "completed"]
+    assert [copy.json()["state"] for copy in copies if copy.tags == ["task"]] == [
+        "submitted",
+        "working",
+        "completed",
+    ]
 
 
 @pytest.mark.slow
@@ -285,11 +321,20 @@ class _RestartingBroker:
             self.failures -= 1
             raise error("TIMEOUT", seconds=35)
         event = {"generation": 1, "state": "completed", "time_ms": 1}
-        return {**event, "attempt": 1, "created_ms": 1, "updated_ms": 1, "result": "done", "events": [event]}
+        return {
+            **event,
+            "attempt": 1,
+            "created_ms": 1,
+            "updated_ms": 1,
+            "result": "done",
+            "events": [event],
+        }
 
 
 async def test_caller_waits_longer_than_a_restart() -> None:
     assert await mq9.Task(_RestartingBroker(), "box/task").result() == "done"  # type: ignore[arg-type]
-    assert [event.state async for event in mq9.Task(_RestartingBroker(), "box/task").events()] == ["completed"]  # type: ignore[arg-type]
+    assert [event.state async for event in mq9.Task(_RestartingBroker(), "box/task").events()] == [
+        "completed"
+    ]  # type: ignore[arg-type]
     with pytest.raises(mq9.RequestTimeout):
         await mq9.Task(_RestartingBroker(), "box/task").result(timeout_s=0)  # type: ignore[arg-type]

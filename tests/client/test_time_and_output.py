@@ -19,7 +19,9 @@ pytestmark = pytest.mark.anyio
 DEADLINE_S = 60  # only a failing test reaches it
 
 
-async def test_worker_continues_without_a_thread_that_hangs(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_worker_continues_without_a_thread_that_hangs(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     released, stopped = threading.Event(), threading.Event()
 
     def work(text: str, task: mq9.RunningTask) -> str:
@@ -43,9 +45,20 @@ def test_batch_with_the_first_time_limit_is_returned() -> None:
     inflight = InflightMessages(limit=100, workers=2)
     lease = Lease("box", "g", 30, lambda *_: None)
     lease.begin("f", 0, 1)
-    inflight.add([mq9.Message(n, b"", mq9.Priority.NORMAL, 0, headers={"mq9-attempt-timeout": "5"}) for n in range(4)], lease, 0)
+    inflight.add(
+        [
+            mq9.Message(n, b"", mq9.Priority.NORMAL, 0, headers={"mq9-attempt-timeout": "5"})
+            for n in range(4)
+        ],
+        lease,
+        0,
+    )
     assert inflight.next(0) is not None
-    assert (inflight.is_unbuffered, inflight.clear_surplus(), inflight.fetch_size()) == (True, [("f", 2), ("f", 3)], 0)
+    assert (inflight.is_unbuffered, inflight.clear_surplus(), inflight.fetch_size()) == (
+        True,
+        [("f", 2), ("f", 3)],
+        0,
+    )
 
 
 async def test_parts_leave_while_the_event_loop_is_blocked(
@@ -71,7 +84,9 @@ async def test_parts_leave_while_the_event_loop_is_blocked(
         assert await reading == [("part", "a"), ("result", True)]
 
 
-async def test_sync_client_with_the_address_of_an_agent(client: mq9.Client, shared_server: ServerProcess) -> None:
+async def test_sync_client_with_the_address_of_an_agent(
+    client: mq9.Client, shared_server: ServerProcess
+) -> None:
     """Each call has a new client, which finds the private mailbox with the agent key."""
 
     def call(address: str) -> None:

@@ -86,6 +86,8 @@ async def test_canceled_request_takes_no_place(program: Program) -> None:
 
 
 @pytest.mark.parametrize(("is_online", "running"), [(True, AT_ONCE + 1), (False, AT_ONCE)])
-async def test_slow_request_gives_up_its_place_only_while_connected(program: Program, is_online: bool, running: int) -> None:
+async def test_slow_request_gives_up_its_place_only_while_connected(
+    program: Program, is_online: bool, running: int
+) -> None:
     client = await program.add(AT_ONCE + 1, turn_s=0, is_online=is_online)
     assert len(client.running) == running

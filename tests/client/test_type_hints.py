@@ -90,11 +90,17 @@ FAILING: Final = {
 }
 if sys.version_info >= (3, 12):
     WORKING["alias"] = "type Order = Item\ndef work(item: Order): return [item.count]"
-    WORKING["generic"] = "def same[T](x: T) -> T: return x\ndef work[T: Item](x: T, task): return task.step('s', same, [x.count])"
+    WORKING["generic"] = (
+        "def same[T](x: T) -> T: return x\ndef work[T: Item](x: T, task): return task.step('s', same, [x.count])"
+    )
     FAILING["alias"] = "type Prices = list[Decimal]\ndef work(item: Prices): ..."
 if sys.version_info >= (3, 15):
-    WORKING["lazy import"] = "lazy from collections.abc import Mapping\ndef work(x: Mapping[str, int]): return [x['count']]"
-    WORKING["frozendict"] = "def work(item, task): return [task.step('s', lambda x: x, frozendict(item))['count']]"
+    WORKING["lazy import"] = (
+        "lazy from collections.abc import Mapping\ndef work(x: Mapping[str, int]): return [x['count']]"
+    )
+    WORKING["frozendict"] = (
+        "def work(item, task): return [task.step('s', lambda x: x, frozendict(item))['count']]"
+    )
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +123,9 @@ def run(request: pytest.FixtureRequest, url: str, monkeypatch: pytest.MonkeyPatc
     def run_source(source: str) -> Any:
         module = ModuleType("program")
         monkeypatch.setitem(sys.modules, module.__name__, module)
-        code = compile(HEADERS[request.param] + PROGRAM + source, request.node.name, "exec", dont_inherit=True)
+        code = compile(
+            HEADERS[request.param] + PROGRAM + source, request.node.name, "exec", dont_inherit=True
+        )
         exec(code, vars(module))  # noqa: S102  # older versions of Python cannot compile all of these programs
         return asyncio.run(result_of(module.work, url))
 
@@ -131,7 +139,12 @@ def test_worker_gets_its_payload_in_its_type(run: Run, function: str) -> None:
 
 @pytest.mark.parametrize("function", FUNCTIONS)
 def test_step_returns_its_declared_type(run: Run, function: str) -> None:
-    assert run(f"async def work(item: Item, task): return repr(await task.step('s', {function}, item, None))") == "Item(count=2)"
+    assert (
+        run(
+            f"async def work(item: Item, task): return repr(await task.step('s', {function}, item, None))"
+        )
+        == "Item(count=2)"
+    )
 
 
 @pytest.mark.parametrize("name", WORKING)
@@ -141,5 +154,7 @@ def test_program_runs(run: Run, name: str) -> None:
 
 @pytest.mark.parametrize("name", FAILING)
 def test_error_names_the_type_that_is_needed(run: Run, name: str) -> None:
-    with pytest.raises(mq9.Mq9Error, match=r"'Decimal' is not defined.*outside of `if TYPE_CHECKING`"):
+    with pytest.raises(
+        mq9.Mq9Error, match=r"'Decimal' is not defined.*outside of `if TYPE_CHECKING`"
+    ):
         run(FAILING[name])

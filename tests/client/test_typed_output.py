@@ -46,7 +46,11 @@ async def test_replayed_step_keeps_its_labels(client: mq9.Client, box: mq9.Mailb
         ("reasoning", "desk", "Hm."),
         plain[0],
         ("tool_call", "desk", {"name": "look", "arguments": {"order": 7}}),
-        ("tool_result", "desk", {"name": "look", "output": "x" * 4000 + " [truncated from 100000 characters]"}),
+        (
+            "tool_result",
+            "desk",
+            {"name": "look", "output": "x" * 4000 + " [truncated from 100000 characters]"},
+        ),
         plain[1],
     ]
 
@@ -75,7 +79,9 @@ async def test_held_text_never_leaves_the_worker(client: mq9.Client, box: mq9.Ma
     assert await seen(task) == [("custom", "", 1), ("text", "", "good")]
 
 
-async def test_relay_frees_the_worker_for_a_silent_child(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_relay_frees_the_worker_for_a_silent_child(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     async def work(role: str, task: mq9.RunningTask) -> Any:
         if role == "parent":
             return await task.relay(await task.submit(box, "child"), source="billing", idle_s=0.01)
@@ -86,11 +92,18 @@ async def test_relay_frees_the_worker_for_a_silent_child(client: mq9.Client, box
     async with client.work(box, work, concurrency=1), asyncio.timeout(60):
         task = await client.submit(box, "parent")
         assert await task.result() == 7
-    assert await seen(task) == [("reasoning", "billing/refunds", "Hm."), ("text", "billing", "Done.")]
+    assert await seen(task) == [
+        ("reasoning", "billing/refunds", "Hm."),
+        ("text", "billing", "Done."),
+    ]
 
 
-@pytest.mark.parametrize("label", [{"type": "Text"}, {"type": "reasoning"}, {"source": "x" * 257}, {"id": 7}])
-async def test_wrong_label_is_an_error(client: mq9.Client, box: mq9.Mailbox, label: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "label", [{"type": "Text"}, {"type": "reasoning"}, {"source": "x" * 257}, {"id": 7}]
+)
+async def test_wrong_label_is_an_error(
+    client: mq9.Client, box: mq9.Mailbox, label: dict[str, Any]
+) -> None:
     async def work(_: str, task: mq9.RunningTask) -> None:
         task.emit(1, **label)
 

@@ -30,7 +30,9 @@ def think(tokens: Any = 10) -> None:
 async def test_task_has_the_sum_of_its_tree(client: mq9.Client) -> None:
     async def branch(depth: int, task: mq9.RunningTask) -> None:
         await task.step("think", think)
-        await asyncio.gather(*(task.call("box", depth - 1, name=side) for side in ("left", "right") if depth))
+        await asyncio.gather(
+            *(task.call("box", depth - 1, name=side) for side in ("left", "right") if depth)
+        )
 
     async with client.work("box", branch):
         task = await client.submit("box", 2)
@@ -54,7 +56,9 @@ async def test_retry_keeps_the_usage_of_dropped_steps(client: mq9.Client) -> Non
         await task.retry(from_step="think")
         await task.result()
     assert (await task.status()).usage == mq9.Usage(2, 20, 2)
-    assert [(step.model, step.usage) for step in await task.steps()] == [("small", mq9.Usage(1, 10, 1))]
+    assert [(step.model, step.usage) for step in await task.steps()] == [
+        ("small", mq9.Usage(1, 10, 1))
+    ]
 
 
 @pytest.mark.parametrize("tokens", [-1, 1.5, "10", None, 1 << 32])

@@ -25,26 +25,51 @@ AT = datetime(2030, 1, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
 AT_S = 1_893_456_000
 MINUTE = timedelta(minutes=1)
 REPLY = {
-    "error": "", "msg_id": -1, "delay_id": "d1", "due_ms": 5, "mail_address": "box", "schedule": {"name": "default"},
-    "group": "g1", "task": "t1", "webhook": {"url": "https://example.com", "secret": "whsec_c2VjcmV0"},
+    "error": "",
+    "msg_id": -1,
+    "delay_id": "d1",
+    "due_ms": 5,
+    "mail_address": "box",
+    "schedule": {"name": "default"},
+    "group": "g1",
+    "task": "t1",
+    "webhook": {"url": "https://example.com", "secret": "whsec_c2VjcmV0"},
 }
 
 ACCEPTED: list[tuple[Call, dict[str, Any]]] = [
     (lambda c: c.schedule("box", MINUTE, "x"), {"every": 60}),
     (lambda c: c.schedule("box", AT, "x"), {"at": AT_S}),
-    (lambda c: c.schedule("box", "@daily", "x", timezone=ZoneInfo("Europe/Berlin")), {"timezone": "Europe/Berlin"}),
+    (
+        lambda c: c.schedule("box", "@daily", "x", timezone=ZoneInfo("Europe/Berlin")),
+        {"timezone": "Europe/Berlin"},
+    ),
     (lambda c: c.schedule("box", "@daily", "x", timezone=UTC), {"timezone": "UTC"}),
-    (lambda c: c.send("box", "x", delay_s=MINUTE, ttl_s=timedelta(seconds=90.5)), {"mq9-delay": "60", "mq9-ttl": "90.500"}),
+    (
+        lambda c: c.send("box", "x", delay_s=MINUTE, ttl_s=timedelta(seconds=90.5)),
+        {"mq9-delay": "60", "mq9-ttl": "90.500"},
+    ),
     (lambda c: c.send("box", "x", retry_delay_s=0), {"mq9-retry-delay": "0"}),
     (lambda c: c.send("box", "x", attempt_timeout_s=MINUTE), {"mq9-attempt-timeout": "60"}),
-    (lambda c: c.send("box", "x", retry_delay_s=(each for each in (1, MINUTE))), {"mq9-retry-delay": "1,60"}),
+    (
+        lambda c: c.send("box", "x", retry_delay_s=(each for each in (1, MINUTE))),
+        {"mq9-retry-delay": "1,60"},
+    ),
     (lambda c: c.send("box", "x", fair_key=0), {"mq9-fair-key": "0"}),
     (lambda c: c.send("box", "x", fair_key=UUID(int=1)), {"mq9-fair-key": str(UUID(int=1))}),
     (lambda c: c.mailbox_create(ttl_s=MINUTE, retry_delay_s=5), {"ttl": 60, "retry_delay": [5]}),
-    (lambda c: c.mailbox_update("box", ack_wait_s=MINUTE, retry_delay_s=MINUTE), {"ack_wait": 60, "retry_delay": [60]}),
+    (
+        lambda c: c.mailbox_update("box", ack_wait_s=MINUTE, retry_delay_s=MINUTE),
+        {"ack_wait": 60, "retry_delay": [60]},
+    ),
     (lambda c: c.delayed_move("box", "d1", at=AT_S * 1000), {"at": AT_S}),
-    (lambda c: c.delayed_move("box", mq9.Receipt(-1, delay_id="d1"), delay_s=MINUTE), {"delay": 60}),
-    (lambda c: c.submit_many("box", (text for text in "ab"), tags=iter(["t"])), {"mq9-task-group": "g1.1", "mq9-tags": "t"}),
+    (
+        lambda c: c.delayed_move("box", mq9.Receipt(-1, delay_id="d1"), delay_s=MINUTE),
+        {"delay": 60},
+    ),
+    (
+        lambda c: c.submit_many("box", (text for text in "ab"), tags=iter(["t"])),
+        {"mq9-task-group": "g1.1", "mq9-tags": "t"},
+    ),
     (lambda c: c.submit_many("box", {"a": 1, "b": 2}.keys()), {"mq9-task-group": "g1.1"}),
 ]
 
@@ -52,11 +77,17 @@ REJECTED: list[tuple[Call, str]] = [
     (lambda c: c.schedule("box", NAIVE, "x"), "when has no time zone"),
     (lambda c: c.schedule("box", date(2030, 1, 1), "x"), "a datetime for one run"),
     (lambda c: c.schedule("box", AT_S, "x"), "a datetime for one run"),
-    (lambda c: c.schedule("box", 60, "x", seal_for="translator"), "`seal_for` and `schedule` exclude"),
+    (
+        lambda c: c.schedule("box", 60, "x", seal_for="translator"),
+        "`seal_for` and `schedule` exclude",
+    ),
     (lambda c: c.schedule(mq9.Capability("translate"), 60, "x"), "needs an address"),
     (lambda c: c.send("box", "x", retry_delay_s="1,2"), "mq9-retry-delay.*not a number of seconds"),
     (lambda c: c.send("box", "x", max_deliver=2.5), "a number of attempts"),
-    (lambda c: c.mailbox_update("box", attempt_timeout_s="5m"), "attempt_timeout_s must be a number of seconds"),
+    (
+        lambda c: c.mailbox_update("box", attempt_timeout_s="5m"),
+        "attempt_timeout_s must be a number of seconds",
+    ),
     (lambda c: c.mailbox_update("box", rate_limit=float("inf")), "0 for no limit"),
     (lambda c: c.delayed_move("box", "d1", at=NAIVE), "at has no time zone"),
     (lambda c: c.delayed_move("box", "d1", at=300), "seconds since 1970"),
@@ -93,7 +124,9 @@ async def test_usual_inputs_are_accepted(client: mq9.Client, broker: ScriptedBro
     assert "whsec_" not in repr(await client.webhook_get("box"))
 
 
-async def test_mistakes_are_explained_and_not_sent(client: mq9.Client, broker: ScriptedBroker) -> None:
+async def test_mistakes_are_explained_and_not_sent(
+    client: mq9.Client, broker: ScriptedBroker
+) -> None:
     for call, text in REJECTED:
         with pytest.raises(mq9.RequestError, match=text):
             await call(client)
@@ -112,7 +145,9 @@ def test_forms_of_retry_later() -> None:
         mq9.RetryLater(soon)  # type: ignore[arg-type]  # a time in place of a duration
 
 
-async def test_generator_can_call_the_sync_client(nats_server: NatsServer, broker: ScriptedBroker) -> None:
+async def test_generator_can_call_the_sync_client(
+    nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
     def submit() -> str:
         with mq9.connect_sync(nats_server.url) as client:
             payloads = (client.send("box", text, delay_s=1).delay_id for text in "ab")

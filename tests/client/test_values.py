@@ -42,13 +42,36 @@ City = NewType("City", str)
 def sent(value: Any) -> mq9.Message:
     """The message for a value."""
     payload, kind = encode_payload(value)
-    return mq9.Message(1, payload, mq9.Priority.NORMAL, 0, headers={"mq9-type": kind} if kind else {})
+    return mq9.Message(
+        1, payload, mq9.Priority.NORMAL, 0, headers={"mq9-type": kind} if kind else {}
+    )
 
 
 @pytest.mark.parametrize(
     "value",
-    [None, False, True, 0, -1, 2**70, 0.5, 1e300, "", "x", "5", "null", "[1]", '{"a":1} \n', "[", "{}", [], {}, [None],
-     {"a": [1, "b"]}, b"\xff\x00"],
+    [
+        None,
+        False,
+        True,
+        0,
+        -1,
+        2**70,
+        0.5,
+        1e300,
+        "",
+        "x",
+        "5",
+        "null",
+        "[1]",
+        '{"a":1} \n',
+        "[",
+        "{}",
+        [],
+        {},
+        [None],
+        {"a": [1, "b"]},
+        b"\xff\x00",
+    ],
 )
 def test_value_arrives_unchanged(value: Any) -> None:
     arrived = sent(value).value
@@ -99,7 +122,16 @@ def test_value_without_a_form_in_json_names_its_place() -> None:
 
 
 @pytest.mark.parametrize(
-    "value", [b"\xff\x00", bytearray(b"text"), memoryview(b"text"), {3, 1}, frozenset("ab"), {"a": [{(1, b"x")}]}, {b"key": 1}]
+    "value",
+    [
+        b"\xff\x00",
+        bytearray(b"text"),
+        memoryview(b"text"),
+        {3, 1},
+        frozenset("ab"),
+        {"a": [{(1, b"x")}]},
+        {b"key": 1},
+    ],
 )
 def test_sets_and_bytes_are_encoded_with_a_warning(value: Any) -> None:
     with pytest.warns(DeprecationWarning, match="JSON with (a set|bytes)") as caught:
@@ -108,7 +140,10 @@ def test_sets_and_bytes_are_encoded_with_a_warning(value: Any) -> None:
 
 
 def test_nan_in_a_set_is_an_error() -> None:
-    with pytest.warns(DeprecationWarning, match="a set"), pytest.raises(mq9.RequestError, match=r"nan \(result\[0\]\)"):
+    with (
+        pytest.warns(DeprecationWarning, match="a set"),
+        pytest.raises(mq9.RequestError, match=r"nan \(result\[0\]\)"),
+    ):
         encode_json({math.nan}, "result")
 
 
@@ -187,7 +222,9 @@ def test_input_of_another_type_fails_with_its_reason(kind: Any, value: Any, reas
 
 
 def test_rejection_as_input_is_no_approval() -> None:
-    approve, veto = (dataclasses.make_dataclass(name, [("by", str)]) for name in ("Approve", "Veto"))
+    approve, veto = (
+        dataclasses.make_dataclass(name, [("by", str)]) for name in ("Approve", "Veto")
+    )
     reject = dataclasses.make_dataclass("Reject", [("by", str), ("reason", str)])
     for value in (approve("ann"), reject("ann", "too late")):
         assert converter(approve | reject)(sent(value)) == value

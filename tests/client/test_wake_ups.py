@@ -17,7 +17,9 @@ Ts = TypeVarTuple("Ts")
 class CountingLoop(asyncio.SelectorEventLoop):
     wake_ups = 0
 
-    def call_soon_threadsafe(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> asyncio.Handle:
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> asyncio.Handle:
         self.wake_ups += 1
         return super().call_soon_threadsafe(callback, *args, context=context)
 

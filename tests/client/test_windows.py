@@ -44,11 +44,19 @@ class OldBroker(ScriptedServer):
             is_window = bool(body["config"].get("window"))
             self.windows += is_window
             if self.rejects and is_window:
-                reply = {"error": "invalid request: `window` needs the newest release", "code": "INVALID_REQUEST"}
+                reply = {
+                    "error": "invalid request: `window` needs the newest release",
+                    "code": "INVALID_REQUEST",
+                }
             elif self.fetched < 20:
                 self.fetched += 1
                 reply["messages"] = [
-                    {"msg_id": self.fetched, "payload": "YQ==", "priority": "normal", "fence": f"{self.fetched:x}"}
+                    {
+                        "msg_id": self.fetched,
+                        "payload": "YQ==",
+                        "priority": "normal",
+                        "fence": f"{self.fetched:x}",
+                    }
                 ]
             else:
                 return  # it waits for messages
@@ -57,7 +65,10 @@ class OldBroker(ScriptedServer):
 
 @pytest.mark.parametrize("rejects", [False, True])
 async def test_a_consumer_works_with_a_broker_without_windows(*, rejects: bool) -> None:
-    async with OldBroker(rejects=rejects) as broker, mq9.connect(f"nats://{broker.address}") as client:
+    async with (
+        OldBroker(rejects=rejects) as broker,
+        mq9.connect(f"nats://{broker.address}") as client,
+    ):
         seen = []
         async with asyncio.timeout(30), client.consume("box") as consumer:
             async for message in consumer:
@@ -94,7 +105,9 @@ async def send_one_by_one(client: mq9.Client, box: str, reader: Reader, numbers:
         await reader.until(lambda seen, number=number: str(number) in seen)  # type: ignore[misc]
 
 
-async def test_the_end_of_a_consumer_acknowledges_its_window(client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_the_end_of_a_consumer_acknowledges_its_window(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
     reader = Reader()
     async with client.work(box, reader, group_name="g"):
         await send_one_by_one(client, box, reader, range(20))
@@ -102,7 +115,9 @@ async def test_the_end_of_a_consumer_acknowledges_its_window(client: mq9.Client,
     assert (group.lag, group.unacked) == (0, 0)
 
 
-async def test_a_lost_connection_repeats_no_message(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_a_lost_connection_repeats_no_message(
+    shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox
+) -> None:
     reader = Reader()
     async with (
         Proxy(shared_server.port) as proxy,
@@ -118,7 +133,9 @@ async def test_a_lost_connection_repeats_no_message(shared_server: ServerProcess
     assert group.lag == 0
 
 
-async def test_late_request_of_a_lost_connection(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
+async def test_late_request_of_a_lost_connection(
+    shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox
+) -> None:
     """A slow broker reads the request for a window only after the client has reconnected, and has repeated it."""
     reader = Reader()
     async with Proxy(shared_server.port) as proxy, mq9.connect(proxy.url) as worker:
@@ -129,7 +146,9 @@ async def test_late_request_of_a_lost_connection(shared_server: ServerProcess, c
             proxy.cut()
             await send_one_by_one(client, box, reader, range(5))
             replies, requests = await asyncio.open_connection("127.0.0.1", shared_server.port)
-            requests.write(b'CONNECT {"verbose":false,"headers":true}\r\n' + proxy.dropped + b"PING\r\n")
+            requests.write(
+                b'CONNECT {"verbose":false,"headers":true}\r\n' + proxy.dropped + b"PING\r\n"
+            )
             await replies.readuntil(b"PONG")
             requests.close()
             await send_one_by_one(client, box, reader, range(5, 10))
@@ -154,7 +173,11 @@ class EndingBroker(ScriptedServer):
 
 async def test_a_window_that_the_broker_ends_opens_again() -> None:
     reader = Reader()
-    async with EndingBroker() as broker, mq9.connect(f"nats://{broker.address}") as client, client.work("box", reader):
+    async with (
+        EndingBroker() as broker,
+        mq9.connect(f"nats://{broker.address}") as client,
+        client.work("box", reader),
+    ):
         await reader.until(lambda seen: "a" in seen)
 
 

@@ -14,7 +14,14 @@ import mq9
 from mq9.client.sync import SyncAgent
 
 CONTENT = b"0123456789" * 60_000
-WRAPPERS = (mq9.SyncClient, mq9.SyncConsumer, mq9.SyncTask, mq9.SyncTaskGroup, mq9.SyncRunningTask, SyncAgent)
+WRAPPERS = (
+    mq9.SyncClient,
+    mq9.SyncConsumer,
+    mq9.SyncTask,
+    mq9.SyncTaskGroup,
+    mq9.SyncRunningTask,
+    SyncAgent,
+)
 
 
 @pytest.fixture
@@ -44,8 +51,14 @@ def coroutines(value, path, seen, arguments):
         seen.add(type(value))
         for name in dir(value):
             # a store is internal
-            if not name.startswith("_") and name != "store" and not hasattr(io.BufferedReader, name):
-                yield from coroutines(used(value, name, arguments), f"{path}.{name}", seen, arguments)
+            if (
+                not name.startswith("_")
+                and name != "store"
+                and not hasattr(io.BufferedReader, name)
+            ):
+                yield from coroutines(
+                    used(value, name, arguments), f"{path}.{name}", seen, arguments
+                )
 
 
 def used(value, name, arguments):
@@ -54,10 +67,16 @@ def used(value, name, arguments):
         member = getattr(value, name)
         if not inspect.ismethod(member):
             return member
-        required = [each.name for each in inspect.signature(member).parameters.values() if each.default is each.empty]
+        required = [
+            each.name
+            for each in inspect.signature(member).parameters.values()
+            if each.default is each.empty
+        ]
         if arguments.keys() >= set(required):
             return member(*map(arguments.get, required))
-        assert not inspect.iscoroutinefunction(getattr(type(value), name)), f"the test needs arguments for {name}"
+        assert not inspect.iscoroutinefunction(getattr(type(value), name)), (
+            f"the test needs arguments for {name}"
+        )
     return None
 
 
@@ -65,7 +84,9 @@ def used(value, name, arguments):
 def walk(tmp_path):
     def walk(value):
         seen = set()
-        found = list(coroutines(value, type(value).__name__, seen, {"path": tmp_path / "file", "hint": ""}))
+        found = list(
+            coroutines(value, type(value).__name__, seen, {"path": tmp_path / "file", "hint": ""})
+        )
         assert seen
         return found
 
@@ -73,7 +94,11 @@ def walk(tmp_path):
 
 
 def test_wrappers_have_no_async_method():
-    members = [(kind.__name__, *member) for kind in WRAPPERS for member in inspect.getmembers(kind, inspect.iscoroutinefunction)]
+    members = [
+        (kind.__name__, *member)
+        for kind in WRAPPERS
+        for member in inspect.getmembers(kind, inspect.iscoroutinefunction)
+    ]
     assert not members
 
 
@@ -98,7 +123,14 @@ def test_function_and_its_caller_get_no_coroutine(sync, box, walk):
     task = sync.submit(box, {"scan": mq9.File(CONTENT)})
     sync.work(box, function, until_empty=True, max_wait_s=0.01)
     assert found == [[], True]
-    for value in (task.result(), task.input(), task.open_result(), task.status(), task.attempts(), task.tree()):
+    for value in (
+        task.result(),
+        task.input(),
+        task.open_result(),
+        task.status(),
+        task.attempts(),
+        task.tree(),
+    ):
         assert walk(value) == []
     assert walk(list(task.events())) == walk(list(task.stream())) == []
     assert task.result()["scan"].aread() == CONTENT
@@ -165,7 +197,11 @@ def test_programs_that_await_still_work(sync, box, way):
     sync.send(box, io.BytesIO(CONTENT))
     assert run(partial(sync.receive(box).nack, delay_s=0)) is None
     message = sync.receive(box)
-    assert (message.deliveries, run(message.loaded).payload, run(message.file.aread)) == (2, CONTENT, CONTENT)
+    assert (message.deliveries, run(message.loaded).payload, run(message.file.aread)) == (
+        2,
+        CONTENT,
+        CONTENT,
+    )
     assert run(message.ack) is True
     assert lag(sync, box) == 0
 

@@ -25,7 +25,9 @@ from tests.support.process import START_TIMEOUT_S, Process, StartError
 from tests.support.raw import TIMEOUT_S, Frame, RawClient
 from tests.support.server import Ready, ServerProcess
 
-SERVER_FIXTURES: Final = frozenset(("server", "shared_server", "session_server", "start_server", "make_server"))
+SERVER_FIXTURES: Final = frozenset(
+    ("server", "shared_server", "session_server", "start_server", "make_server")
+)
 # Every broker has its own value of these settings, or none.
 OWN_SETTINGS: Final = frozenset(("port", "monitor_port", "data_dir", "storage", "access_file"))
 
@@ -75,7 +77,9 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
 
 def skip_reason(node_id: str) -> str:
     """The reason why a test cannot run on a cluster; empty if it can."""
-    return next((reason for pattern, reason in SINGLE_ONLY.items() if fnmatch(node_id, pattern)), "")
+    return next(
+        (reason for pattern, reason in SINGLE_ONLY.items() if fnmatch(node_id, pattern)), ""
+    )
 
 
 def _run(steps: Coroutine[None, None, None]) -> None:
@@ -86,7 +90,9 @@ def _run(steps: Coroutine[None, None, None]) -> None:
 class PatientClient(RawClient):
     """A client that subscribes and then gets a PONG waits until all brokers know its subscriptions."""
 
-    def __init__(self, host: str, port: int, *, read_info: bool, wait_until_known: Callable[[], None]) -> None:
+    def __init__(
+        self, host: str, port: int, *, read_info: bool, wait_until_known: Callable[[], None]
+    ) -> None:
         self._wait_until_known = wait_until_known
         self._has_subscribed = False
         super().__init__(host, port, read_info=read_info)
@@ -136,7 +142,10 @@ class ClusterServer(ServerProcess):
         """A cluster has no access file: the meta service gets its lines before the first broker starts."""
         async with self.cluster.client(START_TIMEOUT_S) as client:
             if not (await client.view()).config.access:
-                await change_cluster(client, configure={"access": {"document": document, "previous": sha256(b"").digest()}})
+                await change_cluster(
+                    client,
+                    configure={"access": {"document": document, "previous": sha256(b"").digest()}},
+                )
 
     def start_error(self) -> StartError:
         """Start the meta service, and return the error with which a broker fails to start."""
@@ -204,7 +213,9 @@ class ClusterServer(ServerProcess):
             code = self.stop()
             assert code == 0, f"exit code {code}; log:\n{self.log}"
         for broker in self.cluster.brokers.values():
-            broker.values.update({name: value for name, value in values.items() if name not in OWN_SETTINGS})
+            broker.values.update(
+                {name: value for name, value in values.items() if name not in OWN_SETTINGS}
+            )
         return self.start()
 
     def dial(self, *, read_info: bool = True) -> RawClient:
@@ -216,7 +227,9 @@ class ClusterServer(ServerProcess):
             with contextlib.suppress(ConnectionError):  # brokers can stop in the meantime
                 self._wait_for_interest(broker)
 
-        return PatientClient(broker.host, broker.port, read_info=read_info, wait_until_known=wait_until_known)
+        return PatientClient(
+            broker.host, broker.port, read_info=read_info, wait_until_known=wait_until_known
+        )
 
     def _wait_for_interest(self, broker: ServerProcess) -> None:
         """Wait until the other brokers know the subscriptions of this broker's clients.
@@ -235,8 +248,12 @@ class ClusterServer(ServerProcess):
                 with other.dial() as speaker:
                     speaker.connect()
                     deadline_s = time.monotonic() + TIMEOUT_S
-                    while not any(frame.payload == other.url.encode() for frame in listener.flush()):
-                        assert time.monotonic() < deadline_s, f"{other.url} does not learn of {subject!r}"
+                    while not any(
+                        frame.payload == other.url.encode() for frame in listener.flush()
+                    ):
+                        assert time.monotonic() < deadline_s, (
+                            f"{other.url} does not learn of {subject!r}"
+                        )
                         speaker.pub(subject, other.url.encode())
                         speaker.flush()
 

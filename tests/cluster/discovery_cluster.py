@@ -49,7 +49,9 @@ class Hooks:
 
     def call_later(self, seconds: float, call: Callable[[], None]) -> Cancellable:
         timer = _Timer(call)
-        heapq.heappush(self.timers, (self._clock.monotonic_s() + seconds, next(self._numbers), timer))
+        heapq.heappush(
+            self.timers, (self._clock.monotonic_s() + seconds, next(self._numbers), timer)
+        )
         return timer
 
     def advance(self, seconds: float) -> None:
@@ -88,7 +90,11 @@ class Member(RegistryBroker):
         self.clock, self.loop = cluster.clock, cluster.loop
         self.store = self.open_store()
         self.commit = GroupCommit(
-            self.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
+            self.store,
+            self.clock,
+            call_soon=self.loop.call_soon,
+            call_soon_threadsafe=self.loop.call_soon,
+            mode="inline",
         )
         self.registry = Registry(
             self.store,
@@ -171,11 +177,15 @@ class Member(RegistryBroker):
         replies: list[dict[str, Any]] = []
 
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
-            replies.append({"failure": failure} if failure is not None else msgspec.json.decode(reply))
+            replies.append(
+                {"failure": failure} if failure is not None else msgspec.json.decode(reply)
+            )
 
         if isinstance(body, dict):
             body = {"min_score": 0, **body}  # as in tests/registry/broker.py
-        self.coordinator.discover(body if isinstance(body, bytes) else msgspec.json.encode(body), owner, on_reply)
+        self.coordinator.discover(
+            body if isinstance(body, bytes) else msgspec.json.encode(body), owner, on_reply
+        )
         return replies
 
 
@@ -228,7 +238,9 @@ class DiscoveryCluster:
         """A broker dies, and its slots have no leader."""
         self.network.leave(name)
         self.members.pop(name).stop()
-        self.leaders_now = {slot: leader for slot, leader in self.leaders_now.items() if leader != name}
+        self.leaders_now = {
+            slot: leader for slot, leader in self.leaders_now.items() if leader != name
+        }
 
     def elect(self) -> None:
         """The remaining brokers lead the slots without a leader. They have the rows."""
@@ -269,7 +281,9 @@ class DiscoveryCluster:
     def run_until_retry(self) -> None:
         """Run the loop until a broker waits to repeat a request for slots that no reply covers."""
         soon_s = self.clock.monotonic_s() + RETRY_S
-        self.loop.run_until(lambda: any(due_s <= soon_s and timer.call for due_s, _, timer in self.hooks.timers))
+        self.loop.run_until(
+            lambda: any(due_s <= soon_s and timer.call for due_s, _, timer in self.hooks.timers)
+        )
 
     def late(self, replies: list[dict[str, Any]]) -> dict[str, Any]:
         """The reply to a DISCOVER that cannot be complete: it arrives at the deadline."""

@@ -59,9 +59,17 @@ class Pipeline:
         servers = [broker.url for broker in self.cluster.brokers.values()]
         self.rng.shuffle(servers)
         options = {"ping_interval": 1, "max_outstanding_pings": 2}  # leave a paused broker
-        return await nats.connect(servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore, **options)
+        return await nats.connect(
+            servers,
+            max_reconnect_attempts=-1,
+            reconnect_time_wait=0.05,
+            error_cb=_ignore,
+            **options,
+        )
 
-    async def command(self, client: Client, name: str, body: bytes | dict[str, Any], msg_id: str = "") -> dict[str, Any]:
+    async def command(
+        self, client: Client, name: str, body: bytes | dict[str, Any], msg_id: str = ""
+    ) -> dict[str, Any]:
         """Repeat a command until the reply is a success, or an error that another attempt does not change."""
         payload = body if isinstance(body, bytes) else json.dumps(body).encode()
         headers = {"mq9-msg-id": msg_id} if msg_id else None
@@ -85,9 +93,21 @@ class Pipeline:
             assert len({slot_of(name.encode(), self.cluster.slots) for name in names}) == len(names)
             for name in names:
                 await self.command(client, "MAILBOX.CREATE", {"name": name, "exist_ok": True})
-        senders = [asyncio.ensure_future(self._send(client, lane)) for lane in range(LANES) for _ in range(SENDING)]
-        stages = [(lane, *stage) for lane in range(LANES) for stage in (("in", "between"), ("between", "out"))]
-        workers = [asyncio.ensure_future(work(*stage)) for stage in stages for work in (self._work, self._work_in_window)]
+        senders = [
+            asyncio.ensure_future(self._send(client, lane))
+            for lane in range(LANES)
+            for _ in range(SENDING)
+        ]
+        stages = [
+            (lane, *stage)
+            for lane in range(LANES)
+            for stage in (("in", "between"), ("between", "out"))
+        ]
+        workers = [
+            asyncio.ensure_future(work(*stage))
+            for stage in stages
+            for work in (self._work, self._work_in_window)
+        ]
         try:
             await cause_faults()
             self.is_sending = False
@@ -103,14 +123,22 @@ class Pipeline:
         finally:
             for task in (*senders, *workers):
                 task.cancel()
-        found = sum([await self._read(client, f"out{lane}") for lane in range(LANES)], Counter[str]())
+        found = sum(
+            [await self._read(client, f"out{lane}") for lane in range(LANES)], Counter[str]()
+        )
         await client.close()
         # the next tests must not get the warnings about connections that nats-py has forgotten
         gc.collect()
-        expected = Counter(f"{lane}.{number}" for lane in range(LANES) for number in range(self.sent[lane]))
+        expected = Counter(
+            f"{lane}.{number}" for lane in range(LANES) for number in range(self.sent[lane])
+        )
         lost, repeated = (expected - found).total(), (found - expected).total()
         figures = f"inputs {expected.total():,}, outputs {found.total():,}, lost {lost}, repeated {repeated}"
-        report("exactly once", figures, *(f"{what} {count:,}" for what, count in sorted(self.counts.items())))
+        report(
+            "exactly once",
+            figures,
+            *(f"{what} {count:,}" for what, count in sorted(self.counts.items())),
+        )
         return lost, repeated
 
     async def acknowledged(self, more: int) -> None:
@@ -127,7 +155,9 @@ class Pipeline:
         self._late_report = reported = asyncio.Event()
         await asyncio.wait_for(reported.wait(), 2 * PATIENCE_S)
 
-    async def _finish_second(self, client: Client, source: str, target: str, messages: list[dict[str, Any]]) -> None:
+    async def _finish_second(
+        self, client: Client, source: str, target: str, messages: list[dict[str, Any]]
+    ) -> None:
         async def is_finished() -> bool:
             return all((source, message["msg_id"]) in self._finished for message in messages)
 
@@ -138,15 +168,30 @@ class Pipeline:
         while self.is_sending:
             number = self.sent[lane]
             self.sent[lane] += 1
-            reply = await self.command(client, f"MSG.SEND.in{lane}", b"%d.%d" % (lane, number), f"{lane}.{number}")
+            reply = await self.command(
+                client, f"MSG.SEND.in{lane}", b"%d.%d" % (lane, number), f"{lane}.{number}"
+            )
             assert not reply["error"], reply
 
     async def _work(self, lane: int, source: str, target: str) -> None:
         client = await self.connect()
-        config = {"num_msgs": BATCH, "max_wait_ms": 300, "ack_wait_ms": LEASE_MS, "fence": True, "hold": True}
-        fetch = {"group_name": "workers", "deliver": "earliest", "encoding": "text", "config": config}
+        config = {
+            "num_msgs": BATCH,
+            "max_wait_ms": 300,
+            "ack_wait_ms": LEASE_MS,
+            "fence": True,
+            "hold": True,
+        }
+        fetch = {
+            "group_name": "workers",
+            "deliver": "earliest",
+            "encoding": "text",
+            "config": config,
+        }
         while not self.is_over:
-            messages = (await self.command(client, f"MSG.FETCH.{source}{lane}", fetch)).get("messages")
+            messages = (await self.command(client, f"MSG.FETCH.{source}{lane}", fetch)).get(
+                "messages"
+            )
             if not messages:
                 continue
             if reported := self._late_report:
@@ -186,11 +231,17 @@ class Pipeline:
                 is_open = True
                 self.counts["messages of windows"] += 1
                 headers = msg.headers or {}
-                message = {"msg_id": int(headers["mq9-msg-id"]), "fence": headers["mq9-fence"], "payload": msg.data.decode()}
+                message = {
+                    "msg_id": int(headers["mq9-msg-id"]),
+                    "fence": headers["mq9-fence"],
+                    "payload": msg.data.decode(),
+                }
                 await self._finish(client, f"{source}{lane}", f"{target}{lane}", [message])
         await client.close()
 
-    async def _finish(self, client: Client, source: str, target: str, messages: list[dict[str, Any]]) -> None:
+    async def _finish(
+        self, client: Client, source: str, target: str, messages: list[dict[str, Any]]
+    ) -> None:
         body = {
             "group_name": "workers",
             "msg_ids": [message["msg_id"] for message in messages],
@@ -211,7 +262,12 @@ class Pipeline:
         last_id = 0
         while True:
             config = {"num_msgs": READ_MAX, "max_wait_ms": 0}
-            fetch = {"deliver": "from_id", "from_id": last_id + 1, "encoding": "text", "config": config}
+            fetch = {
+                "deliver": "from_id",
+                "from_id": last_id + 1,
+                "encoding": "text",
+                "config": config,
+            }
             messages = (await self.command(client, f"MSG.FETCH.{box}", fetch))["messages"]
             if not messages:
                 return found

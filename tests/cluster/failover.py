@@ -80,7 +80,10 @@ async def kill_owner(cluster: Cluster, number: int) -> list[float]:
     links = [await connect(cluster, others[index % len(others)]) for index in range(len(owned))]
     killed_s = time.monotonic()
     cluster.kill(name)
-    sent = [until_sent(link, mailbox, f"owner.{number}") for link, mailbox in zip(links, owned, strict=True)]
+    sent = [
+        until_sent(link, mailbox, f"owner.{number}")
+        for link, mailbox in zip(links, owned, strict=True)
+    ]
     times = [moment_s - killed_s for moment_s in await asyncio.gather(*sent)]
     for link in links:
         link.close()
@@ -112,7 +115,9 @@ async def kill_meta(cluster: Cluster, number: int) -> tuple[float, float]:
     async with cluster.client(deadline_s=30) as client:
         while True:
             try:
-                await client.commit_offsets(meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=0, epoch=0)]))
+                await client.commit_offsets(
+                    meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=0, epoch=0)])
+                )
                 break
             except Mq9Error:
                 await pause(0.01)
@@ -128,7 +133,10 @@ async def kill_meta(cluster: Cluster, number: int) -> tuple[float, float]:
 
 
 def print_times(what: str, times: list[float]) -> None:
-    print(f"{what}: median {median(times):.2f} s, longest {max(times):.2f} s, of {len(times)}", flush=True)  # noqa: T201  # the result
+    print(  # noqa: T201  # the result
+        f"{what}: median {median(times):.2f} s, longest {max(times):.2f} s, of {len(times)}",
+        flush=True,
+    )
 
 
 async def measure(directory: Path, kills: int, settings: dict[str, float]) -> None:
@@ -151,10 +159,14 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--tuned", action="store_true", help=f"as {TUNED}")
     for name, value in DEFAULT_TIMES.items():
-        parser.add_argument("--" + name.replace("_", "-"), type=float, default=None, help=f"default {value:g}")
+        parser.add_argument(
+            "--" + name.replace("_", "-"), type=float, default=None, help=f"default {value:g}"
+        )
     flags = vars(parser.parse_args())
     base = TUNED if flags["tuned"] else DEFAULT_TIMES
-    settings = {name: flags[name] if flags[name] is not None else base[name] for name in DEFAULT_TIMES}
+    settings = {
+        name: flags[name] if flags[name] is not None else base[name] for name in DEFAULT_TIMES
+    }
     with tempfile.TemporaryDirectory(prefix="mq9-failover-") as directory:
         asyncio.run(measure(Path(directory), flags["kills"], settings))
     return 0

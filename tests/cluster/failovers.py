@@ -41,7 +41,11 @@ class FailoverWorld(World):
         return length_s
 
     def close_link(self, key: tuple[str, str]) -> None:
-        if (link := self.links.get(key)) is not None and link.owner.is_up and self.reaches_meta(key[0]):
+        if (
+            (link := self.links.get(key)) is not None
+            and link.owner.is_up
+            and self.reaches_meta(key[0])
+        ):
             self.sessions.on_report(*key, link.incarnation, self.now_s)
         super().close_link(key)
 
@@ -80,7 +84,10 @@ class FailoverWorld(World):
                 self.start(each)
             self.calm_until_s = self.now_s + 2 * SESSION_S
             self.at(self.now_s + SESSION_S, self._lose_meta)
-        if any(each.session.lease_holds() and not each.session.has_meta_lease() for each in self.brokers.values()):
+        if any(
+            each.session.lease_holds() and not each.session.has_meta_lease()
+            for each in self.brokers.values()
+        ):
             self.count("served by promises")
 
     def _lose_meta(self) -> None:

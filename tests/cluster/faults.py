@@ -154,6 +154,15 @@ async def rolling_restart(cluster: Cluster, load: Progress) -> None:
 
 
 FAULTS: Final = (
-    kill_owner, kill_follower, kill_quickly, kill_two_in_turn, kill_two_at_once, pause_owner, wipe, kill_meta_leader,
-    kill_brokers, kill_everything, rolling_restart,
+    kill_owner,
+    kill_follower,
+    kill_quickly,
+    kill_two_in_turn,
+    kill_two_at_once,
+    pause_owner,
+    wipe,
+    kill_meta_leader,
+    kill_brokers,
+    kill_everything,
+    rolling_restart,
 )

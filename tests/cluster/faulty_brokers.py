@@ -104,7 +104,11 @@ def main(rule: str) -> int:
     elif rule == "numbers":
         setattr(Transfers, "_read_last_in", lambda *_: 0)  # noqa: B010  # see above
     elif rule == "fences":
-        setattr(Group, "fenced", lambda group, _, msg_id: group.separate_by_id().get(msg_id) or Delivery(0, 0, msg_id))  # noqa: B010  # see above
+        setattr(  # noqa: B010  # see above
+            Group,
+            "fenced",
+            lambda group, _, msg_id: group.separate_by_id().get(msg_id) or Delivery(0, 0, msg_id),
+        )
     elif rule == "patience":
         setattr(node, "SETTLE_S", 30.0)  # noqa: B010  # see above
     elif rule != "correct":

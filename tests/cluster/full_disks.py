@@ -42,14 +42,22 @@ class Disk(MemoryStore):
 
     def commit(self, batch: Batch) -> None:
         changes = batch.tables.get(Table.MESSAGE, {})
-        added = sum((value is not None) - (self.get(Table.MESSAGE, key) is not None) for key, value in changes.items())
+        added = sum(
+            (value is not None) - (self.get(Table.MESSAGE, key) is not None)
+            for key, value in changes.items()
+        )
         if added > 0 and added * MESSAGE_BYTES > self.free_bytes:
             raise error("STORAGE_FULL")
         super().commit(batch)
 
     def stat(self) -> StoreStat:
         free = self.free_bytes
-        return replace(super().stat(), disk_free_bytes=free, reserve_bytes=RESERVE_BYTES, writable=free >= RESERVE_BYTES)
+        return replace(
+            super().stat(),
+            disk_free_bytes=free,
+            reserve_bytes=RESERVE_BYTES,
+            writable=free >= RESERVE_BYTES,
+        )
 
 
 class FullWorld(World):
@@ -71,7 +79,9 @@ class FullWorld(World):
     def _send_rooms(self) -> None:
         """As `PeerStatuses` does."""
         ends = [end for link in self.links.values() for end in (link, link.other)]
-        rooms = {end: end.owner.replicator.rooms.get(end.owner.name, peer.ENOUGH_ROOM) for end in ends}
+        rooms = {
+            end: end.owner.replicator.rooms.get(end.owner.name, peer.ENOUGH_ROOM) for end in ends
+        }
         for end, room in rooms.items():
             if room != self._sent_rooms.get(end):
                 self.count(peer.Room.Name(room))
@@ -80,7 +90,9 @@ class FullWorld(World):
         self.at(self.now_s + 0.1, self._send_rooms)
 
     def accepts_messages(self, broker: Broker, slot: int) -> bool:
-        is_accepted = broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+        is_accepted = (
+            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+        )
         if not is_accepted:
             self.count("refused")
         return is_accepted
@@ -101,7 +113,11 @@ class FullWorld(World):
             for broker in self.brokers.values():
                 for key in keys if broker.session.lease_holds() else ():
                     partition = broker.partitions.get(self.slot_of[key])
-                    if partition is not None and not self.unanswered[partition] and broker.store.get(Table.MESSAGE, key):
+                    if (
+                        partition is not None
+                        and not self.unanswered[partition]
+                        and broker.store.get(Table.MESSAGE, key)
+                    ):
                         self.removing.discard(key)
                         partition.remove(key)
             self.run(self.now_s + 0.1)

@@ -75,10 +75,14 @@ class ClusterBroker(InProcessBroker):
         self.commits: dict[int, GroupCommit] = {}  # by the first slot of the shard
         self.links: MemoryLinks = cluster.network.join(name)
         self._clients = 0
-        self.settings = Settings(storage="memory", commit="inline", disk_reserve=0, embedding="none", **settings)  # type: ignore[arg-type]
+        self.settings = Settings(
+            storage="memory", commit="inline", disk_reserve=0, embedding="none", **settings
+        )  # type: ignore[arg-type]
         self.router: MailboxRouter
         core = ClusterRouter(self.loop) if cluster.has_interest else None
-        self.broker = FullBroker(self.settings, self.clock, self.loop, cluster.store, self._new_router, core)
+        self.broker = FullBroker(
+            self.settings, self.clock, self.loop, cluster.store, self._new_router, core
+        )
         self._interest_handlers: dict[str, Callable[..., None]] = {}
         self.links.on_batch = self._on_batch
         self.links.on_up = self.router.on_link_up
@@ -90,7 +94,10 @@ class ClusterBroker(InProcessBroker):
     def _share_interest(self, core: ClusterRouter) -> None:
         """Connect the parts as broker_node/cluster/node.py does."""
         interest = core.interest
-        self._interest_handlers = {"interests": interest.on_interests, "messages": interest.on_messages}
+        self._interest_handlers = {
+            "interests": interest.on_interests,
+            "messages": interest.on_messages,
+        }
 
         def on_up(link: MemoryLink) -> None:
             interest.on_link_up(link)
@@ -122,7 +129,9 @@ class ClusterBroker(InProcessBroker):
     def client(self, name: str = "") -> InProcessClient:
         """Connect a new client. Brokers count their clients, but the inbox of each client is random."""
         self._clients += 1
-        return InProcessClient(self, self._clients, name, b"_INBOX.%b%d" % (self.node.encode(), self._clients))
+        return InProcessClient(
+            self, self._clients, name, b"_INBOX.%b%d" % (self.node.encode(), self._clients)
+        )
 
     def partition(self, slot: int) -> Partition | None:
         return self.router.partitions_here.get(slot)
@@ -145,7 +154,11 @@ class ClusterBroker(InProcessBroker):
         return self.links.link(node)
 
     def shortage(self, slot: int | None = None) -> str:
-        return self.shortages.get(slot, "") if slot is not None else next(iter(self.shortages.values()), "")
+        return (
+            self.shortages.get(slot, "")
+            if slot is not None
+            else next(iter(self.shortages.values()), "")
+        )
 
     def may_serve(self) -> bool:
         return self.lease
@@ -154,18 +167,27 @@ class ClusterBroker(InProcessBroker):
 
     def learn_leaders(self, slots: Iterable[int]) -> None:
         """Get the present leaders of the shards of these slots from the meta service."""
-        shards = {each: self.cluster.shard(slot) for slot in slots for each in self.cluster.shard(slot)}
+        shards = {
+            each: self.cluster.shard(slot) for slot in slots for each in self.cluster.shard(slot)
+        }
         for slot in shards:
             self.known[slot] = self.cluster.leaders[slot]
         self.router.on_slots_changed(
-            [meta.Slot(slot=slot, slots_before=slot - shard[0], slots_after=shard[-1] - slot) for slot, shard in shards.items()]
+            [
+                meta.Slot(slot=slot, slots_before=slot - shard[0], slots_after=shard[-1] - slot)
+                for slot, shard in shards.items()
+            ]
         )
 
     def open_slot(self, slot: int) -> None:
         """Serve the shard of a slot."""
         shard = self.cluster.shard(slot)
         commit = self.commits[shard.start] = GroupCommit(
-            self.cluster.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
+            self.cluster.store,
+            self.clock,
+            call_soon=self.loop.call_soon,
+            call_soon_threadsafe=self.loop.call_soon,
+            mode="inline",
         )
         self.router.partitions_here.open(StubLeader(shard.start, commit, shard=shard))
 
@@ -182,7 +204,9 @@ class InProcessCluster:
     has_interest = False  # whether the brokers know the subscriptions of each other
     shards: tuple[range, ...] = tuple(range(slot, slot + 1) for slot in range(SLOTS))
 
-    def __init__(self, names: str = "ab", store: Any = None, shards: Any = None, **settings: object) -> None:
+    def __init__(
+        self, names: str = "ab", store: Any = None, shards: Any = None, **settings: object
+    ) -> None:
         """`store` replaces the one in memory. `shards` has the leader of each range, for all slots."""
         self.clock = ManualClock()
         self.loop = ManualLoop(self.clock)
@@ -190,7 +214,9 @@ class InProcessCluster:
         self.network = MemoryNetwork(self.loop.call_soon)
         shards = shards or {shard: names[shard.start % len(names)] for shard in self.shards}
         self.shards = tuple(shards)
-        self.leaders: dict[int, tuple[str, int]] = {slot: (name, 1) for shard, name in shards.items() for slot in shard}
+        self.leaders: dict[int, tuple[str, int]] = {
+            slot: (name, 1) for shard, name in shards.items() for slot in shard
+        }
         self.brokers = {name: ClusterBroker(self, name, **settings) for name in names}
         for broker in self.brokers.values():
             broker.learn_leaders(range(SLOTS))
@@ -230,7 +256,9 @@ class InProcessCluster:
     def elect(self, slot: int, name: str) -> None:
         """This broker serves the slot from now on. It learns this first, then all others do."""
         shard = self.shard(slot)
-        self.leaders.update(dict.fromkeys(shard, (name, max(self.leaders[each][1] for each in shard) + 1)))
+        self.leaders.update(
+            dict.fromkeys(shard, (name, max(self.leaders[each][1] for each in shard) + 1))
+        )
         for other in self.brokers.keys() - {name}:
             self.brokers[other].router.partitions_here.drop_memory(shard)
         self.brokers[name].learn_leaders([slot])

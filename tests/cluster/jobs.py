@@ -51,7 +51,9 @@ class Clients:
 
     def __init__(self, world: JobWorld, broker: Broker, slot: int) -> None:
         self.durable = self
-        self.is_writable = broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+        self.is_writable = (
+            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+        )
         self._broker = broker
         self._busy = world.busy
         self._shard = broker.replicator.leaders[slot].shard
@@ -99,10 +101,14 @@ class Requests:
         await arrived.wait()
 
     async def plan_hand_overs(self, request: meta.HandOverRequest) -> Any:
-        return await self._call(lambda: self._world.planner.balancer.on_request(request, self._world.now_s))
+        return await self._call(
+            lambda: self._world.planner.balancer.on_request(request, self._world.now_s)
+        )
 
     async def admin(self, request: meta.AdminRequest) -> Any:
-        return await self._call(lambda: meta.AdminReply(result=meta.SlotResult(outcome=self._world.execute(request))))
+        return await self._call(
+            lambda: meta.AdminReply(result=meta.SlotResult(outcome=self._world.execute(request)))
+        )
 
 
 class JobWorld(LinkSpeeds, FullWorld):
@@ -120,7 +126,9 @@ class JobWorld(LinkSpeeds, FullWorld):
         self._loops: dict[str, SimulatedLoop] = {}
         super().__post_init__()
         self.reply_s = (0.01,)
-        self.command(rules.configure, meta.Configure(copy_bytes_per_s=self.random.choice(COPY_RATES)))
+        self.command(
+            rules.configure, meta.Configure(copy_bytes_per_s=self.random.choice(COPY_RATES))
+        )
         self._plan()
 
     # --- The meta service and the brokers -------------------------------------------------------------------------
@@ -132,7 +140,9 @@ class JobWorld(LinkSpeeds, FullWorld):
 
     def execute(self, command: Any) -> meta.Outcome:
         kind = command.WhichOneof("op")
-        if kind == "start_move" and self.planner.balancer.full_brokers().intersection(command.start_move.add):
+        if kind == "start_move" and self.planner.balancer.full_brokers().intersection(
+            command.start_move.add
+        ):
             raise InvariantError("a shard moves to a full broker")
         outcome = self.command(RULES[kind], getattr(command, kind)).outcome
         if outcome == meta.OK:
@@ -143,12 +153,21 @@ class JobWorld(LinkSpeeds, FullWorld):
         if name not in self.brokers:
             super().start(name)
             broker = self.brokers[name]
-            work = HandOvers(cast("Any", Requests(self, broker)), broker.replicator, partial(self._find, broker), broker.clock)
+            work = HandOvers(
+                cast("Any", Requests(self, broker)),
+                broker.replicator,
+                partial(self._find, broker),
+                broker.clock,
+            )
             self._loops[name] = SimulatedLoop(broker)
             self._loops[name].call_soon(work.start)
 
     def _find(self, broker: Broker, slot: int) -> Any:
-        return Clients(self, broker, slot) if slot in broker.partitions and slot in broker.replicator.leaders else None
+        return (
+            Clients(self, broker, slot)
+            if slot in broker.partitions and slot in broker.replicator.leaders
+            else None
+        )
 
     def kill(self, name: str) -> None:
         super().kill(name)
@@ -173,12 +192,16 @@ class JobWorld(LinkSpeeds, FullWorld):
     def restart_broker(self) -> None:
         """Sometimes its session ends meanwhile."""
         self.kill(self.victim)
-        self.at(self.now_s + self.random.uniform(0, 1.5 * SESSION_S), partial(self.start, self.victim))
+        self.at(
+            self.now_s + self.random.uniform(0, 1.5 * SESSION_S), partial(self.start, self.victim)
+        )
         self._next_fault_s += 3 * SESSION_S
 
     def pause_broker(self) -> None:
         broker = self.brokers[self.random.choice(NODES)]
-        broker.busy_until_s = broker.paused_until_s = self.now_s + self.random.uniform(0, SESSION_S / 2)
+        broker.busy_until_s = broker.paused_until_s = self.now_s + self.random.uniform(
+            0, SESSION_S / 2
+        )
 
     def change_meta_leader(self) -> None:
         """The new one has no plan."""
@@ -189,11 +212,21 @@ class JobWorld(LinkSpeeds, FullWorld):
 
     def step(self) -> None:
         """One task of the operator, until all its jobs have ended."""
-        faults = (self.break_links, self.slow_down_link, self.restart_broker, self.pause_broker, self.change_meta_leader)
+        faults = (
+            self.break_links,
+            self.slow_down_link,
+            self.restart_broker,
+            self.pause_broker,
+            self.change_meta_leader,
+        )
         self.fault, self.victim = self.random.choice(faults), self.random.choice(NODES)
         drained = [name for name in NODES if self.view.brokers[name].drain]
         joins = (self.join, self.join_full_cluster)
-        task = self.random.choice(joins if drained else (self.drain, self.drain, self.drain, self.replace_disk, self.fill_leader))
+        task = self.random.choice(
+            joins
+            if drained
+            else (self.drain, self.drain, self.drain, self.replace_disk, self.fill_leader)
+        )
         for _ in range(len(self.slots)):
             self._write_and_remove()
         self.count(self.fault.__name__)
@@ -219,13 +252,22 @@ class JobWorld(LinkSpeeds, FullWorld):
         """No split is possible, until the operator makes room."""
         self._fill(*(each for each in NODES if each != name))
         self.join(name)
-        self.wait_for(f"{name} gets data", lambda: any(name in slot.isr for slot in self.view.shards()), ROOM_S, has_faults=False)
+        self.wait_for(
+            f"{name} gets data",
+            lambda: any(name in slot.isr for slot in self.view.shards()),
+            ROOM_S,
+            has_faults=False,
+        )
         self._fill()
 
     def fill_leader(self, name: str) -> None:
         def have_all_room() -> bool:
-            served = [(broker, slot) for broker in self.brokers.values() for slot in broker.partitions]
-            return len(served) == len(self.slots) and all(self.accepts_messages(*each) for each in served)
+            served = [
+                (broker, slot) for broker in self.brokers.values() for slot in broker.partitions
+            ]
+            return len(served) == len(self.slots) and all(
+                self.accepts_messages(*each) for each in served
+            )
 
         self._fill(name)
         self.wait_for("all slots accept messages", have_all_room, ROOM_S, has_faults=False)
@@ -241,15 +283,23 @@ class JobWorld(LinkSpeeds, FullWorld):
         """Another program takes what the clients have freed."""
         for name in NODES:
             disk = self.disk(name)
-            disk.other_bytes = disk.other_bytes + disk.free_bytes - RESERVE_BYTES * 7 // 8 if name in self._full else 0
+            disk.other_bytes = (
+                disk.other_bytes + disk.free_bytes - RESERVE_BYTES * 7 // 8
+                if name in self._full
+                else 0
+            )
 
     # --- Progress -------------------------------------------------------------------------------------------------
 
-    def wait_for(self, what: str, is_reached: Callable[[], bool], limit_s: float, *, has_faults: bool = True) -> None:
+    def wait_for(
+        self, what: str, is_reached: Callable[[], bool], limit_s: float, *, has_faults: bool = True
+    ) -> None:
         until_s = self.now_s + limit_s
         while not is_reached():
             if self.now_s > until_s:
-                jobs = "; ".join(" ".join(str(job).split()) for job in self.planner.balancer.jobs.current)
+                jobs = "; ".join(
+                    " ".join(str(job).split()) for job in self.planner.balancer.jobs.current
+                )
                 raise InvariantError(f"no result after {limit_s} s: {what}. The jobs are: {jobs}")
             if has_faults and self.now_s >= self._next_fault_s:
                 self._next_fault_s = self.now_s + self.random.uniform(1, 8)
@@ -266,7 +316,9 @@ class JobWorld(LinkSpeeds, FullWorld):
             self.change_meta_leader()
         self._wait_for_plan(self._is_planned, has_faults=self.fault != self.restart_broker)
 
-    def _wait_for_plan(self, is_done: Callable[[meta.Slot, Target], bool], *, has_faults: bool) -> None:
+    def _wait_for_plan(
+        self, is_done: Callable[[meta.Slot, Target], bool], *, has_faults: bool
+    ) -> None:
         listed_s = self.now_s
 
         def have_ended() -> bool:
@@ -276,16 +328,27 @@ class JobWorld(LinkSpeeds, FullWorld):
             elif self.now_s > listed_s + UNLISTED_S:
                 raise InvariantError("the shards differ from the plan, but no job is listed")
             targets = self.planner.targets.get(self.view).targets
-            return all(is_done(slot, targets[slot.slot]) for slot in self.view.slots.values()) and self._is_quiet()
+            return (
+                all(is_done(slot, targets[slot.slot]) for slot in self.view.slots.values())
+                and self._is_quiet()
+            )
 
-        self.wait_for(f"all jobs end, with the fault {self.fault.__name__}", have_ended, JOBS_S, has_faults=has_faults)
+        self.wait_for(
+            f"all jobs end, with the fault {self.fault.__name__}",
+            have_ended,
+            JOBS_S,
+            has_faults=has_faults,
+        )
 
     @staticmethod
     def _has_planned_replicas(slot: meta.Slot, target: Target) -> bool:
         return {*slot.replicas} == {*slot.isr} == {*target.replicas}
 
     def _is_planned(self, slot: meta.Slot, target: Target) -> bool:
-        return self._has_planned_replicas(slot, target) and (shard_of(slot), slot.primary) == (target.slots, target.replicas[0])
+        return self._has_planned_replicas(slot, target) and (shard_of(slot), slot.primary) == (
+            target.slots,
+            target.replicas[0],
+        )
 
     def _is_quiet(self) -> bool:
         return len(self.brokers) == len(NODES) and super()._is_quiet()
@@ -306,7 +369,9 @@ def run(seed: int, steps: int = STEPS) -> JobWorld:
         patch.setattr(hand_overs, "QUIET_RETRY_S", 0.2)
         world = JobWorld(seed, width=WIDTH)
         if world.random.random() < BUSY_CHANCE:
-            world.busy = set(world.random.sample(world.slots, world.random.choice((1, len(world.slots)))))
+            world.busy = set(
+                world.random.sample(world.slots, world.random.choice((1, len(world.slots))))
+            )
         try:
             simulation.play(world, steps)
         finally:

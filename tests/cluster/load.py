@@ -98,7 +98,9 @@ class Load(Scenario):
             name = self.rng.choice(self.cluster.names)
             broker = self.cluster.brokers[name]
             try:
-                connection = await ClientConnection.dial(broker.port, host=broker.host, timeout_s=DIAL_S)
+                connection = await ClientConnection.dial(
+                    broker.port, host=broker.host, timeout_s=DIAL_S
+                )
             except (OSError, TimeoutError):
                 await pause(LOOK_S)
                 continue
@@ -147,10 +149,16 @@ class Load(Scenario):
 
         share, before = more // len(self.mailboxes), sent()
         try:
-            await self.until(lambda: all(count - before[mailbox] >= share for mailbox, count in sent().items()))
+            await self.until(
+                lambda: all(count - before[mailbox] >= share for mailbox, count in sent().items())
+            )
         except TimeoutError:
-            stuck = [mailbox for mailbox, count in sent().items() if count - before[mailbox] < share]
-            raise AssertionError(f"nothing is acknowledged in {stuck}\n{self.cluster.log()}") from None
+            stuck = [
+                mailbox for mailbox, count in sent().items() if count - before[mailbox] < share
+            ]
+            raise AssertionError(
+                f"nothing is acknowledged in {stuck}\n{self.cluster.log()}"
+            ) from None
 
     async def finish(self) -> None:
         """Let the actors finish their work, and disconnect them. The test must have repaired all faults."""
@@ -159,9 +167,15 @@ class Load(Scenario):
         try:
             await self.until(lambda: all(actor.idle for actor in self.actors), 2 * PATIENCE_S)
         except TimeoutError:
-            busy = [f"{actor} to {self.broker_of.get(actor.connection.number)}" for actor in self.actors if not actor.idle]
+            busy = [
+                f"{actor} to {self.broker_of.get(actor.connection.number)}"
+                for actor in self.actors
+                if not actor.idle
+            ]
             refused = dict(self.history.rejections)
-            raise AssertionError("\n".join([f"not idle, rejected {refused}:", *busy, self.cluster.log()])) from None
+            raise AssertionError(
+                "\n".join([f"not idle, rejected {refused}:", *busy, self.cluster.log()])
+            ) from None
         await self.disconnect()
 
     async def disconnect(self) -> None:
@@ -174,7 +188,9 @@ class Load(Scenario):
     async def check(self, what: str) -> Result:
         """Read everything through each broker, and compare it with the history. Returns the sum and prints
         it."""
-        final = {code: count for code, count in self.history.rejections.items() if code not in RETRYABLE}
+        final = {
+            code: count for code, count in self.history.rejections.items() if code not in RETRYABLE
+        }
         assert not final, f"errors that do not allow a retry: {final}"
         total: Result | None = None
         rows = []
@@ -193,9 +209,19 @@ class Load(Scenario):
                     setattr(total, column, max(getattr(total, column), getattr(result, column)))
                 total.details += result.details[: 20 - len(total.details)]
         assert total is not None
-        for each in (each for actor in self.actors if isinstance(actor, Consumer) for each in actor.redelivered):
+        for each in (
+            each
+            for actor in self.actors
+            if isinstance(actor, Consumer)
+            for each in actor.redelivered
+        ):
             total.add_error("redelivered", each)
-        report(what, f"\n  all: {total}", *rows, f"\n  rejected and retried {dict(self.history.rejections)}")
+        report(
+            what,
+            f"\n  all: {total}",
+            *rows,
+            f"\n  rejected and retried {dict(self.history.rejections)}",
+        )
         return total
 
     def _audit(self, name: str, *, first: bool) -> Result:
@@ -208,7 +234,13 @@ class Load(Scenario):
 
             guarantees = self.history.guarantees()
             agents = any(isinstance(actor, Registrar) for actor in self.actors)
-            found = read_back(call, self.mailboxes, self.groups if first else (), agents=agents, reader=f"reader.{name}")
+            found = read_back(
+                call,
+                self.mailboxes,
+                self.groups if first else (),
+                agents=agents,
+                reader=f"reader.{name}",
+            )
             if first:
                 read_expired_leases(call, groups_that_miss_messages(guarantees, found), found)
                 resend(call, sample_sends(guarantees, self.mailboxes), found)
@@ -216,7 +248,11 @@ class Load(Scenario):
 
     def _sent_by(self, name: str) -> tuple[int, int]:
         """The number of SENDs to a broker, and how many of them it acknowledged."""
-        asked = [reply for reply, ask in self.history.requests.items() if isinstance(ask, Send) and self._node(reply) == name]
+        asked = [
+            reply
+            for reply, ask in self.history.requests.items()
+            if isinstance(ask, Send) and self._node(reply) == name
+        ]
         return len(asked), sum(reply in self.history.replies for reply in asked)
 
     def _node(self, reply: bytes) -> str:

@@ -67,7 +67,18 @@ class Network:
         ip("route", "add", f"{self._prefix}.0/24", "dev", self._bridge, "src", self.own_address)
         for name, space in self._spaces.items():
             ip("netns", "add", space)
-            ip("link", "add", self._links[name], "type", "veth", "peer", "name", "eth0", "netns", space)
+            ip(
+                "link",
+                "add",
+                self._links[name],
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                space,
+            )
             ip("link", "set", self._links[name], "master", self._bridge)
             _start_without_address(self._links[name])
             ip("-n", space, "addr", "add", f"{self.hosts[name]}/24", "dev", "eth0")
@@ -104,7 +115,10 @@ class Network:
         self._tc(sender, "qdisc add dev eth0 root handle 1: htb")
         self._tc(sender, f"class add dev eth0 parent 1: classid 1:1 htb rate {kilobits_per_s}kbit")
         for name in receivers:
-            self._tc(sender, f"filter add dev eth0 parent 1: protocol ip u32 match ip dst {self.hosts[name]}/32 flowid 1:1")
+            self._tc(
+                sender,
+                f"filter add dev eth0 parent 1: protocol ip u32 match ip dst {self.hosts[name]}/32 flowid 1:1",
+            )
 
     def speed_up(self, sender: str) -> None:
         self._tc(sender, "qdisc del dev eth0 root")
@@ -135,5 +149,8 @@ class Network:
 
     def _tc(self, name: str, command: str) -> str:
         return subprocess.run(
-            ["tc", "-n", self._spaces[name], *command.split()], check=True, capture_output=True, text=True
+            ["tc", "-n", self._spaces[name], *command.split()],
+            check=True,
+            capture_output=True,
+            text=True,
         ).stdout

@@ -43,7 +43,9 @@ from tests.support.server import COMMAND, HOST, ServerProcess
 SETTLE_S: Final = 60.0
 SLOTS: Final = 32  # enough for three brokers, and faster than the default of 256
 # All clusters have these times, unless their test is about other ones: a busy machine can end a shorter lease.
-DEFAULT_TIMES: Final[dict[str, Any]] = {name: FIELDS[name].default for name in ("heartbeat_s", "lease_s", "session_s")}
+DEFAULT_TIMES: Final[dict[str, Any]] = {
+    name: FIELDS[name].default for name in ("heartbeat_s", "lease_s", "session_s")
+}
 CLIENT_PORT, PEER_PORT, MONITOR_PORT = 4222, 9324, 8222  # if each process has its own host
 
 
@@ -72,16 +74,27 @@ class Cluster:
             hosts = (*LOCAL, *(network.hosts.values() if network is not None else ()))
             self.authority = Authority(directory / "authority")
             self.secret = SecretVolume(directory / "tls", self.authority.issue("node", hosts=hosts))
-            settings = {f"cluster_{name}": path for name, path in self.secret.settings().items()} | settings
+            settings = {
+                f"cluster_{name}": path for name, path in self.secret.settings().items()
+            } | settings
         self._wrap = network.wrap if network is not None else wrap
         self.token = secrets.token_hex(16)
         names = [f"n{number}" for number in range(metas)]
-        places = {name: Place(network.hosts[name], 9423, 9323) for name in names} if network is not None else None
+        places = (
+            {name: Place(network.hosts[name], 9423, 9323) for name in names}
+            if network is not None
+            else None
+        )
         whole = {"slots": SLOTS, **(meta_settings or {})}
         self.metas = MetaCluster(
-            directory / "meta", metas, places=places, wrap=self._wrap,
-            secret=secrets.token_hex(16), token=self.token,
-            certificates=cluster_tls(self.secret.files) if self.secret is not None else None, **whole,
+            directory / "meta",
+            metas,
+            places=places,
+            wrap=self._wrap,
+            secret=secrets.token_hex(16),
+            token=self.token,
+            certificates=cluster_tls(self.secret.files) if self.secret is not None else None,
+            **whole,
         )
         self.network = network
         self._settings = settings
@@ -95,11 +108,23 @@ class Cluster:
         if self.network is not None:
             host, ports = self.network.hosts[name], [CLIENT_PORT, PEER_PORT, MONITOR_PORT]
         values = {
-            "node_id": name, "meta": ",".join(self.metas.addresses), "cluster_token": self.token, "embedding": "none",
-            "host": host, "port": ports[0], "peer_host": host, "peer_port": ports[1], "monitor_host": host,
-            "monitor_port": ports[2], "open": self.network is not None, **self._settings, **more,
+            "node_id": name,
+            "meta": ",".join(self.metas.addresses),
+            "cluster_token": self.token,
+            "embedding": "none",
+            "host": host,
+            "port": ports[0],
+            "peer_host": host,
+            "peer_port": ports[1],
+            "monitor_host": host,
+            "monitor_port": ports[2],
+            "open": self.network is not None,
+            **self._settings,
+            **more,
         }
-        broker = self.brokers[name] = ServerProcess(self.directory / name, command=[*self._wrap(name), *self.command], **values)
+        broker = self.brokers[name] = ServerProcess(
+            self.directory / name, command=[*self._wrap(name), *self.command], **values
+        )
         return broker
 
     # --- Processes ------------------------------------------------------------------------------------------------
@@ -188,7 +213,9 @@ class Cluster:
 
     def log(self) -> str:
         """The last part of all logs."""
-        brokers = "\n".join(f"--- {name}\n{broker.log[-20_000:]}" for name, broker in self.brokers.items())
+        brokers = "\n".join(
+            f"--- {name}\n{broker.log[-20_000:]}" for name, broker in self.brokers.items()
+        )
         return f"{brokers}\n{self.metas.log()}"
 
     async def __aenter__(self) -> Self:
@@ -225,7 +252,9 @@ class Cluster:
     async def settled(self, *, replicas: int | None = None) -> None:
         """Wait until every slot is served and has this many in-sync replicas (default: all)."""
         isr_size = (
-            min(int(self.metas._settings.get("replication_factor", 3)), len(self.running)) if replicas is None else replicas
+            min(int(self.metas._settings.get("replication_factor", 3)), len(self.running))
+            if replicas is None
+            else replicas
         )
 
         async def ready() -> bool:
@@ -234,11 +263,15 @@ class Cluster:
             except Mq9Error:
                 return False
             slots = list(view.slots)
-            if not slots or not all(slot.primary and len(slot.isr) >= isr_size and not slot.adding for slot in slots):
+            if not slots or not all(
+                slot.primary and len(slot.isr) >= isr_size and not slot.adding for slot in slots
+            ):
                 return False
             if _has_moves_left(view):
                 return False
-            counts: dict[str, int] = dict.fromkeys((each.values["node_id"] for each in self.running), 0)
+            counts: dict[str, int] = dict.fromkeys(
+                (each.values["node_id"] for each in self.running), 0
+            )
             for slot in slots:
                 counts[slot.primary] = counts.get(slot.primary, 0) + 1
             pages = await asyncio.gather(*(self.varz(name) for name in counts))
@@ -255,7 +288,10 @@ class Cluster:
     async def _state(self) -> str:
         """The state of the meta service and of the brokers, for the message of a failed wait."""
         try:
-            slots = [f"{s.slot} e{s.epoch} {s.primary} {list(s.isr)} of {list(s.replicas)}" for s in (await self.view()).slots]
+            slots = [
+                f"{s.slot} e{s.epoch} {s.primary} {list(s.isr)} of {list(s.replicas)}"
+                for s in (await self.view()).slots
+            ]
         except Mq9Error as failure:
             slots = [str(failure)]
         pages = {name: (await self.varz(name) or {}).get("cluster") for name in self.names}
@@ -288,4 +324,6 @@ def _has_moves_left(view: meta.Delta) -> bool:
     if not (is_complete and follows_plan(view.config)):
         return False
     plan = plan_shards(view.config, places_of(view.brokers), view.slots)
-    return not plan.is_optional and any({*plan.targets[slot.slot].replicas} - {*slot.replicas} for slot in view.slots)
+    return not plan.is_optional and any(
+        {*plan.targets[slot.slot].replicas} - {*slot.replicas} for slot in view.slots
+    )

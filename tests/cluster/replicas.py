@@ -36,11 +36,22 @@ async def wait_until_equal(cluster: Cluster) -> None:
 
     async def same() -> bool:
         view = await cluster.view()
-        states = {name: state(cluster.brokers[name].data_dir) for name in cluster.names if cluster.brokers[name].running}
+        states = {
+            name: state(cluster.brokers[name].data_dir)
+            for name in cluster.names
+            if cluster.brokers[name].running
+        }
         differences[:] = [
             f"slot {slot.slot}: {replicas}"
             for slot in view.slots
-            if len(set((replicas := {name: states[name].get(slot.slot, (0, 0)) for name in slot.isr}).values())) != 1
+            if len(
+                set(
+                    (
+                        replicas := {name: states[name].get(slot.slot, (0, 0)) for name in slot.isr}
+                    ).values()
+                )
+            )
+            != 1
         ]
         return not differences
 

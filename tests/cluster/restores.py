@@ -39,7 +39,9 @@ class RestoredWorld(World):
         self._lost_view: MetaView | None = None
         super().__post_init__()
 
-    def command(self, rule: Callable[[Change, Any], raft.CommandResult], op: Any) -> raft.CommandResult:
+    def command(
+        self, rule: Callable[[Change, Any], raft.CommandResult], op: Any
+    ) -> raft.CommandResult:
         result = super().command(rule, op)
         if rule is learning.learn or self.now_s > self.calm_until_s:
             self._lost_view = None
@@ -50,7 +52,11 @@ class RestoredWorld(World):
     def newest_view(self) -> MetaView:
         """A leader commits until it notices the restore."""
         lost = self._lost_view
-        return lost if lost is not None and not contains(self.view.runs(), lost.runs()[-1]) else self.view
+        return (
+            lost
+            if lost is not None and not contains(self.view.runs(), lost.runs()[-1])
+            else self.view
+        )
 
     def step(self) -> None:
         chance = self.random.random()
@@ -82,7 +88,9 @@ class RestoredWorld(World):
             self.rebuild()
         else:
             self.restore(self.random.choice(self.backups))
-        delays_s = {name: self.random.choice(RETURNS_S) + self.random.random() for name in (*down, *stale)}
+        delays_s = {
+            name: self.random.choice(RETURNS_S) + self.random.random() for name in (*down, *stale)
+        }
         for name, delay_s in delays_s.items():
             self.at(self.now_s + delay_s, partial(self.start, name))
         self.calm_until_s = self.now_s + max(delays_s.values(), default=0.0) + 2 * SESSION_S
@@ -100,7 +108,12 @@ class RestoredWorld(World):
     def rebuild(self) -> None:
         self.count("rebuilt")
         self._replace_service(MetaView(), 0)
-        self.command(rules.bootstrap, raft.Found(cluster_id=b"new", slots=len(self.slots), replication_factor=1, min_in_sync=1))
+        self.command(
+            rules.bootstrap,
+            raft.Found(
+                cluster_id=b"new", slots=len(self.slots), replication_factor=1, min_in_sync=1
+            ),
+        )
         self.command(learning.rebuild, meta.Rebuild())
         del self.backups[-2:]  # an operator does not restore these
 
@@ -133,7 +146,9 @@ class RestoredWorld(World):
         if known is not None and not contains(self.view.runs(), known.version):
             result = self.command(learning.learn, known)
             if result.outcome != meta.OK:
-                raise InvariantError(f"the meta service does not learn the view of {broker.name}: {result.text}")
+                raise InvariantError(
+                    f"the meta service does not learn the view of {broker.name}: {result.text}"
+                )
             self.count("learned")
         return True
 

@@ -75,7 +75,9 @@ class Link:
             return
         world = self.world
         data = message.SerializeToString()
-        self._last_s = max(self._last_s, self.owner.clock.monotonic_s() + world.random.expovariate(200))
+        self._last_s = max(
+            self._last_s, self.owner.clock.monotonic_s() + world.random.expovariate(200)
+        )
         self._last_s += world.sending_s(self, message)
         world.at(self._last_s, lambda: self.other.on_arrived(kind, type(message).FromString(data)))
 
@@ -160,7 +162,9 @@ class Partition:
         self.world.unanswered[self] -= 1
         if failure is None:
             acknowledged.add(key)
-            self.world.check_acknowledged(self.slot, key, is_written=acknowledged is self.world.written)
+            self.world.check_acknowledged(
+                self.slot, key, is_written=acknowledged is self.world.written
+            )
 
 
 class SlowStore:
@@ -229,13 +233,17 @@ class Broker:
             self.clock.ahead_s = 0.0
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        self.world.at(self.clock.monotonic_s() + self.world.random.expovariate(500), lambda: self.run(call))
+        self.world.at(
+            self.clock.monotonic_s() + self.world.random.expovariate(500), lambda: self.run(call)
+        )
 
     def _tick(self) -> None:
         self.replicator.tick()
         for slot, slot_leader in self.replicator.leaders.items():
             if slot_leader.damage is not None and self.name not in self.world.damaged:
-                raise InvariantError(f"{self.name} cannot read slot {slot}: {slot_leader.damage.text}")
+                raise InvariantError(
+                    f"{self.name} cannot read slot {slot}: {slot_leader.damage.text}"
+                )
         self.world.at(self.clock.monotonic_s() + TICK_S, lambda: self.run(self._tick))
 
     # --- The session ----------------------------------------------------------------------------------------------
@@ -275,7 +283,10 @@ class Broker:
             self.world.check_complete(self.name, slot)
             self.world.at(self.clock.monotonic_s(), partial(self.world.check_one_serves, slot))
         try:
-            self.partitions |= {slot: Partition(self.world, self.store, slot, leader.commit) for slot in leader.shard}
+            self.partitions |= {
+                slot: Partition(self.world, self.store, slot, leader.commit)
+                for slot in leader.shard
+            }
         except StorageError as failure:
             leader.report_damage(failure)
         self.clock.ahead_s += self.world.random.choice((0, 0, 0.02, OPEN_S_PER_TICK, 0.5))
@@ -285,7 +296,9 @@ class Broker:
         if slot in self.memory and self.memory[slot] is not self.world.last_leaders[slot]:
             raise InvariantError(f"{self.name} serves old memory mailboxes of slot {slot}")
         if slot not in self.memory and self.world.last_leaders.get(slot) is leader:
-            raise InvariantError(f"{self.name} has lost the memory mailboxes of slot {slot} without a change of the leader")
+            raise InvariantError(
+                f"{self.name} has lost the memory mailboxes of slot {slot} without a change of the leader"
+            )
         self.memory[slot] = self.world.last_leaders[slot] = leader
 
     def takeover_s(self) -> int:
@@ -307,7 +320,9 @@ class Broker:
             self.drop_memory(shard)
 
     def request_isr(self, change: meta.IsrChange, on_result: OnResult) -> None:
-        request = meta.AlterIsrRequest(node=self.name, incarnation=self.session.incarnation, changes=[change])
+        request = meta.AlterIsrRequest(
+            node=self.name, incarnation=self.session.incarnation, changes=[change]
+        )
         world = self.world
 
         def send() -> None:
@@ -318,12 +333,19 @@ class Broker:
 
         world.later(send)
 
-    def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
-        request = meta.PositionsRequest(node=self.name, incarnation=self.session.incarnation, slots=positions)
+    def report_positions(
+        self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]
+    ) -> None:
+        request = meta.PositionsRequest(
+            node=self.name, incarnation=self.session.incarnation, slots=positions
+        )
         world = self.world
 
         def send() -> None:
-            is_stored = world.reaches_meta(self.name) and world.command(elections.report, request).outcome == meta.OK
+            is_stored = (
+                world.reaches_meta(self.name)
+                and world.command(elections.report, request).outcome == meta.OK
+            )
             world.later(lambda: self.run(lambda: on_done(is_stored)))
 
         world.later(send)
@@ -333,7 +355,11 @@ class Broker:
     def reshape(self, shards: list[int], cuts: list[int]) -> None:
         """As in `HandOvers`, but without a look at the replicas, and with requests that are late, lost or repeated."""
         if self.session.lease_holds() and all(slot in self.replicator.serving for slot in shards):
-            self._continue(SplitOrMerge(self.replicator, [self.replicator.leaders[slot] for slot in shards], cuts))
+            self._continue(
+                SplitOrMerge(
+                    self.replicator, [self.replicator.leaders[slot] for slot in shards], cuts
+                )
+            )
 
     def _continue(self, attempt: SplitOrMerge) -> None:
         world, request = self.world, attempt.step()
@@ -348,7 +374,10 @@ class Broker:
         if request is not None and world.reaches_meta(self.name):
             world.at(world.now_s + world.random.choice(world.reply_s), send)
         if not attempt.is_over:
-            world.at(world.now_s + (0.02 if request is None else 0.2), lambda: self.run(lambda: self._continue(attempt)))
+            world.at(
+                world.now_s + (0.02 if request is None else 0.2),
+                lambda: self.run(lambda: self._continue(attempt)),
+            )
 
     # --- Links ----------------------------------------------------------------------------------------------------
 

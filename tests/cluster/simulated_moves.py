@@ -41,7 +41,14 @@ OnReply = Callable[[Delivery], None]
 class World:
     """The brokers, and the `Sockets` between them."""
 
-    def __init__(self, seed: int = 1, names: str = "abc", *, has_one_address: bool = False, **settings: object) -> None:
+    def __init__(
+        self,
+        seed: int = 1,
+        names: str = "abc",
+        *,
+        has_one_address: bool = False,
+        **settings: object,
+    ) -> None:
         self.random = random.Random(seed)
         self.cluster = cluster = InProcessCluster(names, **settings)
         self.loop = cluster.loop
@@ -50,10 +57,17 @@ class World:
         self.managers: dict[str, ConnectionManager] = {}
         for name, member in cluster.brokers.items():
             manager = ConnectionManager(
-                member.settings, cluster.clock, member.broker, self.loop, cast("Any", self), timing=Timing()
+                member.settings,
+                cluster.clock,
+                member.broker,
+                self.loop,
+                cast("Any", self),
+                timing=Timing(),
             )
             is_shared = has_one_address or member.settings.reuse_port
-            ConnectionMoves(manager, member.router, member, SHARED if is_shared else name, _Sockets(self, name))
+            ConnectionMoves(
+                manager, member.router, member, SHARED if is_shared else name, _Sockets(self, name)
+            )
             self.managers[name] = manager
 
     def on_empty(self) -> None: ...
@@ -185,11 +199,21 @@ class Wire:
 class Client:
     """A plain NATS client, which repeats nothing. With `follows`, it moves as the SDKs do, and repeats its waiting requests."""
 
-    def __init__(self, world: World, broker: str, *, follows: bool = False, prefix: str = "_INBOX", **connect: object) -> None:
+    def __init__(
+        self,
+        world: World,
+        broker: str,
+        *,
+        follows: bool = False,
+        prefix: str = "_INBOX",
+        **connect: object,
+    ) -> None:
         self.world = world
         self.suggestions: list[str] = []
         self.can_reach_others = True
-        self.inbox = f"{prefix}.{world.random.getrandbits(64):x}{INBOX_SUFFIX if follows else ''}.".encode()
+        self.inbox = (
+            f"{prefix}.{world.random.getrandbits(64):x}{INBOX_SUFFIX if follows else ''}.".encode()
+        )
         self.unanswered: dict[bytes, tuple[bytes, OnReply]] = {}  # by reply subject, with the frame
         self._connect = replies.connect({"verbose": False, "headers": True, **connect})
         self._tokens = itertools.count()
@@ -204,9 +228,13 @@ class Client:
     def send(self, frame: bytes) -> None:
         (self.wire.send if self._held is None else self._held.append)(frame)
 
-    def request(self, command: str, body: object, on_reply: OnReply = lambda _: None, header: bytes = b"") -> None:
+    def request(
+        self, command: str, body: object, on_reply: OnReply = lambda _: None, header: bytes = b""
+    ) -> None:
         reply_to = b"%b%d" % (self.inbox, next(self._tokens))
-        frame = replies.publish(f"$mq9.AI.{command}".encode(), reply_to, header, json.dumps(body).encode())
+        frame = replies.publish(
+            f"$mq9.AI.{command}".encode(), reply_to, header, json.dumps(body).encode()
+        )
         self.unanswered[reply_to] = frame, on_reply
         self.send(frame)
 
@@ -230,7 +258,11 @@ class Client:
                 self._on_suggestion(frame.payload.decode())
             elif frame.subject.startswith(self.inbox):
                 # a message of a window has a reply subject, and does not end it
-                (self.unanswered[frame.subject] if frame.reply else self.unanswered.pop(frame.subject))[1](frame)
+                (
+                    self.unanswered[frame.subject]
+                    if frame.reply
+                    else self.unanswered.pop(frame.subject)
+                )[1](frame)
 
     def _on_suggestion(self, address: str) -> None:
         self.suggestions.append(address)
@@ -244,7 +276,9 @@ class Client:
             return
         held, self._held = self._held, None
         lost = [frame for frame, _ in self.unanswered.values() if frame not in held]
-        assert all(b".FETCH." in frame or b".TASK.GET." in frame for frame in lost), f"requests without a reply: {lost}"
+        assert all(b".FETCH." in frame or b".TASK.GET." in frame for frame in lost), (
+            f"requests without a reply: {lost}"
+        )
         self._open(self.suggestions[-1])
         self.send(b"".join([*lost, *held]))
 
@@ -270,11 +304,19 @@ class Agent:
             header = b"NATS/1.0\r\nmq9-msg-id: %d\r\n\r\n" % self.sent
             self.client.request(f"MSG.SEND.{self._partner}", self.sent, _check_success, header)
             self.sent += 1
-            self._world.loop.call_later(self._world.random.choice((0, 0.001, 0.02, 0.06)), self._send)
+            self._world.loop.call_later(
+                self._world.random.choice((0, 0.001, 0.02, 0.06)), self._send
+            )
 
     def _fetch(self) -> None:
-        config = {"window": 4, "hold": True} if self._has_window else {"num_msgs": 1, "max_wait_ms": 2000}
-        self.client.request(f"MSG.FETCH.{self.own}", {"group_name": "g", "config": config}, self._on_message)
+        config = (
+            {"window": 4, "hold": True}
+            if self._has_window
+            else {"num_msgs": 1, "max_wait_ms": 2000}
+        )
+        self.client.request(
+            f"MSG.FETCH.{self.own}", {"group_name": "g", "config": config}, self._on_message
+        )
 
     def _on_message(self, delivery: Delivery) -> None:
         if self._has_window:
@@ -292,7 +334,9 @@ class Agent:
 
     def _acknowledge(self, msg_id: int) -> None:
         self.client.request(
-            f"MSG.ACK.{self.own}", {"group_name": "g", "mail_address": self.own, "msg_id": msg_id}, _check_success
+            f"MSG.ACK.{self.own}",
+            {"group_name": "g", "mail_address": self.own, "msg_id": msg_id},
+            _check_success,
         )
         self._fetch()
 
@@ -318,13 +362,22 @@ def _disturb(world: World, *, changes_leaders: bool) -> None:
         cluster.move(slot, choose(list(cluster.brokers)))
 
 
-def run(seed: int, *, are_workers: bool, pairs: int = 1, steps: int = 30, changes_leaders: bool = False) -> int:
+def run(
+    seed: int, *, are_workers: bool, pairs: int = 1, steps: int = 30, changes_leaders: bool = False
+) -> int:
     """Raises AssertionError if a promise is broken. Returns how many connections have moved."""
     world = World(seed, reuse_port=are_workers)
     names, agents = list(world.managers), []
-    addresses = [world.cluster.address_at(names[number % len(names)], f"agent{number}.box") for number in range(2 * pairs)]
+    addresses = [
+        world.cluster.address_at(names[number % len(names)], f"agent{number}.box")
+        for number in range(2 * pairs)
+    ]
     for number, own in enumerate(addresses):
-        client = Client(world, names[(number + world.random.choice((1, 2))) % len(names)], follows=not are_workers)
+        client = Client(
+            world,
+            names[(number + world.random.choice((1, 2))) % len(names)],
+            follows=not are_workers,
+        )
         assert client.call("MAILBOX.CREATE", {"name": own})["error"] == ""
         agents.append(Agent(client, own, addresses[number ^ 1], has_window=bool(number % 2)))
     for agent in agents:
@@ -335,7 +388,9 @@ def run(seed: int, *, are_workers: bool, pairs: int = 1, steps: int = 30, change
         agent.is_sending = False
     world.advance(3)  # less than any lease: a message that was lost on its way is still missing
     for number, agent in enumerate(agents):
-        assert agent.received == list(range(agents[number ^ 1].sent)), f"seed {seed}: {agent.own} has got {agent.received}"
+        assert agent.received == list(range(agents[number ^ 1].sent)), (
+            f"seed {seed}: {agent.own} has got {agent.received}"
+        )
         assert len(agent.client.unanswered) == 1, f"seed {seed}: only the FETCH may wait"
     moved = world.moved
     world.close()
@@ -343,13 +398,17 @@ def run(seed: int, *, are_workers: bool, pairs: int = 1, steps: int = 30, change
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     moved = 0
     for seed in range(options.seed, options.seed + options.runs):
-        moved += run(seed, are_workers=bool(seed % 2), pairs=2, steps=40, changes_leaders=seed % 4 > 1)
+        moved += run(
+            seed, are_workers=bool(seed % 2), pairs=2, steps=40, changes_leaders=seed % 4 > 1
+        )
     sys.stdout.write(f"{options.runs} runs, {moved} connections moved\n")
 
 

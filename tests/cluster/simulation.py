@@ -103,16 +103,28 @@ class World:
         self.changed_rev = 0  # the last command that changed something
         self.min_in_sync = min(MIN_IN_SYNC, self.replicas)
         found = raft.Found(
-            cluster_id=b"sim", slots=len(self.slots), replication_factor=self.replicas, min_in_sync=self.min_in_sync
+            cluster_id=b"sim",
+            slots=len(self.slots),
+            replication_factor=self.replicas,
+            min_in_sync=self.min_in_sync,
         )
         self.command(rules.bootstrap, found)
         for name in NODES:
             self.start(name)
-        order = [[NODES[(slot + place) % len(NODES)] for place in range(self.replicas)] for slot in range(SHARDS)]
+        order = [
+            [NODES[(slot + place) % len(NODES)] for place in range(self.replicas)]
+            for slot in range(SHARDS)
+        ]
         assign = raft.Assign()
         for slot, names in zip(self.slots[:: self.width], order, strict=True):
             known = self.view.slots[slot]
-            assign.assignments.add(slot=slot, epoch=known.epoch, ver=known.ver, replicas=names, slots_after=self.width - 1)
+            assign.assignments.add(
+                slot=slot,
+                epoch=known.epoch,
+                ver=known.ver,
+                replicas=names,
+                slots_after=self.width - 1,
+            )
         self.command(rules.assign, assign)
         self._fence_silent()
 
@@ -136,7 +148,9 @@ class World:
 
     # --- The meta service -----------------------------------------------------------------------------------------
 
-    def command(self, rule: Callable[[Change, Any], raft.CommandResult], op: Any) -> raft.CommandResult:
+    def command(
+        self, rule: Callable[[Change, Any], raft.CommandResult], op: Any
+    ) -> raft.CommandResult:
         """Commit a command in the meta service. Every broker learns of its effects some time later."""
         self.rev += 1
         change = Change(self.view, self.rev - self.lost_revs, self.run_id)
@@ -177,14 +191,20 @@ class World:
                 return
             session.config, session.rev = config, rev
             session.brokers.update(brokers)
-            newer = [slot for slot in slots.values() if session.slots.get(slot.slot, meta.Slot()).ver < slot.ver]
+            newer = [
+                slot
+                for slot in slots.values()
+                if session.slots.get(slot.slot, meta.Slot()).ver < slot.ver
+            ]
             session.slots.update({slot.slot: slot for slot in newer})
             broker.replicator.on_slots_changed(newer)
             session.lease.on_applied(rev)
             broker.update_lease()
             self._dial(broker)
 
-        self.at(self.now_s + broker.lag_s + self.random.expovariate(50), lambda: broker.run(on_arrived))
+        self.at(
+            self.now_s + broker.lag_s + self.random.expovariate(50), lambda: broker.run(on_arrived)
+        )
 
     def newest_view(self) -> MetaView:
         """The view that says who has the data."""
@@ -203,7 +223,11 @@ class World:
     def _fence_silent(self) -> None:
         for name, heartbeat_s in list(self.heartbeat_s.items()):
             broker = self.view.brokers.get(name)
-            if broker is not None and broker.state != meta.FENCED and self.now_s - heartbeat_s > SESSION_S:
+            if (
+                broker is not None
+                and broker.state != meta.FENCED
+                and self.now_s - heartbeat_s > SESSION_S
+            ):
                 self.count("fenced")
                 self.command(rules.fence, raft.Fence(node=name, incarnation=broker.incarnation))
         self.at(self.now_s + 0.2, self._fence_silent)
@@ -232,7 +256,11 @@ class World:
             return
         broker.replicator.close()  # a new session leads none of the slots of the one before
         request = meta.RegisterRequest(
-            node=name, disk_id=self.disks[name], peer_address=name, client_address=name, feature_level=FEATURE_LEVEL
+            node=name,
+            disk_id=self.disks[name],
+            peer_address=name,
+            client_address=name,
+            feature_level=FEATURE_LEVEL,
         )
         request.has_lost_data = session.has_lost_data
         result = self.command(rules.register, request)
@@ -279,7 +307,13 @@ class World:
                 broker.session.lease.on_renewed(incarnation, sent_s, rev, length_s)
                 broker.run(broker.update_lease)
             else:
-                broker.run(lambda: self._register(broker) if broker.session.incarnation == incarnation else None)
+                broker.run(
+                    lambda: (
+                        self._register(broker)
+                        if broker.session.incarnation == incarnation
+                        else None
+                    )
+                )
 
         self.at(max(self.now_s + self.random.choice(self.reply_s), broker.paused_until_s), on_reply)
 
@@ -306,7 +340,12 @@ class World:
     def _dial(self, broker: Broker) -> None:
         for name, other in list(self.brokers.items()):
             key = (broker.name, name)
-            if name == broker.name or key in self.links or frozenset(key) in self.partitioned or not other.session.incarnation:
+            if (
+                name == broker.name
+                or key in self.links
+                or frozenset(key) in self.partitioned
+                or not other.session.incarnation
+            ):
                 continue
             link = Link(self, broker, name, other.session.incarnation)
             link.other = Link(self, other, broker.name, broker.session.incarnation)
@@ -325,7 +364,10 @@ class World:
         link.is_up = link.other.is_up = False
         owner = link.owner
         owner.run(lambda: owner.replicator.on_link_down(link))
-        self.at(self.now_s + self.random.uniform(0.05, 0.5), lambda: owner.run(lambda: self._dial(owner)))
+        self.at(
+            self.now_s + self.random.uniform(0.05, 0.5),
+            lambda: owner.run(lambda: self._dial(owner)),
+        )
 
     def partition(self, one: str, other: str) -> None:
         self.partitioned.add(frozenset((one, other)))
@@ -396,7 +438,11 @@ class World:
         self.check_one_serves(slot)
         for broker in self.brokers.values():
             partition = broker.partitions.get(slot)
-            if partition is None or self.now_s < broker.busy_until_s or not broker.session.lease_holds():
+            if (
+                partition is None
+                or self.now_s < broker.busy_until_s
+                or not broker.session.lease_holds()
+            ):
                 continue
             for _ in range(self.random.randrange(1, 6)):
                 if self.random.random() < 0.25 and self.written:
@@ -412,7 +458,9 @@ class World:
 
     def _wipe_if_allowed(self, name: str) -> None:
         """Lose a disk, if all other brokers run and have all data."""
-        if self.wiped or any(len(slot.isr) < REPLICAS for slot in self.view.slots.values() if name in slot.isr):
+        if self.wiped or any(
+            len(slot.isr) < REPLICAS for slot in self.view.slots.values() if name in slot.isr
+        ):
             return
         if len(self.brokers) < len(NODES) or self.replicas == 1 or self.damaged:
             return
@@ -436,8 +484,14 @@ class World:
         if not slot.replicas:
             return  # the meta service is in a state from before the first assignment
         new = [name for name in NODES if name not in slot.replicas]
-        old = slot.primary if slot.primary and self.random.random() < 0.5 else self.random.choice(list(slot.replicas))
-        start = meta.StartMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, add=new, remove=[old])
+        old = (
+            slot.primary
+            if slot.primary and self.random.random() < 0.5
+            else self.random.choice(list(slot.replicas))
+        )
+        start = meta.StartMove(
+            slot=slot.slot, epoch=slot.epoch, ver=slot.ver, add=new, remove=[old]
+        )
         self.command(rules.start_move, start)
 
     def _reshape(self) -> None:
@@ -445,7 +499,9 @@ class World:
         if self.width == 1 or self.random.random() > RESHAPE_CHANCE:
             return
         shards = self.view.shards()
-        first, *others = shards[self.random.randrange(len(shards)) :][: self.random.choice((1, 2, 2, 3))]
+        first, *others = shards[self.random.randrange(len(shards)) :][
+            : self.random.choice((1, 2, 2, 3))
+        ]
         inner = [] if others else shard_of(first)[1:]
         cuts = sorted(self.random.sample(inner, min(len(inner), self.random.choice((1, 2)))))
         if (broker := self.brokers.get(first.primary)) is not None:
@@ -454,14 +510,20 @@ class World:
     def transfer(self, slot: int, to: str) -> bool:
         """Elect this broker, if it is in sync. The old leader does not know it at once."""
         known = self.view.slots[slot]
-        result = self.command(rules.transfer, meta.TransferPrimary(slot=slot, epoch=known.epoch, ver=known.ver, to=to))
+        result = self.command(
+            rules.transfer, meta.TransferPrimary(slot=slot, epoch=known.epoch, ver=known.ver, to=to)
+        )
         return result.outcome == meta.OK
 
     # --- Invariants -----------------------------------------------------------------------------------------------
 
     def check_one_serves(self, slot: int) -> None:
         """Two brokers never serve the same slot."""
-        serving = [broker.name for broker in self.brokers.values() if slot in broker.partitions and broker.session.lease_holds()]
+        serving = [
+            broker.name
+            for broker in self.brokers.values()
+            if slot in broker.partitions and broker.session.lease_holds()
+        ]
         if len(serving) > 1:
             raise InvariantError(f"slot {slot} is served by {serving}")
 
@@ -474,19 +536,29 @@ class World:
         isr = [name for name in holders(self.newest_view().slots[slot]) if name not in excused]
         for name in isr:
             if (self.stores[name].get(Table.MESSAGE, key) is not None) is not is_written:
-                raise InvariantError(f"a change of {key.hex()} in slot {slot} was acknowledged and is not on {name} of {isr}")
-        having = [name for name, store in self.stores.items() if store.get(Table.MESSAGE, key) is not None]
+                raise InvariantError(
+                    f"a change of {key.hex()} in slot {slot} was acknowledged and is not on {name} of {isr}"
+                )
+        having = [
+            name for name, store in self.stores.items() if store.get(Table.MESSAGE, key) is not None
+        ]
         if is_written and len(having) + len(excused) < self.min_in_sync:
-            raise InvariantError(f"{key.hex()} of slot {slot} was acknowledged and is on {having} only")
+            raise InvariantError(
+                f"{key.hex()} of slot {slot} was acknowledged and is on {having} only"
+            )
 
     def check_complete(self, name: str, slot: int) -> None:
         """A broker that serves a slot has every acknowledged change."""
         keys = set(self.stores[name].keys(Table.MESSAGE, *slot_range(slot), ALL))
         lost = [key for key in self.written - self.removing - keys if self.slot_of[key] == slot]
         if lost:
-            raise InvariantError(f"slot {slot} on {name} lost {len(lost)} acknowledged writes: {min(lost).hex()}")
+            raise InvariantError(
+                f"slot {slot} on {name} lost {len(lost)} acknowledged writes: {min(lost).hex()}"
+            )
         if restored := self.removed & keys:
-            raise InvariantError(f"slot {slot} on {name}: {len(restored)} removed messages came back")
+            raise InvariantError(
+                f"slot {slot} on {name}: {len(restored)} removed messages came back"
+            )
 
     def settle(self) -> None:
         """End all faults. Then every slot must be served, and all its replicas must have the same rows."""
@@ -516,7 +588,10 @@ class World:
             self.run(self.now_s + 1)
             for slot in self.view.slots.values():
                 if slot.adding or slot.removing:
-                    self.command(rules.finish_move, meta.FinishMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver))
+                    self.command(
+                        rules.finish_move,
+                        meta.FinishMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver),
+                    )
             # a broker that was slow before can still lose its slots
             quiet_s = quiet_s + 1 if self._is_quiet() else 0
             if quiet_s == QUIET_S:
@@ -524,7 +599,10 @@ class World:
 
     def _is_quiet(self) -> bool:
         for name, broker in self.view.brokers.items():
-            if broker.state == meta.FENCED or broker.incarnation != self.brokers[name].session.incarnation:
+            if (
+                broker.state == meta.FENCED
+                or broker.incarnation != self.brokers[name].session.incarnation
+            ):
                 return False  # the in-sync sets may contain a session that is about to end
         if any(broker.replicator.releases.waiting for broker in self.brokers.values()):
             return False
@@ -542,13 +620,24 @@ class World:
             raise InvariantError(f"slot {slot} is not served at the end: {view}")
         contents = {name: self._content(name, slot) for name in view.replicas}
         if len(view.isr) < len(view.replicas):
-            raise InvariantError(f"slot {slot} has {list(view.isr)} in sync of {list(view.replicas)} at the end")
+            raise InvariantError(
+                f"slot {slot} has {list(view.isr)} in sync of {list(view.replicas)} at the end"
+            )
         for name in view.replicas:
-            unused = self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), 1) if view.slots_before else []
+            unused = (
+                self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), 1)
+                if view.slots_before
+                else []
+            )
             if unused or shard_of(view) not in stored_shards(self.stores[name]):
                 raise InvariantError(f"slot {slot}: {name} has the log of an earlier shard")
-            if len(self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), ALL)) > shard_log.SHARD_LOG_ENTRIES_MAX:
-                raise InvariantError(f"slot {slot}: {name} keeps a long log, although all replicas are in sync")
+            if (
+                len(self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), ALL))
+                > shard_log.SHARD_LOG_ENTRIES_MAX
+            ):
+                raise InvariantError(
+                    f"slot {slot}: {name} keeps a long log, although all replicas are in sync"
+                )
         first = contents[view.primary]
         for name, content in contents.items():
             if content != first:
@@ -568,7 +657,11 @@ class World:
 
     def _content(self, name: str, slot: int) -> dict[tuple[int, bytes], bytes]:
         store = self.stores[name]
-        return {(table, key): value for table in SLOT_TABLES for key, value in store.scan(table, *slot_range(slot), ALL)}
+        return {
+            (table, key): value
+            for table in SLOT_TABLES
+            for key, value in store.scan(table, *slot_range(slot), ALL)
+        }
 
 
 class ExceptionHandler(logging.Handler):

@@ -26,8 +26,12 @@ class StubSession:
 
     def __init__(self) -> None:
         self.config: meta.ClusterConfig | None = meta.ClusterConfig(min_in_sync=1)
-        self.brokers = {name: meta.Broker(id=name, incarnation=1, state=meta.ALIVE) for name in "abc"}
-        self.slots = {SLOT: meta.Slot(slot=SLOT, epoch=5, ver=5, primary="a", replicas="abc", isr="a")}
+        self.brokers = {
+            name: meta.Broker(id=name, incarnation=1, state=meta.ALIVE) for name in "abc"
+        }
+        self.slots = {
+            SLOT: meta.Slot(slot=SLOT, epoch=5, ver=5, primary="a", replicas="abc", isr="a")
+        }
         self.reregistrations = 0
 
     def lease_holds(self) -> bool:
@@ -45,10 +49,16 @@ class StubSession:
     def reregister(self) -> None:
         self.reregistrations += 1
 
-    def request_isr(self, change: meta.IsrChange, on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None]) -> None:
+    def request_isr(
+        self,
+        change: meta.IsrChange,
+        on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None],
+    ) -> None:
         """There is no result."""
 
-    def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
+    def report_positions(
+        self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]
+    ) -> None:
         """There is no result."""
 
     def on_floors_changed(self, changes: Changes) -> None:
@@ -63,7 +73,13 @@ class SingleReplicator:
         self.loop = ManualLoop(self.clock)
         self.store = MemoryStore()
         call_soon = self.loop.call_soon
-        self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
+        self.commit = GroupCommit(
+            self.store,
+            self.clock,
+            call_soon=call_soon,
+            call_soon_threadsafe=call_soon,
+            mode="inline",
+        )
         self.session = StubSession()
         self.served: dict[int, ShardCommit] = {}
         self.replicator = Replicator(self.store, self.commit, self.clock, self.session, self)

@@ -60,7 +60,9 @@ class SlowWorld(LinkSpeeds):
 
     def settle(self) -> None:
         super().settle()
-        self.move_during(self.random.choice((self.break_links, self.change_leader, self.restart_receiver)))
+        self.move_during(
+            self.random.choice((self.break_links, self.change_leader, self.restart_receiver))
+        )
         super().settle()
 
     # --- Faults that repeat ---------------------------------------------------------------------------------------
@@ -71,7 +73,9 @@ class SlowWorld(LinkSpeeds):
 
     def change_leader(self, _: str) -> None:
         slot = self.view.slots[0]
-        self.transfer(0, self.random.choice([name for name in slot.replicas if name != slot.primary]))
+        self.transfer(
+            0, self.random.choice([name for name in slot.replicas if name != slot.primary])
+        )
 
     def restart_receiver(self, receiver: str) -> None:
         self.kill(receiver)
@@ -84,7 +88,9 @@ class SlowWorld(LinkSpeeds):
             self.brokers[slot.primary].partitions[0].write()
             self.run(self.now_s + 0.03)
         self.run(self.now_s + 1)
-        rows = [row for number in shard_of(slot) for row in self._content(slot.primary, number).items()]
+        rows = [
+            row for number in shard_of(slot) for row in self._content(slot.primary, number).items()
+        ]
         return sum(len(key) + len(value) for (_, key), value in rows)
 
     def move_during(self, fault: Callable[[str], None]) -> None:
@@ -94,12 +100,16 @@ class SlowWorld(LinkSpeeds):
         [receiver] = {*NODES} - {*slot.replicas}
         self.speeds = {(name, receiver): size_bytes / COPY_S for name in NODES}
         self.copied_bytes, until_s = 0, self.now_s + TIME_FACTOR_MAX * COPY_S
-        move = meta.StartMove(slot=0, epoch=slot.epoch, ver=slot.ver, add=[receiver], remove=slot.replicas[-1:])
+        move = meta.StartMove(
+            slot=0, epoch=slot.epoch, ver=slot.ver, add=[receiver], remove=slot.replicas[-1:]
+        )
         self.command(rules.start_move, move)
         self.run(self.now_s + FAULT_S)
         while receiver not in (*self.view.slots[0].isr, *self.view.slots[0].eligible):
             if self.now_s > until_s or self.copied_bytes > BYTES_FACTOR_MAX * size_bytes:
-                raise InvariantError(f"a copy of {size_bytes} bytes has not ended after {self.copied_bytes} bytes")
+                raise InvariantError(
+                    f"a copy of {size_bytes} bytes has not ended after {self.copied_bytes} bytes"
+                )
             fault(receiver)
             self.run(self.now_s + FAULT_S)
 

@@ -27,8 +27,16 @@ BYTES: Final = """
 
 if __name__ == "__main__":
     places = int(sys.argv[1])
-    values = dict.fromkeys(PLACES.split(), places) | dict.fromkeys(BYTES.split(), places * PLACE_BYTES)
+    values = dict.fromkeys(PLACES.split(), places) | dict.fromkeys(
+        BYTES.split(), places * PLACE_BYTES
+    )
     assert values.keys() <= vars(limits).keys(), "a limit has another name"
     vars(limits).update(values)  # before any module of the broker reads them
-    vars(import_module("broker_node.registry.registry")).update(PENDING_MAX=places, PENDING_BYTES_MAX=places * PLACE_BYTES)
-    sys.exit(import_module("broker_node.__main__").run(import_module("mq9.settings").resolve({}, os.environ)))
+    vars(import_module("broker_node.registry.registry")).update(
+        PENDING_MAX=places, PENDING_BYTES_MAX=places * PLACE_BYTES
+    )
+    sys.exit(
+        import_module("broker_node.__main__").run(
+            import_module("mq9.settings").resolve({}, os.environ)
+        )
+    )

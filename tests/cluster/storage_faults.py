@@ -79,14 +79,20 @@ class FaultyWorld(World):
         if not all(self._has_other_copy(victim, slot) for slot in self.slots):
             return
         share = self.random.choice((0.0, 0.5, 1.0, 1.0))
-        down = [name for name in NODES if name == victim or name not in self.brokers or self.random.random() < share]
+        down = [
+            name
+            for name in NODES
+            if name == victim or name not in self.brokers or self.random.random() < share
+        ]
         for name in down:
             self.kill(name)
         if len(down) == len(NODES):
             self.count("all crashed")
             # the meta service too: it begins to count the sessions again
             if self.random.random() < 0.5:
-                self.heartbeat_s = dict.fromkeys(self.heartbeat_s, self.now_s + self.random.uniform(0, SESSION_S))
+                self.heartbeat_s = dict.fromkeys(
+                    self.heartbeat_s, self.now_s + self.random.uniform(0, SESSION_S)
+                )
         before = {each.slot: self._position(victim, each.slot) for each in self.view.shards()}
         self.damaged.add(victim)
         self.damage(victim)
@@ -96,7 +102,9 @@ class FaultyWorld(World):
             self.heal()
             for broker in self.brokers.values():
                 broker.lag_s = broker.sync_s = 0.0
-            returns_s = tuple(each for each in RETURNS_S if each < COMPARE_ALONE_WAIT_MS / 1000 - SESSION_S)
+            returns_s = tuple(
+                each for each in RETURNS_S if each < COMPARE_ALONE_WAIT_MS / 1000 - SESSION_S
+            )
             self.calm_until_s = self.now_s + 3 * COMPARE_ALONE_WAIT_MS / 1000
         delays_s = [self.random.choice(returns_s) + self.random.random() for _ in down]
         for name, delay_s in zip(down, delays_s, strict=True):
@@ -168,13 +176,22 @@ class FaultyWorld(World):
         mark = self.view.marks.get(slot)
         names = holders(self.view.slots[slot])
         is_hidden = (order(mark) if mark else (0, 0)) <= self._position(victim, slot) < before
-        return victim in names and len(names) == 2 and is_hidden and victim not in self.wiped | self.knows_loss
+        return (
+            victim in names
+            and len(names) == 2
+            and is_hidden
+            and victim not in self.wiped | self.knows_loss
+        )
 
     def _is_repaired(self, name: str) -> bool:
         broker = self.brokers.get(name)
         if broker is None or not broker.session.incarnation or self._has_changed_row(name):
             return False
-        return all(name in slot.isr and slot.primary for slot in self.view.slots.values() if name in slot.replicas)
+        return all(
+            name in slot.isr and slot.primary
+            for slot in self.view.slots.values()
+            if name in slot.replicas
+        )
 
     def _has_changed_row(self, name: str) -> bool:
         if self.changed_row is not None:
@@ -198,7 +215,9 @@ class FaultyWorld(World):
                     for key, value in broker.store.scan(Table.MESSAGE, *slot_range(slot), ALL):
                         unseal(key, value)
                 except StorageError as failure:
-                    broker.replicator.leaders[slot - broker.session.slots[slot].slots_before].report_damage(failure)
+                    broker.replicator.leaders[
+                        slot - broker.session.slots[slot].slots_before
+                    ].report_damage(failure)
 
     def settle(self) -> None:
         """A changed row is repaired when it is read. So the damaged broker leads its slot at last."""

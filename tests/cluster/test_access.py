@@ -33,11 +33,15 @@ def server(tmp_path: Path, issuer: Issuer) -> Iterator[ClusterServer]:
 
 
 @pytest.mark.slow
-def test_access_tokens_permit_nothing_without_a_document(server: ClusterServer, issuer: Issuer) -> None:
+def test_access_tokens_permit_nothing_without_a_document(
+    server: ClusterServer, issuer: Issuer
+) -> None:
     operator = server.raw(auth_token="t0ken")
     planner = server.raw(auth_token=issuer.token("planner"))
     assert planner.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "jobs"})["code"] == "FORBIDDEN"
-    assert planner.call(b"$mq9.AI.ACCESS.SET", {"document": "", "previous": ""})["code"] == "FORBIDDEN"
+    assert (
+        planner.call(b"$mq9.AI.ACCESS.SET", {"document": "", "previous": ""})["code"] == "FORBIDDEN"
+    )
     document = {"document": "planner may manage jobs\n", "previous": ""}
     assert operator.call(b"$mq9.AI.ACCESS.SET", document)["error"] == ""
     while planner.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "jobs"}).get("code") == "FORBIDDEN":
@@ -74,7 +78,10 @@ async def test_document_applies_on_all_brokers(tmp_path: Path) -> None:
             await operator.send(box, "hello")
         for url in urls:
             async with mq9.connect(url, token=worker_key) as client:
-                assert [message.text for message in await client.fetch(box.send_address, deliver="earliest")] == ["hello"]
+                assert [
+                    message.text
+                    for message in await client.fetch(box.send_address, deliver="earliest")
+                ] == ["hello"]
             async with mq9.connect(url, token=planner_key) as client:
                 with pytest.raises(mq9.Forbidden):
                     await client.fetch(box.send_address)
@@ -85,7 +92,9 @@ async def test_document_applies_on_all_brokers(tmp_path: Path) -> None:
         assert await documents() == {document}
         async with mq9.connect(urls[1], token=TOKEN) as operator:
             await operator.access_set(document.replace(worker, ""), document)
-        await until("all brokers to use the new document", lambda: all_use(document.replace(worker, "")))
+        await until(
+            "all brokers to use the new document", lambda: all_use(document.replace(worker, ""))
+        )
         for url in urls:
             with pytest.raises(mq9.Forbidden):
                 await mq9.connect(url, token=worker_key)

@@ -41,10 +41,17 @@ def _objects() -> set[str]:
 async def _send(client: Client, numbers: range) -> None:
     for first in numbers[::100]:
         some = range(first, first + 100)
-        await asyncio.gather(*(succeed(client, "MSG.SEND.box", b"message %d" % n, **{"mq9-msg-id": str(n)}) for n in some))
+        await asyncio.gather(
+            *(
+                succeed(client, "MSG.SEND.box", b"message %d" % n, **{"mq9-msg-id": str(n)})
+                for n in some
+            )
+        )
 
 
-async def test_next_leader_continues_the_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_leader_continues_the_archive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     settings: dict[str, Any] = {
         "archive": f"s3://{BUCKET}/cluster",
         "archive_after_s": 0,
@@ -56,7 +63,9 @@ async def test_next_leader_continues_the_archive(tmp_path: Path, monkeypatch: py
             monkeypatch.setenv(name, value)
         async with Cluster(tmp_path, metas=1, **settings) as cluster:
             servers = [broker.url for broker in cluster.brokers.values()]
-            client = await nats.connect(servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore)
+            client = await nats.connect(
+                servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore
+            )
             await succeed(client, "MAILBOX.CREATE", {"name": "box", "storage": "archive"})
             for kill in range(KILLS):
                 earlier = await asyncio.to_thread(_objects)
@@ -74,7 +83,10 @@ async def test_next_leader_continues_the_archive(tmp_path: Path, monkeypatch: py
             payloads: list[str] = []
             while len(payloads) < MESSAGES:
                 query = {"from_id": len(payloads) + 1, "limit": PAGE, "encoding": "text"}
-                payloads += [each["payload"] for each in (await succeed(client, "MSG.QUERY.box", query))["messages"]]
+                payloads += [
+                    each["payload"]
+                    for each in (await succeed(client, "MSG.QUERY.box", query))["messages"]
+                ]
             assert sorted(payloads) == sorted(f"message {number}" for number in range(MESSAGES))
             await client.close()
             await wait_until_equal(cluster)

@@ -35,11 +35,17 @@ def test_event_names_the_client_of_another_broker() -> None:
     assert client.send(f"{box}.none", b"hello")["code"] == "MAILBOX_NOT_FOUND"
     cluster.advance(2)
     found = events(cluster["b"], cluster.slot(box))
-    assert [(each["user"], each["command"], each["result"]) for each in found if each.get("mailbox") == box] == [
+    assert [
+        (each["user"], each["command"], each["result"])
+        for each in found
+        if each.get("mailbox") == box
+    ] == [
         ("anna", "MAILBOX.CREATE", "ok"),
         ("anna", "MSG.SEND", "ok"),
     ]
-    every = [each for slot in range(SLOTS) for each in events(cluster[cluster.leaders[slot][0]], slot)]
+    every = [
+        each for slot in range(SLOTS) for each in events(cluster[cluster.leaders[slot][0]], slot)
+    ]
     assert [each["result"] for each in every] == ["ok", "ok", "MAILBOX_NOT_FOUND"], (
         "only one of the two brokers records a request"
     )
@@ -56,7 +62,11 @@ def test_next_leader_continues_the_offsets() -> None:
         cluster.move(slot, "ab"[number % 2])
         assert client.send(box, b"x")["msg_id"] == number
     cluster.advance(2)
-    sent = [each["msg_ids"] for each in events(cluster[cluster.leaders[slot][0]], slot) if each["command"] == "MSG.SEND"]
+    sent = [
+        each["msg_ids"]
+        for each in events(cluster[cluster.leaders[slot][0]], slot)
+        if each["command"] == "MSG.SEND"
+    ]
     assert sent == [[[number, number]] for number in range(1, 20)]
     cluster.close()
 
@@ -71,7 +81,12 @@ def test_request_that_no_broker_serves_has_an_event() -> None:
     reply = client.publish(f"MSG.SEND.{box}", b"x")
     cluster.advance(8)
     assert b"UNAVAILABLE" in client.replies(reply)[0][1]
-    found = [each for slot in range(SLOTS) if cluster["a"].partition(slot) for each in events(cluster["a"], slot)]
+    found = [
+        each
+        for slot in range(SLOTS)
+        if cluster["a"].partition(slot)
+        for each in events(cluster["a"], slot)
+    ]
     assert [(each["mailbox"], each["result"]) for each in found] == [(box, "UNAVAILABLE")]
     cluster.close()
 
@@ -100,8 +115,13 @@ def test_message_for_another_slot_names_its_client() -> None:
         client.command("MAILBOX.CREATE", {"name": name})
     assert client.send(box, b"x", session=session)["msg_id"] == 1
     cluster.advance(2)
-    found = [events(cluster[name], cluster.slot(address))[-1] for name, address in (("a", box), ("b", session))]
-    assert [(each["command"], each["user"], each["mailbox"], each["msg_ids"]) for each in found] == [
+    found = [
+        events(cluster[name], cluster.slot(address))[-1]
+        for name, address in (("a", box), ("b", session))
+    ]
+    assert [
+        (each["command"], each["user"], each["mailbox"], each["msg_ids"]) for each in found
+    ] == [
         ("MSG.SEND", "anna", box, [[1, 1]]),
         ("TRANSFER", "anna", session, [[1, 1]]),
     ]
@@ -122,10 +142,14 @@ def test_each_slot_keeps_its_log_across_merges_and_splits() -> None:
     cluster.advance(2)
     for slot in range(SLOTS):
         found = [(each["command"], each["mailbox"]) for each in events(cluster["b"], slot)]
-        assert found == [(command, boxes[slot]) for command in ["MAILBOX.CREATE", *["MSG.SEND", "MSG.QUERY"] * 3]]
+        assert found == [
+            (command, boxes[slot]) for command in ["MAILBOX.CREATE", *["MSG.SEND", "MSG.QUERY"] * 3]
+        ]
     cluster.clock.advance(DAY_S)
     cluster.advance(2)
-    newest = [unpack_audit_key(key) for key in cluster.store.keys(Table.AUDIT, b"", b"\xff" * 9, 99)]
+    newest = [
+        unpack_audit_key(key) for key in cluster.store.keys(Table.AUDIT, b"", b"\xff" * 9, 99)
+    ]
     assert newest == [(slot, 6) for slot in range(SLOTS)]
     cluster.close()
 
@@ -143,5 +167,7 @@ def test_event_names_a_client_that_has_gone(leader: str) -> None:
     cluster.elect(slot, leader)
     cluster.announce(slot)
     cluster.advance(2)
-    assert [each.get("user") for each in events(cluster[leader], slot) if each["command"] == "MSG.SEND"] == ["anna"]
+    assert [
+        each.get("user") for each in events(cluster[leader], slot) if each["command"] == "MSG.SEND"
+    ] == ["anna"]
     cluster.close()

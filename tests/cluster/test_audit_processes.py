@@ -34,14 +34,18 @@ class Senders:
 
 async def read_log(client: mq9.Client, partition: int) -> list[dict[str, Any]]:
     events: list[dict[str, Any]] = []
-    while found := (await client.command("AUDIT.READ", str(partition), fields={"offset": len(events)}))["events"]:
+    while found := (
+        await client.command("AUDIT.READ", str(partition), fields={"offset": len(events)})
+    )["events"]:
         events += found
     return events
 
 
 async def stored_ids(client: mq9.Client, box: str) -> list[int]:
     ids = [0]
-    while found := await client.fetch(box, deliver="from_id", from_id=ids[-1] + 1, num_msgs=1000, max_wait_s=0):
+    while found := await client.fetch(
+        box, deliver="from_id", from_id=ids[-1] + 1, num_msgs=1000, max_wait_s=0
+    ):
         ids += [message.msg_id for message in found]
     return ids[1:]
 
@@ -64,7 +68,9 @@ async def test_next_leader_has_the_same_log(tmp_path: Path) -> None:
         # a SEND without its reply could be stored after the log was read
         await asyncio.gather(*tasks)
         broker = cluster.brokers["b0"]
-        async with mq9.connect(broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30) as client:
+        async with mq9.connect(
+            broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30
+        ) as client:
             events = []
             for partition in range(SLOTS):
                 found = await read_log(client, partition)
@@ -88,9 +94,15 @@ async def test_cluster_that_stops_keeps_its_last_events(tmp_path: Path) -> None:
         await asyncio.to_thread(cluster.stop_brokers)
         await asyncio.to_thread(cluster.start, *cluster.names)
         await cluster.settled()
-        async with mq9.connect(broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30) as client:
-            events = [event for partition in range(SLOTS) for event in await read_log(client, partition)]
-    assert sorted(event["mailbox"] for event in events if event["command"] == "MSG.QUERY") == sorted(BOXES)
+        async with mq9.connect(
+            broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30
+        ) as client:
+            events = [
+                event for partition in range(SLOTS) for event in await read_log(client, partition)
+            ]
+    assert sorted(
+        event["mailbox"] for event in events if event["command"] == "MSG.QUERY"
+    ) == sorted(BOXES)
 
 
 def sent_ids(events: list[dict[str, Any]], box: str) -> Counter[int]:
@@ -98,6 +110,9 @@ def sent_ids(events: list[dict[str, Any]], box: str) -> Counter[int]:
     ranges = [
         each["msg_ids"]
         for each in events
-        if (each["command"], each.get("mailbox"), each["result"], each.get("detail")) == ("MSG.SEND", box, "ok", None)
+        if (each["command"], each.get("mailbox"), each["result"], each.get("detail"))
+        == ("MSG.SEND", box, "ok", None)
     ]
-    return Counter(msg_id for event in ranges for first, last in event for msg_id in range(first, last + 1))
+    return Counter(
+        msg_id for event in ranges for first, last in event for msg_id in range(first, last + 1)
+    )

@@ -28,8 +28,13 @@ pytestmark = pytest.mark.anyio
 
 # Leases short enough to wait for.
 SHORT_TIMES: dict[str, Any] = {
-    "slots": 4, "replication_factor": 1, "min_in_sync": 1,
-    "heartbeat_s": 0.1, "lease_s": 1.0, "session_s": 2.0, "barrier_s": 0.05,
+    "slots": 4,
+    "replication_factor": 1,
+    "min_in_sync": 1,
+    "heartbeat_s": 0.1,
+    "lease_s": 1.0,
+    "session_s": 2.0,
+    "barrier_s": 0.05,
 }
 # for tests in which no lease may end
 LONG_TIMES: dict[str, Any] = {**SHORT_TIMES, "lease_s": 30.0, "session_s": 60.0}
@@ -40,10 +45,23 @@ LIMIT_S = 20.0
 class Broker(BrokerSession):
     """A session that records its events."""
 
-    def __init__(self, cluster: MetaCluster, directory: Path, name: str = "b", disk: bytes = b"", **settings: Any) -> None:
+    def __init__(
+        self,
+        cluster: MetaCluster,
+        directory: Path,
+        name: str = "b",
+        disk: bytes = b"",
+        **settings: Any,
+    ) -> None:
         where = {"data_dir": str(directory), "port": 4222, "peer_port": 9324, **settings}
         whole = Settings(node_id=name, meta=",".join(cluster.addresses), **where)
-        super().__init__(whole, SystemClock(), disk or name.encode(), LagReporter(MemoryStore(), SystemClock()), self)
+        super().__init__(
+            whole,
+            SystemClock(),
+            disk or name.encode(),
+            LagReporter(MemoryStore(), SystemClock()),
+            self,
+        )
         self.deltas: list[meta.Delta] = []
         self.leases: list[bool] = []
         self.revisions: list[int] = []
@@ -52,7 +70,8 @@ class Broker(BrokerSession):
         """Start at the addresses that the settings name."""
         settings = self._settings
         await self.start(
-            settings.peer_advertise or f"127.0.0.1:{settings.peer_port}", settings.client_advertise or "127.0.0.1:4222"
+            settings.peer_advertise or f"127.0.0.1:{settings.peer_port}",
+            settings.client_advertise or "127.0.0.1:4222",
         )
 
     def on_view_changed(self, delta: meta.Delta) -> None:
@@ -93,7 +112,9 @@ async def brief(tmp_path: Path) -> AsyncIterator[MetaCluster]:
         yield cluster
 
 
-async def test_broker_registers_and_leads_with_a_valid_lease(single: MetaCluster, tmp_path: Path) -> None:
+async def test_broker_registers_and_leads_with_a_valid_lease(
+    single: MetaCluster, tmp_path: Path
+) -> None:
     broker = Broker(single, tmp_path, zone="z", weight=7, client_advertise="clients.example:1")
     try:
         assert not broker.lease_holds()
@@ -104,7 +125,12 @@ async def test_broker_registers_and_leads_with_a_valid_lease(single: MetaCluster
         assert broker.config.slots == 4
         await broker.wait_until_leading(4)
         mine = broker.brokers["b"]
-        assert (mine.incarnation, mine.disk_id, mine.zone, mine.weight) == (broker.incarnation, b"b", "z", 7)
+        assert (mine.incarnation, mine.disk_id, mine.zone, mine.weight) == (
+            broker.incarnation,
+            b"b",
+            "z",
+            7,
+        )
         assert (mine.peer_address, mine.client_address) == ("127.0.0.1:9324", "clients.example:1")
         assert broker.deltas
         assert broker.deltas[0].full
@@ -160,7 +186,9 @@ async def test_busy_event_loop_does_not_end_the_lease(tmp_path: Path) -> None:
             await broker.wait_until_leading(4)
             begun_s = time.monotonic()
             while time.monotonic() < begun_s + SHORT_TIMES["lease_s"] or not broker.lease_holds():
-                assert time.monotonic() < begun_s + LIMIT_S, "no heartbeat was sent while the event loop was busy"
+                assert time.monotonic() < begun_s + LIMIT_S, (
+                    "no heartbeat was sent while the event loop was busy"
+                )
         finally:
             await broker.close()
 
@@ -179,7 +207,9 @@ async def test_event_loop_that_hangs_loses_its_lease(brief: MetaCluster, tmp_pat
         await broker.close()
 
 
-async def test_broker_registers_again_after_its_session_ends(single: MetaCluster, tmp_path: Path) -> None:
+async def test_broker_registers_again_after_its_session_ends(
+    single: MetaCluster, tmp_path: Path
+) -> None:
     broker = Broker(single, tmp_path)
     try:
         await broker.start_with_settings()
@@ -197,7 +227,11 @@ async def test_broker_registers_again_after_its_session_ends(single: MetaCluster
         # The lease is only valid with a state that contains the new session, so no slot of the old one is served.
         assert broker.brokers["b"].incarnation == broker.incarnation
         assert all(slot.epoch > epochs[slot.slot] for slot in broker.slots.values())
-        assert any(each.incarnation == broker.incarnation for delta in broker.deltas for each in delta.brokers)
+        assert any(
+            each.incarnation == broker.incarnation
+            for delta in broker.deltas
+            for each in delta.brokers
+        )
     finally:
         await broker.close()
 
@@ -258,12 +292,18 @@ async def test_older_delta_is_ignored(single: MetaCluster, tmp_path: Path) -> No
         assert len(broker.slots) == 4
         assert len(broker.deltas) == count
         with pytest.raises(Mq9Error, match="another cluster"):
-            broker._apply(meta.Delta(rev=broker.rev + 1, full=True, config=meta.ClusterConfig(cluster_id=b"other")))
+            broker._apply(
+                meta.Delta(
+                    rev=broker.rev + 1, full=True, config=meta.ClusterConfig(cluster_id=b"other")
+                )
+            )
     finally:
         await broker.close()
 
 
-async def test_new_cluster_at_the_same_address_is_rejected(single: MetaCluster, tmp_path: Path) -> None:
+async def test_new_cluster_at_the_same_address_is_rejected(
+    single: MetaCluster, tmp_path: Path
+) -> None:
     broker, other = Broker(single, tmp_path), Broker(single, tmp_path, "other")
     try:
         await broker.start_with_settings()
@@ -288,7 +328,9 @@ async def test_new_cluster_at_the_same_address_is_rejected(single: MetaCluster, 
         await other.close()
 
 
-async def test_exception_in_an_event_handler_does_not_end_the_session(single: MetaCluster, tmp_path: Path) -> None:
+async def test_exception_in_an_event_handler_does_not_end_the_session(
+    single: MetaCluster, tmp_path: Path
+) -> None:
     class FailingBroker(Broker):
         def on_view_changed(self, delta: meta.Delta) -> None:
             raise RuntimeError("a bug")
@@ -304,7 +346,10 @@ async def test_exception_in_an_event_handler_does_not_end_the_session(single: Me
 
 async def test_broker_without_the_token_is_rejected(tmp_path: Path) -> None:
     async with MetaCluster(tmp_path, size=1, token="right", **LONG_TIMES) as cluster:
-        wrong, right = Broker(cluster, tmp_path, cluster_token="wrong"), Broker(cluster, tmp_path, cluster_token="right")
+        wrong, right = (
+            Broker(cluster, tmp_path, cluster_token="wrong"),
+            Broker(cluster, tmp_path, cluster_token="right"),
+        )
         try:
             with pytest.raises(Mq9Error, match="token"):
                 await wrong.start_with_settings()
@@ -318,7 +363,9 @@ async def test_broker_connects_with_certificates(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certificates")
     meta_settings: dict[str, Any] = {**authority.issue("meta").settings()}
     async with MetaCluster(tmp_path, size=1, **LONG_TIMES, **meta_settings) as cluster:
-        settings: dict[str, Any] = {f"cluster_{key}": value for key, value in authority.issue("b").settings().items()}
+        settings: dict[str, Any] = {
+            f"cluster_{key}": value for key, value in authority.issue("b").settings().items()
+        }
         broker = Broker(cluster, tmp_path, **settings)
         try:
             await broker.start_with_settings()

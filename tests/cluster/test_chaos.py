@@ -27,7 +27,9 @@ BROKER_FAULTS = (faults.kill_owner, faults.pause_owner, faults.wipe)
 OTHER_FAULTS = (faults.kill_meta_leader, faults.kill_brokers, faults.rolling_restart)
 
 
-async def run_faults(directory: Path, todo: list[faults.Fault], seed: int = 1, **options: Any) -> None:
+async def run_faults(
+    directory: Path, todo: list[faults.Fault], seed: int = 1, **options: Any
+) -> None:
     """Cause one fault after the other, and check the result at the end. `options` are those of the cluster."""
     async with Cluster(directory, dedup_window_s=DAY_S, **options) as cluster:
         load = Load(cluster, seed=seed)
@@ -51,14 +53,18 @@ async def run_faults(directory: Path, todo: list[faults.Fault], seed: int = 1, *
     [BROKER_FAULTS, OTHER_FAULTS],
     ids=lambda todo: "+".join(fault.__name__ for fault in todo),
 )
-async def test_acknowledged_messages_survive_faults(tmp_path: Path, todo: tuple[faults.Fault, ...]) -> None:
+async def test_acknowledged_messages_survive_faults(
+    tmp_path: Path, todo: tuple[faults.Fault, ...]
+) -> None:
     await run_faults(tmp_path, list(todo), metas=3 if faults.kill_meta_leader in todo else 1)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("fault", faults.FAULTS, ids=lambda fault: fault.__name__)
-async def test_acknowledged_messages_survive_repeated_faults(tmp_path: Path, fault: faults.Fault) -> None:
+async def test_acknowledged_messages_survive_repeated_faults(
+    tmp_path: Path, fault: faults.Fault
+) -> None:
     await run_faults(tmp_path, [fault] * 5, seed=7)
 
 

@@ -23,7 +23,11 @@ pytestmark = pytest.mark.anyio
 
 BOX = "the.box"
 FETCH = b"$mq9.AI.MSG.FETCH." + BOX.encode()
-FETCH_ALL = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 100, "max_wait_ms": 0}}
+FETCH_ALL = {
+    "group_name": "g",
+    "deliver": "earliest",
+    "config": {"num_msgs": 100, "max_wait_ms": 0},
+}
 COUNT = 20
 # Longer than a busy machine takes to start all brokers. A new meta leader waits this long again, so tests use one node.
 LONG_SESSIONS = {"session_s": 16.0}
@@ -43,13 +47,19 @@ class ClusterWithoutReplication(Cluster):
 
 def call(client: RawClient, command: str, body: object = None, **headers: str) -> dict[str, object]:
     return client.call(
-        b"$mq9.AI." + command.encode(), body, headers={f"mq9-{k}".replace("_", "-"): v for k, v in headers.items()}
+        b"$mq9.AI." + command.encode(),
+        body,
+        headers={f"mq9-{k}".replace("_", "-"): v for k, v in headers.items()},
     )
 
 
 def send(client: RawClient, names: Iterable[str]) -> list[str]:
     """Send messages with these names. Returns those that were acknowledged."""
-    return [name for name in names if not call(client, f"MSG.SEND.{BOX}", name.encode(), msg_id=name)["error"]]
+    return [
+        name
+        for name in names
+        if not call(client, f"MSG.SEND.{BOX}", name.encode(), msg_id=name)["error"]
+    ]
 
 
 def read(client: RawClient, group: str = "g") -> list[str]:
@@ -60,7 +70,9 @@ def read(client: RawClient, group: str = "g") -> list[str]:
     assert not answer["error"], answer
     ids = [message["msg_id"] for message in answer["messages"]]
     if ids:
-        assert not call(client, f"MSG.ACK.{BOX}", {"group_name": group, "mode": "single", "msg_ids": ids})["error"]
+        assert not call(
+            client, f"MSG.ACK.{BOX}", {"group_name": group, "mode": "single", "msg_ids": ids}
+        )["error"]
     return [message["payload"] for message in answer["messages"]]
 
 
@@ -71,7 +83,9 @@ async def end_session(cluster: Cluster, name: str) -> None:
         await client.leave(meta.LeaveRequest(node=name, incarnation=broker.incarnation))
 
 
-async def delivered_by_paused_owner(cluster: Cluster, *, has_long_session: bool = False) -> list[str]:
+async def delivered_by_paused_owner(
+    cluster: Cluster, *, has_long_session: bool = False
+) -> list[str]:
     """Pause the owner of a mailbox for longer than its session, and read all messages through another broker.
 
     Returns the messages that the owner then delivers for requests that arrived during the pause.
@@ -101,7 +115,9 @@ async def delivered_by_paused_owner(cluster: Cluster, *, has_long_session: bool 
             each.pub(FETCH, json.dumps(FETCH_ALL).encode(), reply=b"replies")
         cluster.resume(owner)
         replies = [await asyncio.to_thread(each.next_frame) for each in clients]
-        return [message["payload"] for reply in replies for message in reply.json().get("messages", ())]
+        return [
+            message["payload"] for reply in replies for message in reply.json().get("messages", ())
+        ]
     finally:
         for each in clients:
             each.close()
@@ -139,13 +155,21 @@ async def lost_with_the_owner(cluster: Cluster, *, replies: int = 0) -> tuple[in
         for name in others:
             cluster.pause(name)
         for number in range(COUNT):
-            client.pub(f"$mq9.AI.MSG.SEND.{BOX}".encode(), b"after.%d" % number, reply=b"replies.%d" % number)
+            client.pub(
+                f"$mq9.AI.MSG.SEND.{BOX}".encode(),
+                b"after.%d" % number,
+                reply=b"replies.%d" % number,
+            )
         frames = [await asyncio.to_thread(client.next_frame) for _ in range(replies)]
         # shorter than a session: at its end, the paused replicas leave the in-sync set
         await pause(0.3)
         frames += client.flush()
         assert inbox
-        acknowledged += [f"after.{frame.subject.rpartition(b'.')[2].decode()}" for frame in frames if not frame.json()["error"]]
+        acknowledged += [
+            f"after.{frame.subject.rpartition(b'.')[2].decode()}"
+            for frame in frames
+            if not frame.json()["error"]
+        ]
     cluster.kill(owner)
     cluster.wipe(owner)
     # otherwise they could still receive the messages that are in their sockets

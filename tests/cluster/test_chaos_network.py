@@ -100,7 +100,9 @@ async def block_replies_of_one_replica(cluster: Cluster, load: Load, network: Ne
     await cluster.settled()
 
 
-async def block_in_one_direction(cluster: Cluster, load: Load, network: Network, pairs: list[tuple[str, str]]) -> None:
+async def block_in_one_direction(
+    cluster: Cluster, load: Load, network: Network, pairs: list[tuple[str, str]]
+) -> None:
     """Packets of each pair are lost in this direction only, for longer than a session. Messages are accepted meanwhile."""
     for sender, receiver in pairs:
         network.block(sender, receiver)
@@ -125,7 +127,9 @@ async def block_all_to_owner(cluster: Cluster, load: Load, network: Network) -> 
     await block_in_one_direction(cluster, load, network, [(other, name) for other in others])
 
 
-async def block_meta_leader_in_one_direction(cluster: Cluster, load: Load, network: Network) -> None:
+async def block_meta_leader_in_one_direction(
+    cluster: Cluster, load: Load, network: Network
+) -> None:
     """The leader of the meta service can send, but not receive, and then the next one can receive, but not send."""
     leader = await cluster.metas.leader()
     others = [each for each in (*cluster.metas.names, *cluster.names) if each != leader]
@@ -181,7 +185,11 @@ async def test_acknowledged_messages_survive_broken_links(tmp_path: Path, networ
 
 @pytest.mark.slow
 async def test_messages_survive_links_in_one_direction(tmp_path: Path, network: Network) -> None:
-    await run_faults(tmp_path, network, (block_all_from_owner, block_all_to_owner, block_meta_leader_in_one_direction))
+    await run_faults(
+        tmp_path,
+        network,
+        (block_all_from_owner, block_all_to_owner, block_meta_leader_in_one_direction),
+    )
 
 
 @pytest.mark.long
@@ -189,8 +197,15 @@ async def test_messages_survive_links_in_one_direction(tmp_path: Path, network: 
 @pytest.mark.parametrize(
     "fault",
     [
-        isolate_owner, isolate_owner_in_cluster, isolate_owner_from_meta, block_replies_to_owner,
-        block_replies_of_one_replica, block_all_from_owner, block_all_to_owner, block_meta_leader_in_one_direction, flap_links,
+        isolate_owner,
+        isolate_owner_in_cluster,
+        isolate_owner_from_meta,
+        block_replies_to_owner,
+        block_replies_of_one_replica,
+        block_all_from_owner,
+        block_all_to_owner,
+        block_meta_leader_in_one_direction,
+        flap_links,
         isolate_meta_leader,
     ],
     ids=lambda fault: fault.__name__,

@@ -29,7 +29,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest.fixture
 async def client(cluster: Cluster) -> AsyncIterator[mq9.Client]:
-    async with mq9.connect([broker.url for broker in cluster.brokers.values()], timeout_s=30.0) as started:
+    async with mq9.connect(
+        [broker.url for broker in cluster.brokers.values()], timeout_s=30.0
+    ) as started:
         await started.mailbox_create(BOX)
         yield started
 
@@ -51,7 +53,9 @@ async def move(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-async def test_consumer_keeps_its_messages_after_a_move(cluster: Cluster, client: mq9.Client) -> None:
+async def test_consumer_keeps_its_messages_after_a_move(
+    cluster: Cluster, client: mq9.Client
+) -> None:
     """The new leader knows the leases of tasks: it accepts the acknowledgements, and delivers nothing again."""
     for number in range(10):
         await client.submit(BOX, str(number))
@@ -69,7 +73,9 @@ async def test_consumer_keeps_its_messages_after_a_move(cluster: Cluster, client
 
 
 @pytest.mark.slow
-async def test_ack_names_the_lost_deliveries_after_a_move(cluster: Cluster, client: mq9.Client) -> None:
+async def test_ack_names_the_lost_deliveries_after_a_move(
+    cluster: Cluster, client: mq9.Client
+) -> None:
     for number in range(4):
         await client.send(BOX, str(number))
     early = await client.fetch(BOX, group_name="g", num_msgs=2)
@@ -97,7 +103,9 @@ async def test_late_ack_after_a_move_fails(cluster: Cluster, client: mq9.Client)
 
 
 @pytest.mark.slow
-async def test_next_leader_recognizes_an_ack_whose_reply_was_lost(cluster: Cluster, client: mq9.Client) -> None:
+async def test_next_leader_recognizes_an_ack_whose_reply_was_lost(
+    cluster: Cluster, client: mq9.Client
+) -> None:
     """The worker is connected to another broker than the leader, which crashes."""
     leader = await cluster.owner(BOX)
     port = next(broker.port for name, broker in cluster.brokers.items() if name != leader)
@@ -108,7 +116,13 @@ async def test_next_leader_recognizes_an_ack_whose_reply_was_lost(cluster: Clust
         first, second = await worker.fetch(BOX, group_name="g", fence=True, ack_wait_s=600)
         proxy.lose_replies = True
         acks = asyncio.gather(
-            worker.ack(BOX, "g", first.msg_id, fence=first.fence, sends=[{"to": "outputs", "payload": "once"}]),
+            worker.ack(
+                BOX,
+                "g",
+                first.msg_id,
+                fence=first.fence,
+                sends=[{"to": "outputs", "payload": "once"}],
+            ),
             worker.ack(BOX, "g", second.msg_id, fence=second.fence),
         )
 
@@ -120,4 +134,6 @@ async def test_next_leader_recognizes_an_ack_whose_reply_was_lost(cluster: Clust
         proxy.lose_replies = False
         proxy.cut()
         await acks
-        assert [message.text for message in await worker.fetch("outputs", max_wait_s=30)] == ["once"]
+        assert [message.text for message in await worker.fetch("outputs", max_wait_s=30)] == [
+            "once"
+        ]

@@ -34,11 +34,15 @@ class Machines:
     def wrap(self, name: str) -> list[str]:
         """What precedes the command of a process."""
         if name not in self.of:
-            self.of[name] = Machine(self._directory / f"machine-{name}", clock_s=self._clocks.get(name, 0))
+            self.of[name] = Machine(
+                self._directory / f"machine-{name}", clock_s=self._clocks.get(name, 0)
+            )
         return self.of[name].command
 
 
-def call(cluster: Cluster, name: str, command: str, body: Any = None, **headers: str) -> dict[str, Any]:
+def call(
+    cluster: Cluster, name: str, command: str, body: Any = None, **headers: str
+) -> dict[str, Any]:
     return cluster.brokers[name].raw().call(f"$mq9.AI.{command}".encode(), body, headers=headers)
 
 
@@ -46,7 +50,9 @@ def send_all(cluster: Cluster, name: str) -> None:
     """Send a message that lives for ten minutes to each mailbox."""
     for mailbox in MAILBOXES:
         call(cluster, name, "MAILBOX.CREATE", {"name": mailbox, "ttl": HOUR_S, "exist_ok": True})
-        assert not call(cluster, name, f"MSG.SEND.{mailbox}", b"x", **{"mq9-ttl": str(TTL_S)})["error"]
+        assert not call(cluster, name, f"MSG.SEND.{mailbox}", b"x", **{"mq9-ttl": str(TTL_S)})[
+            "error"
+        ]
 
 
 def check_all(cluster: Cluster, name: str, count: int) -> None:
@@ -54,7 +60,9 @@ def check_all(cluster: Cluster, name: str, count: int) -> None:
     for mailbox in MAILBOXES:
         messages = call(cluster, name, f"MSG.QUERY.{mailbox}")["messages"]
         assert len(messages) == count
-        assert [message["expires_at"] - time.time() for message in messages] == pytest.approx([TTL_S] * count, abs=120)
+        assert [message["expires_at"] - time.time() for message in messages] == pytest.approx(
+            [TTL_S] * count, abs=120
+        )
 
 
 async def test_one_wrong_clock_changes_nothing(tmp_path: Path) -> None:

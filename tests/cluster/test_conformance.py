@@ -28,15 +28,32 @@ SELECTION = (
     "tests/client/test_leases.py::test_worker_keeps_its_message_across_a_restart[stop]",
     "tests/broker/test_tracing.py::test_sampled_message_in_a_run_has_a_span",
 )
-OWN_SERVER = "auth or limits or max-payload or encoding-pinned or agents-listing or public or extended"
+OWN_SERVER = (
+    "auth or limits or max-payload or encoding-pinned or agents-listing or public or extended"
+)
 
 
 def run(*arguments: str) -> str:
     """Run pytest in another process, and return its output. Fails if a test fails."""
-    command = [sys.executable, "-m", "pytest", "--cluster", "-q", "-p", "no:cacheprovider", "-p", "no:randomly", *arguments]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "--cluster",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-p",
+        "no:randomly",
+        *arguments,
+    ]
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    finished = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert finished.returncode == 0, f"{' '.join(command)}\n{finished.stdout[-20_000:]}\n{finished.stderr[-5_000:]}"
+    finished = subprocess.run(
+        command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    assert finished.returncode == 0, (
+        f"{' '.join(command)}\n{finished.stdout[-20_000:]}\n{finished.stderr[-5_000:]}"
+    )
     return finished.stdout
 
 

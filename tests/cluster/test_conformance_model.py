@@ -46,7 +46,9 @@ class LiveClient:
         self._raw = raw
         self._box = box
 
-    def command(self, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b"") -> dict[str, Any]:
+    def command(
+        self, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b""
+    ) -> dict[str, Any]:
         name, _, tail = command.partition(".box")
         if isinstance(body, dict) and body.get("name") in ("box", "other"):
             body = {**body, "name": self._address(body["name"])}
@@ -64,20 +66,28 @@ class LiveClient:
     def _address(self, name: str) -> str:
         return self._box if name == "box" else f"{self._box}.{name}"
 
-    def send_run(self, name: str, messages: list[tuple[bytes, bytes]], command: str = "SEND") -> list[dict[str, Any]]:
+    def send_run(
+        self, name: str, messages: list[tuple[bytes, bytes]], command: str = "SEND"
+    ) -> list[dict[str, Any]]:
         return self.send_mixed([(name, *message) for message in messages], command)
 
-    def send_mixed(self, messages: list[tuple[str, bytes, bytes]], command: str = "SEND") -> list[dict[str, Any]]:
+    def send_mixed(
+        self, messages: list[tuple[str, bytes, bytes]], command: str = "SEND"
+    ) -> list[dict[str, Any]]:
         inbox = b"_INBOX.run%d." % next(_names)
         subjects = [inbox + b"%d" % number for number in range(len(messages))]
         self._raw.sub(inbox + b"*")
         self._raw.send(
             b"".join(
-                publication(f"$mq9.AI.MSG.{command}.{self._address(name)}".encode(), payload, reply, header)
+                publication(
+                    f"$mq9.AI.MSG.{command}.{self._address(name)}".encode(), payload, reply, header
+                )
                 for reply, (name, header, payload) in zip(subjects, messages, strict=True)
             )
         )
-        replies = {frame.subject: frame.json() for frame in (self._raw.next_frame() for _ in messages)}
+        replies = {
+            frame.subject: frame.json() for frame in (self._raw.next_frame() for _ in messages)
+        }
         return [replies[reply] for reply in subjects]
 
     def close(self) -> None:
@@ -110,7 +120,9 @@ class LiveBroker:
 
             async def moved() -> bool:
                 view = next(each for each in (await client.view()).slots if each.slot == slot)
-                other = self._rng.choice([node for node in view.isr if node != view.primary] or [view.primary])
+                other = self._rng.choice(
+                    [node for node in view.isr if node != view.primary] or [view.primary]
+                )
                 request = meta.TransferPrimary(slot=slot, epoch=view.epoch, ver=view.ver, to=other)
                 reply = await client.admin(meta.AdminRequest(transfer=request))
                 return reply.result.outcome == meta.OK
@@ -140,8 +152,25 @@ class ClusterMachine(MailboxMachine):
         delay_s=st.sampled_from((0, 0, 0, 3600)),
         sent_id=st.sampled_from(("", "", "m1", "m2")),
     )
-    def send(self, *, tier: int, payload: bytes, key: str, tags: tuple[str, ...], delay_s: int, sent_id: str) -> None:
-        super().send(tier=tier, payload=payload, key=key, tags=tags, ttl_s=0, delay_s=delay_s, sent_id=sent_id)
+    def send(
+        self,
+        *,
+        tier: int,
+        payload: bytes,
+        key: str,
+        tags: tuple[str, ...],
+        delay_s: int,
+        sent_id: str,
+    ) -> None:
+        super().send(
+            tier=tier,
+            payload=payload,
+            key=key,
+            tags=tags,
+            ttl_s=0,
+            delay_s=delay_s,
+            sent_id=sent_id,
+        )
 
     def check_ack(self, reply: dict[str, Any], group: str, msg_ids: list[int]) -> None:
         # the new leader cannot exclude that the former one has delivered the message
@@ -185,7 +214,11 @@ def machine_on(cluster: Cluster) -> type[ClusterMachine]:
 
 
 SETTINGS: Final = settings(
-    stateful_step_count=STEPS, deadline=None, suppress_health_check=list(HealthCheck), database=None, derandomize=True
+    stateful_step_count=STEPS,
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
+    database=None,
+    derandomize=True,
 )
 
 

@@ -10,7 +10,12 @@ import pytest
 
 from broker_node.clients.session import Session
 from broker_node.clients.tally import OPEN_MAX, Tally
-from broker_node.cluster.routing.connection_moves import CLIENTS_SLACK, REQUESTS_MIN, REST_S, STEADY_S
+from broker_node.cluster.routing.connection_moves import (
+    CLIENTS_SLACK,
+    REQUESTS_MIN,
+    REST_S,
+    STEADY_S,
+)
 from mq9.features import CONNECTION_MOVES
 from mq9.limits import RECONNECT_S
 from mq9.nats import replies
@@ -47,7 +52,9 @@ def box_at(client: Client, broker: str, prefix: str = "box") -> str:
 def work(client: Client, *boxes: str, pause_s: float = STEADY_S) -> None:
     """After a pause, enough requests for a move. These ones are cheap, count twice, and change nothing."""
     client.world.advance(pause_s)
-    subjects = [f"$mq9.AI.MSG.DONE.{boxes[number % len(boxes)]}.none" for number in range(REQUESTS_MIN // 2)]
+    subjects = [
+        f"$mq9.AI.MSG.DONE.{boxes[number % len(boxes)]}.none" for number in range(REQUESTS_MIN // 2)
+    ]
     client.send(b"".join(replies.publish(subject.encode(), b"", b"", b"") for subject in subjects))
     client.world.advance(0.1)
 
@@ -64,15 +71,19 @@ def test_leases_continue_after_a_move(make_world: MakeWorld, are_workers: bool) 
     for box in (far, near):
         client.call(f"MSG.SEND.{box}", 1)
     assert payloads(client.call(f"MSG.FETCH.{near}", NOW)) == ["1"]
-    fenced = client.call(f"MSG.FETCH.{far}", {"group_name": "g", "config": {"fence": True}})["messages"][0]
+    fenced = client.call(f"MSG.FETCH.{far}", {"group_name": "g", "config": {"fence": True}})[
+        "messages"
+    ][0]
     work(client, far)
     assert client.wire.broker == "b"
     world.advance(RECONNECT_S + 1)
     assert [payloads(other.call(f"MSG.FETCH.{box}", NOW)) for box in (far, near)] == [[], []]
-    assert client.call(f"MSG.ACK.{far}", {"group_name": "g", "msg_id": fenced["msg_id"], "fence": fenced["fence"]}) == {
-        "error": ""
-    }
-    assert payloads(client.call(f"MSG.FETCH.{near}", NOW)) == ["1"], "its next FETCH ends an ordinary lease, as before"
+    assert client.call(
+        f"MSG.ACK.{far}", {"group_name": "g", "msg_id": fenced["msg_id"], "fence": fenced["fence"]}
+    ) == {"error": ""}
+    assert payloads(client.call(f"MSG.FETCH.{near}", NOW)) == ["1"], (
+        "its next FETCH ends an ordinary lease, as before"
+    )
     work(client, far, far, near, pause_s=0)
     assert (client.wire.broker, world.moved) == ("b", 1)
 
@@ -87,7 +98,9 @@ def test_waits_of_a_passed_socket_end_in_time(make_world: MakeWorld, is_accepted
     ended: list[Delivery] = []
     client.request(f"TASK.GET.{far}.{task}", {"after": 99, "max_wait_ms": 6000}, ended.append)
     client.request(f"TASK.STREAM.{far}.{task}", {"max_wait_ms": 6000}, ended.append)
-    client.request(f"MSG.FETCH.{near}", {"group_name": "g", "config": {"max_wait_ms": 6000}}, ended.append)
+    client.request(
+        f"MSG.FETCH.{near}", {"group_name": "g", "config": {"max_wait_ms": 6000}}, ended.append
+    )
     work(client, far)
     world.advance(2.5)
     assert (client.wire.broker, ended) == ("b" if is_accepted else "a", [])
@@ -141,9 +154,13 @@ STAYING: dict[str, Callable[[Client], object]] = {
         client.inbox + b"other", b"", b"", b"", None
     ),
     "an agent without heartbeats": register,
-    "an earlier release": lambda client: setattr(client.world.cluster["a"], "feature_level", CONNECTION_MOVES - 1),
+    "an earlier release": lambda client: setattr(
+        client.world.cluster["a"], "feature_level", CONNECTION_MOVES - 1
+    ),
     "a full broker": lambda client: [Client(client.world, "b") for _ in range(CLIENTS_SLACK + 2)],
-    "a broker that is cut off": lambda client: setattr(client.world.managers["b"], "is_rejecting_new", True),
+    "a broker that is cut off": lambda client: setattr(
+        client.world.managers["b"], "is_rejecting_new", True
+    ),
 }
 
 
@@ -158,9 +175,12 @@ def test_connection_stays(make_world: MakeWorld, reason: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "follows"), [({}, False), ({"has_one_address": True}, True), ({"keep_connections": True}, True)]
+    ("options", "follows"),
+    [({}, False), ({"has_one_address": True}, True), ({"keep_connections": True}, True)],
 )
-def test_nothing_is_suggested(make_world: MakeWorld, options: dict[str, bool], follows: bool) -> None:
+def test_nothing_is_suggested(
+    make_world: MakeWorld, options: dict[str, bool], follows: bool
+) -> None:
     client = Client(make_world(**options), "a", follows=follows)
     work(client, box_at(client, "b"))
     assert (client.suggestions, client.wire.broker) == ([], "a")

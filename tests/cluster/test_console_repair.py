@@ -52,11 +52,19 @@ async def _ended(client: mq9.Client, number: int) -> None:
 
 
 def _find_and_begin(tab: Browser, url: str, tasks: int, directory: Path) -> None:
-    tab.call("Emulation.setDeviceMetricsOverride", width=1280, height=900, deviceScaleFactor=1, mobile=False)
+    tab.call(
+        "Emulation.setDeviceMetricsOverride",
+        width=1280,
+        height=900,
+        deviceScaleFactor=1,
+        mobile=False,
+    )
     tab.open(f"{url}/console/#/tasks/shop")
     tab.wait_for(_text_has(f"{tasks:,} tasks"))
     tab.screenshot(directory / "all.png")
-    tab.run("document.querySelector('[name=id]').value = 'order-107'; document.querySelector('.filters form').requestSubmit()")
+    tab.run(
+        "document.querySelector('[name=id]').value = 'order-107'; document.querySelector('.filters form').requestSubmit()"
+    )
     tab.wait_for(f"document.querySelectorAll('.selectable').length === 1 && {_text_has('1 task')}")
     tab.screenshot(directory / "found.png")
     tab.run(_click("order-107"))
@@ -66,13 +74,21 @@ def _find_and_begin(tab: Browser, url: str, tasks: int, directory: Path) -> None
     tab.screenshot(directory / "why.png")
     tab.run("location.hash = '#/tasks/shop/failed'")
     tab.wait_for(_click("Retry these"))
-    tab.wait_for(f"document.querySelector('dialog[open] h2').innerText === 'Retry {tasks // 20:,} tasks'")
+    tab.wait_for(
+        f"document.querySelector('dialog[open] h2').innerText === 'Retry {tasks // 20:,} tasks'"
+    )
     tab.run(f"{_fill('rate', str(tasks / 20 / BULK_S))}; {_confirm()}")
     tab.wait_for("document.querySelector('progress').value > 0")
 
 
-@pytest.mark.parametrize("tasks", [400, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-async def test_operator_retries_one_error_across_a_kill(chromium: Browser, tmp_path: Path, tasks: int) -> None:  # noqa: F811
+@pytest.mark.parametrize(
+    "tasks", [400, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
+)
+async def test_operator_retries_one_error_across_a_kill(
+    chromium: Browser,  # noqa: F811
+    tmp_path: Path,
+    tasks: int,
+) -> None:
     shop, affected = Shop(), range(7, tasks, 20)
     async with Cluster(tmp_path, metas=1, monitor_port=0) as cluster:
         leader = await cluster.owner("shop")
@@ -81,15 +97,24 @@ async def test_operator_retries_one_error_across_a_kill(chromium: Browser, tmp_p
             await client.mailbox_create("shop", max_deliver=1, dead_letter="shop.dead")
             async with client.work("shop", shop.order, concurrency=100):
                 for start in range(0, tasks, TOGETHER):
-                    await asyncio.gather(*(_ended(client, number) for number in range(start, min(start + TOGETHER, tasks))))
+                    await asyncio.gather(
+                        *(
+                            _ended(client, number)
+                            for number in range(start, min(start + TOGETHER, tasks))
+                        )
+                    )
                 shop.is_down = False
                 await client.mailbox_update("shop", max_deliver=5, ack_wait_s=2)
-                await asyncio.to_thread(_find_and_begin, chromium, other.monitor_url, tasks, tmp_path)
+                await asyncio.to_thread(
+                    _find_and_begin, chromium, other.monitor_url, tasks, tmp_path
+                )
                 cluster.kill(leader)
                 await asyncio.to_thread(chromium.screenshot, tmp_path / "progress.png")
                 for done in range(0, len(affected), TOGETHER):  # each wait has its own time limit
                     is_further = f"document.querySelector('progress').value > {done + TOGETHER}"
-                    await asyncio.to_thread(chromium.wait_for, f"{is_further} || !document.querySelector('dialog').open")
+                    await asyncio.to_thread(
+                        chromium.wait_for, f"{is_further} || !document.querySelector('dialog').open"
+                    )
                 for number in affected:
                     await (await client.find_task("shop", f"order-{number}")).result(timeout_s=120)
             with pytest.raises(mq9.RequestError, match="msg_id is None"):

@@ -54,7 +54,11 @@ class World:
     def __init__(self, seed: int, *, is_cluster: bool, has_grants: bool) -> None:
         self.random = random.Random(seed)
         self.cluster = InProcessCluster("abc") if is_cluster else None
-        self.brokers = list(self.cluster.brokers.values()) if self.cluster else [InProcessBroker(embedding="none")]
+        self.brokers = (
+            list(self.cluster.brokers.values())
+            if self.cluster
+            else [InProcessBroker(embedding="none")]
+        )
         self.has_grants = has_grants
         for broker in self.brokers:
             broker.broker.access.load(GRANTS if has_grants else None)
@@ -68,7 +72,9 @@ class World:
     def client(self, name: str = "reader") -> InProcessClient:
         broker = self.random.choice(self.brokers)
         client = broker.client()
-        client.access = broker.broker.access.access_of(Identity(Principal(name), "key", ""), "192.0.2.1")
+        client.access = broker.broker.access.access_of(
+            Identity(Principal(name), "key", ""), "192.0.2.1"
+        )
         return client
 
     def create(self, **body: object) -> str:
@@ -76,14 +82,26 @@ class World:
         return address
 
     def text(self) -> str:
-        return f"m{self.random.random()} " + " ".join(self.random.choices(WORDS, k=self.random.choice((1, 5, 200))))
+        return f"m{self.random.random()} " + " ".join(
+            self.random.choices(WORDS, k=self.random.choice((1, 5, 200)))
+        )
 
     def store(self, session: Session) -> None:
-        text, key, ttl_s = self.text(), self.random.choice(("", "", "summary", "state")), self.random.choice((0, 0, 3))
+        text, key, ttl_s = (
+            self.text(),
+            self.random.choice(("", "", "summary", "state")),
+            self.random.choice((0, 0, 3)),
+        )
         priority = self.random.choice(("low", "normal", "urgent"))
-        msg_id = self.client().send(session.public, text.encode(), key=key, ttl=ttl_s, priority=priority)["msg_id"]
+        msg_id = self.client().send(
+            session.public, text.encode(), key=key, ttl=ttl_s, priority=priority
+        )["msg_id"]
         assert msg_id == next(session.ids)
-        session.messages[msg_id] = session.public, text, self.brokers[0].clock.monotonic_s() + (ttl_s or 1e9)
+        session.messages[msg_id] = (
+            session.public,
+            text,
+            self.brokers[0].clock.monotonic_s() + (ttl_s or 1e9),
+        )
         if key:
             session.messages.pop(session.keys.get(key, 0), None)
             session.keys[key] = msg_id
@@ -103,12 +121,20 @@ class World:
 
     def ask(self, session: Session) -> None:
         name = self.random.choice(("reader", "reader", "writer", "banned"))
-        address = self.random.choice((session.address, session.address, session.public, f"{session.public}~{'a' * 26}"))
+        address = self.random.choice(
+            (session.address, session.address, session.public, f"{session.public}~{'a' * 26}")
+        )
         if not self.has_grants:
             may_read = address == session.address
         else:
-            may_read = name != "banned" and (address == session.address if "~" in address else name == "reader")
-        box, text, budget = self.random.choice(self.boxes), self.text(), self.random.choice((1024, 1500, 8192))
+            may_read = name != "banned" and (
+                address == session.address if "~" in address else name == "reader"
+            )
+        box, text, budget = (
+            self.random.choice(self.boxes),
+            self.text(),
+            self.random.choice((1024, 1500, 8192)),
+        )
         reply = self.client(name).send(box, text.encode(), session=address, context=budget)
         assert reply.get("code") == (None if may_read else "FORBIDDEN")
         if may_read:
@@ -125,7 +151,11 @@ class World:
         live = {msg_id: each for msg_id, each in session.messages.items() if each[2] > now_s}
         for each in context["messages"]:
             to, text, _ = live[each["id"]]
-            assert (each["to"], text.startswith(each["text"]), each.get("cut", False)) == (to, True, each["text"] != text)
+            assert (each["to"], text.startswith(each["text"]), each.get("cut", False)) == (
+                to,
+                True,
+                each["text"] != text,
+            )
             assert each.get("summary", False) == (each["id"] == session.keys.get("summary"))
         ids = [each["id"] for each in context["messages"]]
         summary = [msg_id for msg_id in live if msg_id == session.keys.get("summary")]
@@ -140,19 +170,28 @@ class World:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))]
+)
 @pytest.mark.parametrize("has_grants", [False, True])
 @pytest.mark.parametrize("is_cluster", [False, True])
-def test_context_has_only_live_messages_the_sender_may_read(is_cluster: bool, has_grants: bool, seed: int) -> None:
+def test_context_has_only_live_messages_the_sender_may_read(
+    is_cluster: bool, has_grants: bool, seed: int
+) -> None:
     world = World(seed, is_cluster=is_cluster, has_grants=has_grants)
-    for step in world.random.choices((world.store, world.ask, world.delete, world.wait), (4, 5, 1, 1), k=STEPS):
+    for step in world.random.choices(
+        (world.store, world.ask, world.delete, world.wait), (4, 5, 1, 1), k=STEPS
+    ):
         step(world.random.choice(world.sessions))
     world.close()
 
 
 def test_agent_send_gets_a_context_with_the_same_grant() -> None:
     world = World(0, is_cluster=False, has_grants=True)
-    broker, header = world.brokers[0], header_block(capability="translate", task="new", session="talk", context=1024)
+    broker, header = (
+        world.brokers[0],
+        header_block(capability="translate", task="new", session="talk", context=1024),
+    )
 
     def call(name: str, command: str, body: Any, header: bytes = b"") -> dict[str, Any]:
         client = world.client(name)
@@ -160,7 +199,12 @@ def test_agent_send_gets_a_context_with_the_same_grant() -> None:
         broker.loop.run_until(lambda: bool(client.received))
         return client.decode(reply)
 
-    assert call("reader", "AGENT.REGISTER", {"name": "t", "description": "translate", "mailbox": "box0"})["error"] == ""
+    assert (
+        call(
+            "reader", "AGENT.REGISTER", {"name": "t", "description": "translate", "mailbox": "box0"}
+        )["error"]
+        == ""
+    )
     world.client().send("talk", b"earlier")
     assert call("writer", "AGENT.SEND", b"job", header)["code"] == "FORBIDDEN"
     assert call("reader", "AGENT.SEND", b"job", header)["mail_address"] == "box0"
@@ -170,11 +214,14 @@ def test_agent_send_gets_a_context_with_the_same_grant() -> None:
 
 def test_event_loses_a_result_that_the_grant_does_not_permit() -> None:
     world = World(0, is_cluster=False, has_grants=True)
-    world.brokers[0].broker.access.load("anyone may receive >\nanyone may send box0\nanyone may send talk max-bytes=1KiB")
+    world.brokers[0].broker.access.load(
+        "anyone may receive >\nanyone may send box0\nanyone may send talk max-bytes=1KiB"
+    )
     client = world.client()
     task = client.send("box0", b"job", task="new", session="talk")["task"]
     client.command(
-        f"TASK.UPDATE.box0.{task}", {"fence": fetch(client, "box0")["fence"], "state": "completed", "result": "x" * 1998}
+        f"TASK.UPDATE.box0.{task}",
+        {"fence": fetch(client, "box0")["fence"], "state": "completed", "result": "x" * 1998},
     )
     event = json.loads(stored(client, "talk")[-1]["payload"])
     assert (event["state"], event["result_bytes"], "result" in event) == ("completed", 2000, False)
@@ -186,7 +233,10 @@ def test_event_with_a_policy_tag_does_not_show_its_task() -> None:
     world.brokers[0].broker.access.load("anyone may send, receive >\ncheck talk card=tag")
     client, result = world.client(), "Paid with 4111 1111 1111 1111"
     task = client.send("box0", b"job", task="new", session="talk")["task"]
-    client.command(f"TASK.UPDATE.box0.{task}", {"fence": fetch(client, "box0")["fence"], "state": "completed", "result": result})
+    client.command(
+        f"TASK.UPDATE.box0.{task}",
+        {"fence": fetch(client, "box0")["fence"], "state": "completed", "result": result},
+    )
     assert stored(client, "talk")[-1]["tags"] == ["task", "policy:card"]
     client.send("box1", b"next", session="talk", context=1024)
     assert texts(json.loads(stored(client, "box1")[0]["headers"]["mq9-context"])) == ["job", result]
@@ -208,10 +258,16 @@ class Pair:
         return self.client.publish(f"MSG.SEND.{self.box}", b"m%d" % number, header)
 
     def contexts(self) -> list[list[str]]:
-        return [texts(json.loads(each["headers"]["mq9-context"])) for each in stored(self.client, self.box)]
+        return [
+            texts(json.loads(each["headers"]["mq9-context"]))
+            for each in stored(self.client, self.box)
+        ]
 
     def waiting_bytes(self) -> int:
-        return sum(broker.router.partitions_here._host.histories.waiting.used for broker in self.cluster.brokers.values())
+        return sum(
+            broker.router.partitions_here._host.histories.waiting.used
+            for broker in self.cluster.brokers.values()
+        )
 
 
 @pytest.fixture
@@ -236,7 +292,9 @@ def test_order_and_contexts_survive_a_change_of_leader(failure: str) -> None:
             cluster.network.cut("a", "b")
             cluster.network.connect_all()
         else:
-            cluster.move(cluster.slot(pair.box if failure == "mailbox moves" else pair.session), "c")
+            cluster.move(
+                cluster.slot(pair.box if failure == "mailbox moves" else pair.session), "c"
+            )
         cluster.advance(2)
         assert [pair.client.decode(reply).get("msg_id") for reply in replies] == [1, 2, 3], turns
         assert pair.contexts() == [[], ["m0"], ["m0", "m1"]], turns
@@ -251,13 +309,17 @@ def test_context_waits_for_a_result_that_is_on_its_way(pair: Pair) -> None:
     task = client.send(pair.box, b"question", task="new", session=pair.session)["task"]
     pair.cluster.network.hold("a", "b")
     client.command(
-        f"TASK.UPDATE.{pair.box}.{task}", {"fence": fetch(client, pair.box)["fence"], "state": "completed", "result": "answer"}
+        f"TASK.UPDATE.{pair.box}.{task}",
+        {"fence": fetch(client, pair.box)["fence"], "state": "completed", "result": "answer"},
     )
     pair.publish(1)
     pair.cluster.run()
     pair.cluster.network.release("a", "b")
     pair.cluster.run()
-    assert texts(json.loads(message_at(client, pair.box, 2)["headers"]["mq9-context"])) == ["question", "answer"]
+    assert texts(json.loads(message_at(client, pair.box, 2)["headers"]["mq9-context"])) == [
+        "question",
+        "answer",
+    ]
 
 
 def test_message_is_rejected_while_its_session_has_no_leader(pair: Pair) -> None:
@@ -273,4 +335,7 @@ def test_message_is_rejected_while_its_session_has_no_leader(pair: Pair) -> None
 def test_context_needs_the_newest_release_on_all_brokers(pair: Pair) -> None:
     for broker in pair.cluster.brokers.values():
         broker.feature_level = CONTEXT - 1
-    assert "newest release" in pair.client.send(pair.box, b"x", session=pair.session, context=1024)["error"]
+    assert (
+        "newest release"
+        in pair.client.send(pair.box, b"x", session=pair.session, context=1024)["error"]
+    )

@@ -29,7 +29,11 @@ from tests.meta.cluster import until
 SENT = [f"message {number}" for number in range(10)]
 ACKED = 3
 NOW = {"max_wait_ms": 0}
-FETCH: dict[str, Any] = {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 100}}
+FETCH: dict[str, Any] = {
+    "group_name": "g",
+    "deliver": "earliest",
+    "config": {**NOW, "num_msgs": 100},
+}
 
 
 def damage(store: Store, table: Table, slot: int) -> int:
@@ -135,7 +139,9 @@ def test_expired_mailbox_reports_damage(cluster: InProcessCluster) -> None:
     assert mailbox.reports
 
 
-def test_delayed_message_reports_damage_without_a_traceback(cluster: InProcessCluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_delayed_message_reports_damage_without_a_traceback(
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     client = cluster["b"].client()
     mailbox = ObservedMailbox(cluster, is_intact_elsewhere=True)
     client.command("MAILBOX.CREATE", {"name": mailbox.box})
@@ -180,14 +186,18 @@ def test_broker_with_incomplete_data_lets_another_one_lead(*, is_intact: bool) -
 # --- Repair -----------------------------------------------------------------------------------------------------
 
 
-async def command(client: Client, name: str, body: bytes | dict[str, Any], **headers: str) -> dict[str, Any]:
+async def command(
+    client: Client, name: str, body: bytes | dict[str, Any], **headers: str
+) -> dict[str, Any]:
     payload = body if isinstance(body, bytes) else json.dumps(body).encode()
     message = await client.request(f"$mq9.AI.{name}", payload, timeout=10, headers=headers or None)
     reply: dict[str, Any] = json.loads(message.data)
     return reply
 
 
-async def retried(client: Client, name: str, body: bytes | dict[str, Any], **headers: str) -> dict[str, Any]:
+async def retried(
+    client: Client, name: str, body: bytes | dict[str, Any], **headers: str
+) -> dict[str, Any]:
     """Repeat a command while its error is UNAVAILABLE, and return the reply."""
     reply = await command(client, name, body, **headers)
     while reply["error"]:
@@ -216,7 +226,9 @@ async def transfer(cluster: Cluster, number: int, name: str) -> int:
 async def wait_for_newer_epoch(cluster: Cluster, number: int, epoch: int) -> None:
 
     async def newer() -> bool:
-        return next(each.epoch for each in (await cluster.view()).slots if each.slot == number) > epoch
+        return (
+            next(each.epoch for each in (await cluster.view()).slots if each.slot == number) > epoch
+        )
 
     await until(f"a newer epoch of slot {number}", newer)
 
@@ -224,20 +236,33 @@ async def wait_for_newer_epoch(cluster: Cluster, number: int, epoch: int) -> Non
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -> None:
-    tables = [Table.SLOT_LOG, Table.SLOT, Table.MESSAGE, Table.MAILBOX, Table.STATE, Table.GROUP, Table.META, Table.AGENT]
+    tables = [
+        Table.SLOT_LOG,
+        Table.SLOT,
+        Table.MESSAGE,
+        Table.MAILBOX,
+        Table.STATE,
+        Table.GROUP,
+        Table.META,
+        Table.AGENT,
+    ]
     async with Cluster(tmp_path, metas=1) as cluster:
         boxes: dict[Table, str] = {}
         names = iter(f"box{number}" for number in range(1000))
         used: set[int] = set()
         for table in tables:
-            boxes[table] = next(name for name in names if slot_of(name.encode(), cluster.slots) not in used)
+            boxes[table] = next(
+                name for name in names if slot_of(name.encode(), cluster.slots) not in used
+            )
             used.add(slot_of(boxes[table].encode(), cluster.slots))
         slots = {table: slot_of(box.encode(), cluster.slots) for table, box in boxes.items()}
         client = await nats.connect(cluster.brokers["b0"].url)
         for box in boxes.values():
             await retried(client, "MAILBOX.CREATE", {"name": box, "exist_ok": True})
             for number, text in enumerate(SENT):
-                await retried(client, f"MSG.SEND.{box}", text.encode(), **{"mq9-msg-id": str(number)})
+                await retried(
+                    client, f"MSG.SEND.{box}", text.encode(), **{"mq9-msg-id": str(number)}
+                )
             first = {**FETCH, "config": {**NOW, "num_msgs": ACKED}}
             found = await retried(client, f"MSG.FETCH.{box}", first)
             assert [message["payload"] for message in found["messages"]] == SENT[:ACKED]
@@ -246,7 +271,9 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
         process = cluster.brokers["b1"]
         # one at a time, because a repair replaces the rows of a whole shard
         for table, box in boxes.items():
-            shard = next(shard_of(each) for each in (await cluster.view()).slots if each.slot == slots[table])
+            shard = next(
+                shard_of(each) for each in (await cluster.view()).slots if each.slot == slots[table]
+            )
             is_of_shard = table in (Table.SLOT, Table.SLOT_LOG)
             assert await asyncio.to_thread(process.stop) == 0
             damage_tables(process.data_dir, {table: shard.start if is_of_shard else slots[table]})
@@ -255,7 +282,9 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
             epoch = await transfer(cluster, slots[table], "b1")
             found = await retried(client, f"MSG.FETCH.{box}", FETCH)
             assert [message["payload"] for message in found["messages"]] == SENT[ACKED:], table.name
-            assert (await retried(client, f"MSG.QUERY.{box}", {"limit": 100}))["messages"], table.name
+            assert (await retried(client, f"MSG.QUERY.{box}", {"limit": 100}))["messages"], (
+                table.name
+            )
             assert (await retried(client, "AGENT.REPORT", {"name": box}))["error"] == "", table.name
             if not is_of_shard:  # damage of these is detected at the start, and repaired at once
                 await wait_for_newer_epoch(cluster, slots[table], epoch)
@@ -263,7 +292,9 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
         await wait_until_equal(cluster)
         await client.close()
         assert await asyncio.to_thread(process.stop) == 0
-        assert [row for slot in range(cluster.slots) for row in damaged(process.data_dir, slot)] == []
+        assert [
+            row for slot in range(cluster.slots) for row in damaged(process.data_dir, slot)
+        ] == []
         await asyncio.to_thread(process.start)
 
 

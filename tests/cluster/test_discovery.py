@@ -30,7 +30,10 @@ def nodes(tmp_path: Path) -> Iterator[DiscoveryCluster]:
 
 
 def orchard(count: int) -> list[dict[str, Any]]:
-    return [{"name": f"agent{number}", "description": f"sells {FRUIT[number % 6]} of kind k{number}"} for number in range(count)]
+    return [
+        {"name": f"agent{number}", "description": f"sells {FRUIT[number % 6]} of kind k{number}"}
+        for number in range(count)
+    ]
 
 
 def names(reply: dict[str, Any]) -> list[str]:
@@ -44,8 +47,15 @@ def test_new_agent_is_found_on_every_broker(nodes: DiscoveryCluster) -> None:
         for member in nodes.members.values():
             assert names(member.discover())[0] == f"agent{number}"
             assert member.names(text=f"s{number}x") == [f"agent{number}"]
-            assert member.names(semantic=f"agent{number}: knows subject s{number}x")[0] == f"agent{number}"
-    assert {name: len(member.registry.table) for name, member in nodes.members.items()} != {"a": 12, "b": 0, "c": 0}
+            assert (
+                member.names(semantic=f"agent{number}: knows subject s{number}x")[0]
+                == f"agent{number}"
+            )
+    assert {name: len(member.registry.table) for name, member in nodes.members.items()} != {
+        "a": 12,
+        "b": 0,
+        "c": 0,
+    }
     nodes.call("unregister", "agent5")
     for member in nodes.members.values():
         assert len(member.names()) == 11
@@ -53,12 +63,18 @@ def test_new_agent_is_found_on_every_broker(nodes: DiscoveryCluster) -> None:
 
 
 def test_reply_is_that_of_a_single_broker(nodes: DiscoveryCluster) -> None:
-    nodes.register("geo", mailbox="geo.in", agent_card={"name": "Geo", "description": "maps"}, ttl=60)
+    nodes.register(
+        "geo", mailbox="geo.in", agent_card={"name": "Geo", "description": "maps"}, ttl=60
+    )
     nodes.call("report", "geo", load=3)
     for member in nodes.members.values():
         reply = member.discover()
         assert {key: reply[key] for key in ("error", "total", "page", "limit", "mode")} == {
-            "error": "", "total": 1, "page": 1, "limit": 20, "mode": "list",
+            "error": "",
+            "total": 1,
+            "page": 1,
+            "limit": 20,
+            "mode": "list",
         }
         assert "partial" not in reply
         agent = reply["agents"][0]
@@ -72,7 +88,10 @@ def test_reply_is_that_of_a_single_broker(nodes: DiscoveryCluster) -> None:
 
 def test_candidates_for_a_task_are_available_and_ordered(nodes: DiscoveryCluster) -> None:
     """The request that `Agents.discover` documents for the selection of an agent."""
-    agents = [{"name": f"pilot{number}", "description": "sells apples" + " and pears" * number} for number in range(8)]
+    agents = [
+        {"name": f"pilot{number}", "description": "sells apples" + " and pears" * number}
+        for number in range(8)
+    ]
     nodes.register_all(agents)
     nodes.register("cook", description="apples")
     nodes.call("report", "pilot1", status="offline")
@@ -81,7 +100,9 @@ def test_candidates_for_a_task_are_available_and_ordered(nodes: DiscoveryCluster
         agents = member.discover(semantic="sells apples", limit=5, min_score=0.1)["agents"]
         assert len(agents) == 5
         assert not {"pilot1", "pilot2"} & {agent["name"] for agent in agents}
-        assert [agent["score"] for agent in agents] == sorted((agent["score"] for agent in agents), reverse=True)
+        assert [agent["score"] for agent in agents] == sorted(
+            (agent["score"] for agent in agents), reverse=True
+        )
         assert agents[0]["mailbox"] == agents[0]["name"] == "pilot0"
 
 
@@ -90,7 +111,11 @@ def test_query_is_embedded_only_once(nodes: DiscoveryCluster) -> None:
     for member in nodes.members.values():
         member.words.texts.clear()
     nodes["b"].discover(semantic="fruit for a cake")
-    assert {name: member.words.texts for name, member in nodes.members.items()} == {"a": [], "b": ["fruit for a cake"], "c": []}
+    assert {name: member.words.texts for name, member in nodes.members.items()} == {
+        "a": [],
+        "b": ["fruit for a cake"],
+        "c": [],
+    }
 
 
 def test_broker_without_agents_finds_those_of_others(nodes: DiscoveryCluster) -> None:
@@ -130,7 +155,10 @@ def test_pages_continue_beyond_the_kept_ranking(nodes: DiscoveryCluster) -> None
 
 @pytest.mark.slow
 def test_large_bodies_of_a_page_are_truncated(nodes: DiscoveryCluster) -> None:
-    nodes.register_all({"name": f"big{number}", "description": "large", "data": "x" * 400_000} for number in range(15))
+    nodes.register_all(
+        {"name": f"big{number}", "description": "large", "data": "x" * 400_000}
+        for number in range(15)
+    )
     reply = nodes["a"].discover()
     assert names(reply) == [f"big{number}" for number in reversed(range(15))]
     assert [agent.get("truncated", False) for agent in reply["agents"]] == [False] * 10 + [True] * 5
@@ -144,7 +172,9 @@ def test_page_beyond_the_depth_limit_is_rejected_everywhere(nodes: DiscoveryClus
         nodes["a"].discover(**query)
     # A broker of an older release does not check the page before it asks the others.
     replies: list[wire.Discovered] = []
-    request = wire.Discover(kind=wire.Discover.RANK, body=msgspec.json.encode(query), needed=10**9, depth=10**9)
+    request = wire.Discover(
+        kind=wire.Discover.RANK, body=msgspec.json.encode(query), needed=10**9, depth=10**9
+    )
     nodes["b"].coordinator.responder.process(request, replies.append)
     assert [reply.error for reply in replies] == ["INVALID_REQUEST"]
 
@@ -155,7 +185,11 @@ def test_page_beyond_the_depth_limit_is_rejected_everywhere(nodes: DiscoveryClus
 def test_reply_without_a_broker_is_partial(nodes: DiscoveryCluster) -> None:
     nodes.register_all(orchard(30))
     nodes.network.leave("b")
-    available = {name for name in (f"agent{number}" for number in range(30)) if nodes.leader(name).name != "b"}
+    available = {
+        name
+        for name in (f"agent{number}" for number in range(30))
+        if nodes.leader(name).name != "b"
+    }
     for request in ({}, {"text": "sells"}, {"semantic": "apples"}):
         reply = nodes.late(nodes["a"].send_discover({**request, "limit": 30}))
         assert set(names(reply)) == available
@@ -242,7 +276,9 @@ def test_broker_without_a_lease_ignores_its_own_agents(nodes: DiscoveryCluster) 
     ],
     ids=lambda message: wire.Discover.Kind.Name(message.kind),
 )
-def test_broker_without_a_lease_rejects_requests(nodes: DiscoveryCluster, message: wire.Discover) -> None:
+def test_broker_without_a_lease_rejects_requests(
+    nodes: DiscoveryCluster, message: wire.Discover
+) -> None:
     """Other brokers may lead its slots, and their agents may have changed."""
     nodes.register("geo", mailbox="geo.in", description="apples")
     leader = nodes.leader("geo")
@@ -292,7 +328,9 @@ def test_owner_is_unknown_while_agents_are_out_of_reach(nodes: DiscoveryCluster)
 
     def find(address: str) -> object:
         results: list[object] = []
-        asker.coordinator.find_mailbox_owner(address, lambda owner: results.append(bool(owner)), lambda: results.append("?"))
+        asker.coordinator.find_mailbox_owner(
+            address, lambda owner: results.append(bool(owner)), lambda: results.append("?")
+        )
         nodes.loop.run_until(lambda: bool(results))
         return results[0]
 
@@ -321,12 +359,17 @@ def find_owners(nodes: DiscoveryCluster, addresses: list[str]) -> tuple[list[byt
 def register_owners(nodes: DiscoveryCluster, count: int) -> list[bytes | None]:
     """Agents with the mailboxes box.0, box.1, ... Returns the hashes of their tokens."""
     tokens = [f"{number}-{'x' * 20}" for number in range(count)]
-    nodes.register_all({"name": f"agent{number}", "mailbox": f"box.{number}~{token}"} for number, token in enumerate(tokens))
+    nodes.register_all(
+        {"name": f"agent{number}", "mailbox": f"box.{number}~{token}"}
+        for number, token in enumerate(tokens)
+    )
     return [hash_token(token.encode()) for token in tokens]
 
 
 @pytest.mark.parametrize(("level", "requests"), [(OWNER_BATCHES, 1), (OWNER_BATCHES - 1, 9)])
-def test_lookups_of_one_turn_share_a_request(nodes: DiscoveryCluster, level: int, requests: int) -> None:
+def test_lookups_of_one_turn_share_a_request(
+    nodes: DiscoveryCluster, level: int, requests: int
+) -> None:
     hashes = register_owners(nodes, 6)
     nodes["a"].feature_level = level
     addresses = ["nowhere", *(f"box.{number}" for number in range(6)), "elsewhere", "box.0"]
@@ -397,6 +440,11 @@ def test_agents_of_a_shard_arrive_and_leave_in_steps(nodes: DiscoveryCluster) ->
     for agent in kept:
         nodes["a"].coordinator.find_mailbox_owner(agent.mailbox, owners.append)
     reply = nodes["a"].discover(text="k7")
-    assert (names(reply)[0], "partial" in reply, len(registry.table), len(owners)) == ("agent7", False, 900, len(kept))
+    assert (names(reply)[0], "partial" in reply, len(registry.table), len(owners)) == (
+        "agent7",
+        False,
+        900,
+        len(kept),
+    )
     assert all(owners)
     assert all(agent.gone for agent in kept)

@@ -30,7 +30,10 @@ def nodes(tmp_path: Path) -> Iterator[DiscoveryCluster]:
 
 @pytest.mark.slow
 def test_failover_keeps_agents_and_their_embeddings(nodes: DiscoveryCluster) -> None:
-    nodes.register_all({"name": f"agent{number}", "description": f"knows {'q' * (number + 1)}"} for number in range(60))
+    nodes.register_all(
+        {"name": f"agent{number}", "description": f"knows {'q' * (number + 1)}"}
+        for number in range(60)
+    )
     newest_first = nodes["a"].names(limit=60)
     nodes.call("report", "agent7", status="busy")
     nodes.replicate()
@@ -52,7 +55,10 @@ def test_failover_keeps_agents_and_their_embeddings(nodes: DiscoveryCluster) -> 
 
 
 def test_missing_vectors_are_computed_before_the_reply(nodes: DiscoveryCluster) -> None:
-    nodes.register_all({"name": f"agent{number}", "description": f"knows {'q' * (number + 1)}"} for number in range(60))
+    nodes.register_all(
+        {"name": f"agent{number}", "description": f"knows {'q' * (number + 1)}"}
+        for number in range(60)
+    )
     nodes.replicate()
     batch = Batch()
     for member in nodes.members.values():
@@ -68,7 +74,8 @@ def test_missing_vectors_are_computed_before_the_reply(nodes: DiscoveryCluster) 
 def test_rolling_change_of_the_model_embeds_agents_again(nodes: DiscoveryCluster) -> None:
     """Every broker replies to searches while the others already have, or do not have, the new model."""
     nodes.register_all(
-        {"name": f"agent{number}", "description": "sells apples" if number % 6 else "sells figs"} for number in range(60)
+        {"name": f"agent{number}", "description": "sells apples" if number % 6 else "sells figs"}
+        for number in range(60)
     )
     for name in "abc":
         led = [slot for slot, leader in nodes.leaders_now.items() if leader == name]
@@ -84,19 +91,26 @@ def test_rolling_change_of_the_model_embeds_agents_again(nodes: DiscoveryCluster
             assert len(reply["agents"]) == 50
     for member in nodes.members.values():
         member.run_until_indexed()
-    assert {member.registry.background.engine.space for member in nodes.members.values()} == {"new/48"}  # type: ignore[union-attr]
+    assert {member.registry.background.engine.space for member in nodes.members.values()} == {
+        "new/48"
+    }  # type: ignore[union-attr]
     assert nodes["a"].discover(semantic="apples")["mode"] == "hybrid"
 
 
 @pytest.mark.slow
 def test_slots_can_move_and_return(nodes: DiscoveryCluster) -> None:
-    nodes.register_all({"name": f"agent{number}", "description": f"knows subject s{number}x"} for number in range(40))
+    nodes.register_all(
+        {"name": f"agent{number}", "description": f"knows subject s{number}x"}
+        for number in range(40)
+    )
     for round_ in range(3):
         for slot in range(SLOTS):
             nodes.lead(slot, "abc"[(slot + round_ + 1) % 3])
         for member in nodes.members.values():
             assert len(member.names(limit=40)) == 40
-            assert sorted(member.names(text="subject", limit=40)) == sorted(f"agent{number}" for number in range(40))
+            assert sorted(member.names(text="subject", limit=40)) == sorted(
+                f"agent{number}" for number in range(40)
+            )
             assert len(member.names(semantic="anything", limit=40)) == 40
     for member in nodes.members.values():
         member.run_until_indexed()
@@ -195,7 +209,9 @@ def test_pending_registration_fails_when_the_slot_moves(nodes: DiscoveryCluster)
 def test_pause_keeps_the_documents_of_unchanged_cards(nodes: DiscoveryCluster) -> None:
     """Without a lease, one REGISTER is abandoned, and another one is stored although its client has got an error."""
     first, slot = nodes.leader("a"), slot_of(b"a", SLOTS)
-    other = next(name for number in range(10_000) if slot_of((name := f"b{number}").encode(), SLOTS) == slot)
+    other = next(
+        name for number in range(10_000) if slot_of((name := f"b{number}").encode(), SLOTS) == slot
+    )
     nodes.register("a", description="apples")
     nodes.register(other, description="pears")
     doc = first.registry.table.by_name["a"].doc
@@ -227,7 +243,9 @@ def test_keepalive_renews_while_other_slots_are_loading(nodes: DiscoveryCluster)
     first.registry.load_shard(range(SLOTS))
     replies: list[bytes] = []
     keepalives = Keepalives(first.registry, first, nodes.hooks, lambda *_: None)
-    keepalives.on_request(0, msgspec.msgpack.encode([Renewal(b"lease")]), lambda _, reply: replies.append(reply))
+    keepalives.on_request(
+        0, msgspec.msgpack.encode([Renewal(b"lease")]), lambda _, reply: replies.append(reply)
+    )
     assert first.registry.liveness.leases[b"lease"].is_held
     assert not replies
     nodes.loop.run_until(lambda: bool(replies))

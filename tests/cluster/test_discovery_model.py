@@ -28,7 +28,11 @@ bodies = st.fixed_dictionaries(
 )
 steps: st.SearchStrategy[tuple[str, str, Any]] = st.one_of(
     st.tuples(st.just("register"), st.sampled_from(AGENTS), bodies),
-    st.tuples(st.just("report"), st.sampled_from(AGENTS), st.fixed_dictionaries({}, optional={"status": st.just("busy")})),
+    st.tuples(
+        st.just("report"),
+        st.sampled_from(AGENTS),
+        st.fixed_dictionaries({}, optional={"status": st.just("busy")}),
+    ),
     st.tuples(st.just("unregister"), st.sampled_from(AGENTS), st.just({})),
     st.tuples(st.just("wait"), st.just(""), st.integers(1, 6)),
     st.tuples(st.just("move"), st.sampled_from("abc"), st.integers(0, SLOTS - 1)),
@@ -43,7 +47,14 @@ filters_ = st.fixed_dictionaries(
         "limit": st.integers(1, 12),
     },
 )
-queries = st.sampled_from(({}, {"text": "pears"}, {"semantic": "plums and pears"}, {"semantic": "figs", "mode": "semantic"}))
+queries = st.sampled_from(
+    (
+        {},
+        {"text": "pears"},
+        {"semantic": "plums and pears"},
+        {"semantic": "figs", "mode": "semantic"},
+    )
+)
 
 
 def all_pages(node: RegistryBroker, params: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
@@ -80,9 +91,14 @@ def apply(nodes: DiscoveryCluster, one: RegistryBroker, step: tuple[str, str, An
 
 @pytest.mark.parametrize("name", ["a", pytest.param("c", marks=pytest.mark.slow)])
 @settings(max_examples=25, deadline=None)
-@given(history=st.lists(steps, max_size=40), requests=st.lists(st.tuples(queries, filters_), min_size=1, max_size=4))
+@given(
+    history=st.lists(steps, max_size=40),
+    requests=st.lists(st.tuples(queries, filters_), min_size=1, max_size=4),
+)
 def test_three_registries_reply_like_one(
-    name: str, history: list[tuple[str, str, Any]], requests: list[tuple[dict[str, Any], dict[str, Any]]]
+    name: str,
+    history: list[tuple[str, str, Any]],
+    requests: list[tuple[dict[str, Any], dict[str, Any]]],
 ) -> None:
     with TemporaryDirectory() as directory:
         nodes = DiscoveryCluster(Path(directory))
@@ -100,7 +116,11 @@ def test_three_registries_reply_like_one(
             one.stop()
 
 
-def compare(found: tuple[list[dict[str, Any]], int], expected: tuple[list[dict[str, Any]], int], query: dict[str, Any]) -> None:
+def compare(
+    found: tuple[list[dict[str, Any]], int],
+    expected: tuple[list[dict[str, Any]], int],
+    query: dict[str, Any],
+) -> None:
     """The agents must be the same. Lists must have the same order, and semantic rankings the same scores.
 
     The keyword score of an agent depends on the average length of texts, which each broker only knows for its
@@ -111,7 +131,9 @@ def compare(found: tuple[list[dict[str, Any]], int], expected: tuple[list[dict[s
     assert sorted(agent["name"] for agent in found[0]) == sorted(by_name)
     if not query:
         assert [agent["name"] for agent in found[0]] == [agent["name"] for agent in expected[0]]
-    assert [agent["score"] for agent in found[0]] == sorted((agent["score"] for agent in found[0]), reverse=True)
+    assert [agent["score"] for agent in found[0]] == sorted(
+        (agent["score"] for agent in found[0]), reverse=True
+    )
     tolerance = 2e-6 if query.get("mode") == "semantic" else 0.2
     for agent in found[0]:
         other = by_name[agent["name"]]

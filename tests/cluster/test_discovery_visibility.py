@@ -34,13 +34,20 @@ def nodes(tmp_path: Path) -> Iterator[DiscoveryCluster]:
 def bodies(kind: str, count: int, words_max: int) -> list[dict[str, Any]]:
     draw = Random(count)
     texts = (" ".join(draw.choices(WORDS, k=draw.randint(1, words_max))) for _ in range(count))
-    return [{"name": f"{draw.choice(WORDS)}{n}.{kind}", "description": text, "note": text[:12]} for n, text in enumerate(texts)]
+    return [
+        {"name": f"{draw.choice(WORDS)}{n}.{kind}", "description": text, "note": text[:12]}
+        for n, text in enumerate(texts)
+    ]
 
 
-def search(nodes: DiscoveryCluster, visibility: Visibility = VISIBILITY, **body: Any) -> dict[str, Any]:
+def search(
+    nodes: DiscoveryCluster, visibility: Visibility = VISIBILITY, **body: Any
+) -> dict[str, Any]:
     replies: list[bytes] = []
     payload = msgspec.json.encode({"min_score": 0, **body})
-    nodes["a"].coordinator.discover(payload, 1, lambda _, reply: replies.append(reply), "", visibility)
+    nodes["a"].coordinator.discover(
+        payload, 1, lambda _, reply: replies.append(reply), "", visibility
+    )
     nodes.loop.run_until(lambda: bool(replies))
     return msgspec.json.decode(replies[0])
 
@@ -49,14 +56,18 @@ def scores(reply: dict[str, Any]) -> dict[str, float]:
     return {"total": reply["total"], **{agent["name"]: agent["score"] for agent in reply["agents"]}}
 
 
-def test_hidden_agents_change_no_count_and_no_score(nodes: DiscoveryCluster, request: pytest.FixtureRequest) -> None:
+def test_hidden_agents_change_no_count_and_no_score(
+    nodes: DiscoveryCluster, request: pytest.FixtureRequest
+) -> None:
     alone = RegistryBroker(memory_opener(), WordModel())
     request.addfinalizer(alone.stop)
     for body in bodies("shown", 12, 90):
         alone.register(**body)
     nodes.register_all(bodies("shown", 12, 90) + bodies("hidden", 60, 4))
     queries = [
-        {"semantic": text, "mode": mode} for text in ("apple and pear", "che", "hidden", "?") for mode in ("keyword", "hybrid")
+        {"semantic": text, "mode": mode}
+        for text in ("apple and pear", "che", "hidden", "?")
+        for mode in ("keyword", "hybrid")
     ]
     for leaders in ("abc", "b", "a"):
         for slot in range(SLOTS):
@@ -65,7 +76,9 @@ def test_hidden_agents_change_no_count_and_no_score(nodes: DiscoveryCluster, req
             nodes[name].run_until_indexed()
         search(nodes, PUBLIC, limit=3)  # the next page must not continue this ranking
         for query in ({"limit": 3, "page": 2}, *queries):
-            assert scores(search(nodes, **query)) == pytest.approx(scores(alone.discover(**query)), abs=2e-4), query
+            assert scores(search(nodes, **query)) == pytest.approx(
+                scores(alone.discover(**query)), abs=2e-4
+            ), query
 
 
 def test_large_selection_follows_each_change(nodes: DiscoveryCluster) -> None:
@@ -74,7 +87,9 @@ def test_large_selection_follows_each_change(nodes: DiscoveryCluster) -> None:
     nodes.register_all(bodies("shown", SELECTION_KEPT_MIN, 2))
     assert search(nodes)["total"] == SELECTION_KEPT_MIN
     for word in ("walnut", "almond"):
-        nodes.register_all({"name": name, "description": word} for name in ("new.shown", "new.hidden"))
+        nodes.register_all(
+            {"name": name, "description": word} for name in ("new.shown", "new.hidden")
+        )
         found = search(nodes, semantic=word)
         assert (found["agents"][0]["name"], found["total"]) == ("new.shown", SELECTION_KEPT_MIN + 1)
     nodes.call("report", "new.shown", status="offline")
@@ -88,7 +103,9 @@ def test_signer_belongs_to_one_version_and_to_present_trust(nodes: DiscoveryClus
     for member in nodes.members.values():
         member.registry.table.signer_of = lambda keys: trusted.get(keys, "")
     nodes.register("pay", description="unsigned")
-    nodes.leader("pay").registry.register(b'{"name":"pay"}', lambda *_: done.append(1), Registrant(signing_keys=("key",)))
+    nodes.leader("pay").registry.register(
+        b'{"name":"pay"}', lambda *_: done.append(1), Registrant(signing_keys=("key",))
+    )
     nodes.loop.run_until(lambda: bool(done))
     for slot in range(SLOTS):
         nodes.lead(slot, "c")
@@ -104,7 +121,9 @@ class OlderResponder(DiscoveryResponder):
     def process(self, request: wire.Discover, reply: Reply) -> None:
         def on_reply(found: wire.Discovered) -> None:
             found.knows_sight = False
-            found.items[:] = [item.replace(b'"verified":false', b'"verified":true') for item in found.items]
+            found.items[:] = [
+                item.replace(b'"verified":false', b'"verified":true') for item in found.items
+            ]
             reply(found)
 
         request.sight, request.body = b"", b"{}"
@@ -114,6 +133,10 @@ class OlderResponder(DiscoveryResponder):
 def test_older_broker_reveals_and_verifies_nothing(nodes: DiscoveryCluster) -> None:
     nodes.register_all(bodies("hidden", 15, 2))
     nodes["b"].coordinator.responder = OlderResponder(nodes["b"].registry, lambda: True)
-    for reply in (search(nodes), search(nodes, PUBLIC, verified=True), search(nodes, PUBLIC, owner="ann")):
+    for reply in (
+        search(nodes),
+        search(nodes, PUBLIC, verified=True),
+        search(nodes, PUBLIC, owner="ann"),
+    ):
         assert (reply["agents"], reply["total"], reply["partial"]) == ([], 0, True)
     assert [agent["verified"] for agent in search(nodes, PUBLIC)["agents"]] == [False] * 15

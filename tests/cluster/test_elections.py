@@ -21,7 +21,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(300)]
 
 SLOTS = 6
 # one in each slot
-BOXES = list({slot_of(f"box{number}".encode(), SLOTS): f"box{number}" for number in range(100)}.values())
+BOXES = list(
+    {slot_of(f"box{number}".encode(), SLOTS): f"box{number}" for number in range(100)}.values()
+)
 
 
 def new_cluster(directory: Path) -> Cluster:
@@ -44,9 +46,17 @@ async def check_texts(cluster: Cluster, *texts: str) -> None:
 
 async def command(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
     values = cluster.brokers["b0"].values
-    variables = environment({name: value for name, value in values.items() if name == "meta" or name.startswith("cluster_")})
+    variables = environment(
+        {
+            name: value
+            for name, value in values.items()
+            if name == "meta" or name.startswith("cluster_")
+        }
+    )
     run = [sys.executable, "-m", "mq9.cli", "cluster", *words, "--timeout", "60"]
-    return await asyncio.to_thread(subprocess.run, run, env=variables, capture_output=True, text=True)
+    return await asyncio.to_thread(
+        subprocess.run, run, env=variables, capture_output=True, text=True
+    )
 
 
 async def test_old_copy_of_a_volume_does_not_erase_the_others(tmp_path: Path) -> None:
@@ -80,21 +90,33 @@ async def test_operator_elects_leaders_for_all_lost_slots(tmp_path: Path) -> Non
 
         async def names_the_remedy() -> bool:
             problems = json.loads((await command(cluster, "status", "--json")).stdout)["problems"]
-            return any("wait for the data of b0, b1" in each and "elect all" in each for each in problems)
+            return any(
+                "wait for the data of b0, b1" in each and "elect all" in each for each in problems
+            )
 
         await until("the status to name the missing brokers", names_the_remedy, 60)
         assert (await command(cluster, "elect", "all")).returncode == 2
-        assert "no broker with the name b0 is running" in (await command(cluster, "elect", "all", "b0", "--lose-data")).stderr
+        assert (
+            "no broker with the name b0 is running"
+            in (await command(cluster, "elect", "all", "b0", "--lose-data")).stderr
+        )
         for name in ("b0", "b1"):
             cluster.wipe(name)
         await asyncio.to_thread(cluster.start, "b0", "b1")
 
         async def have_all_reported() -> bool:
-            return all(slot.lost_disk and len(slot.reports) == 3 for slot in (await cluster.view()).slots)
+            return all(
+                slot.lost_disk and len(slot.reports) == 3 for slot in (await cluster.view()).slots
+            )
 
         await until("the reports", have_all_reported, 60)
         done = await command(cluster, "elect", "all", "--lose-data")
-        assert (done.returncode, done.stdout) == (0, f"{SLOTS} slots have a new leader: b2 leads {SLOTS}\n"), done.stderr
+        assert (done.returncode, done.stdout) == (
+            0,
+            f"{SLOTS} slots have a new leader: b2 leads {SLOTS}\n",
+        ), done.stderr
         await cluster.settled()
         await check_texts(cluster, "on three disks")
-        assert (await command(cluster, "elect", "all", "--lose-data")).stdout == "all slots have a leader\n"
+        assert (
+            await command(cluster, "elect", "all", "--lose-data")
+        ).stdout == "all slots have a leader\n"

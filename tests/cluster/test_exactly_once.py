@@ -15,7 +15,10 @@ from tests.cluster.faulty_brokers import CRASH_AT_ARRIVAL
 from tests.cluster.processes import Cluster
 
 # If a paused broker does not reply, nats-py forgets the connection without closing it.
-pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning"),
+]
 
 LONG_INPUTS: Final = 100_000
 LONG_FAULTS: Final = 200
@@ -49,7 +52,9 @@ async def run(cluster: Cluster, todo: list[faults.Fault], inputs: int = 0) -> tu
 @pytest.mark.slow
 async def test_each_input_causes_one_output(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        assert await run(cluster, [faults.kill_owner, faults.pause_owner, faults.wipe, faults.kill_meta_leader]) == (0, 0)
+        assert await run(
+            cluster, [faults.kill_owner, faults.pause_owner, faults.wipe, faults.kill_meta_leader]
+        ) == (0, 0)
 
 
 @pytest.mark.long
@@ -57,7 +62,9 @@ async def test_each_input_causes_one_output(tmp_path: Path) -> None:
 async def test_each_input_causes_one_output_for_long(tmp_path: Path) -> None:
     rng = random.Random(5)
     async with Cluster(tmp_path) as cluster:
-        assert await run(cluster, [rng.choice(faults.FAULTS) for _ in range(LONG_FAULTS)], LONG_INPUTS) == (0, 0)
+        assert await run(
+            cluster, [rng.choice(faults.FAULTS) for _ in range(LONG_FAULTS)], LONG_INPUTS
+        ) == (0, 0)
 
 
 async def _report_too_late(_: Cluster, pipeline: Pipeline) -> None:
@@ -71,8 +78,13 @@ async def _crash_at_arrival(cluster: Cluster, pipeline: Pipeline) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("faulty", "fault"), [(ClusterWithoutFences, _report_too_late), (ForgetfulCluster, _crash_at_arrival)])
-async def test_violations_are_detected(tmp_path: Path, faulty: type[Cluster], fault: faults.Fault) -> None:
+@pytest.mark.parametrize(
+    ("faulty", "fault"),
+    [(ClusterWithoutFences, _report_too_late), (ForgetfulCluster, _crash_at_arrival)],
+)
+async def test_violations_are_detected(
+    tmp_path: Path, faulty: type[Cluster], fault: faults.Fault
+) -> None:
     """Without it, the tests above prove little."""
     async with faulty(tmp_path, metas=1) as cluster:
         _, repeated = await run(cluster, [fault])

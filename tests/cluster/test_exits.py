@@ -40,9 +40,15 @@ async def test_broker_from_before_a_rebuild_gets_its_copies(tmp_path: Path) -> N
 
 
 async def test_broker_with_a_failed_disk_exits(tmp_path: Path, library: Path) -> None:
-    cluster, order = Cluster(tmp_path, metas=1, brokers=2, meta_settings={"slots": SLOTS}), tmp_path / "order"
+    cluster, order = (
+        Cluster(tmp_path, metas=1, brokers=2, meta_settings={"slots": SLOTS}),
+        tmp_path / "order",
+    )
     broker = cluster.add("b2")
-    healthy, broker.command = broker.command, ["env", f"LD_PRELOAD={library}", f"MQ9_FAIL={order}", *broker.command]
+    healthy, broker.command = (
+        broker.command,
+        ["env", f"LD_PRELOAD={library}", f"MQ9_FAIL={order}", *broker.command],
+    )
     async with cluster:
         await send(cluster, "old", create=True)
         order.write_text(f"{JOURNAL_FILE} sync {errno.EIO}\n")

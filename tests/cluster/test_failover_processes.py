@@ -55,7 +55,10 @@ async def until_leaders(cluster: Cluster, is_reached: Callable[[set[str]], bool]
 async def create_boxes(cluster: Cluster, prefix: str) -> list[str]:
     """One mailbox at each leader."""
     leader_of = {slot.slot: slot.primary for slot in (await cluster.view()).slots}
-    boxes = {leader_of[slot_of(box.encode(), cluster.slots)]: box for box in (f"{prefix}{number}" for number in range(64))}
+    boxes = {
+        leader_of[slot_of(box.encode(), cluster.slots)]: box
+        for box in (f"{prefix}{number}" for number in range(64))
+    }
     async with mq9.connect(cluster.brokers["b0"].url, timeout_s=LIMIT_S) as client:
         return [await client.mailbox_create(box) for box in boxes.values()]
 
@@ -65,7 +68,9 @@ async def send_through(cluster: Cluster, names: list[str], boxes: list[str]) -> 
     links = [await connect(cluster, name) for name in names]
     try:
         async with asyncio.timeout(LIMIT_S):
-            await asyncio.gather(*(until_sent(link, box, f"id{next(_ids)}") for link in links for box in boxes))
+            await asyncio.gather(
+                *(until_sent(link, box, f"id{next(_ids)}") for link in links for box in boxes)
+            )
     finally:
         for link in links:
             link.close()
@@ -93,7 +98,9 @@ async def running_tasks(cluster: Cluster) -> AsyncIterator[None]:
             worker = await stack.enter_async_context(mq9.connect(broker.url, timeout_s=LIMIT_S))
             for box in await create_boxes(cluster, f"{name}.work"):
                 tasks[box] = await caller.submit(box, box)
-                await stack.enter_async_context(worker.work(box, work, concurrency=2, ack_wait_s=RECONNECT_S))
+                await stack.enter_async_context(
+                    worker.work(box, work, concurrency=2, ack_wait_s=RECONNECT_S)
+                )
         stack.callback(may_end.set)
         await until("all tasks to start", have_started, LIMIT_S)
         yield
@@ -102,7 +109,9 @@ async def running_tasks(cluster: Cluster) -> AsyncIterator[None]:
     assert starts == dict.fromkeys(tasks, 1)
 
 
-async def _cut(cluster: Cluster, network: Network, pairs: list[tuple[str, str]], *, excluded: set[str]) -> list[str]:
+async def _cut(
+    cluster: Cluster, network: Network, pairs: list[tuple[str, str]], *, excluded: set[str]
+) -> list[str]:
     for sender, receiver in pairs:
         network.block(sender, receiver)
     await until_leaders(cluster, lambda names: not names & excluded)
@@ -145,31 +154,43 @@ async def check_fault(directory: Path, network: Network, fault: Fault, *, lasts_
             begun_s = time.monotonic()
             names = await fault(cluster, network)
             await send_through(cluster, names, boxes)
-            report(fault.__name__, f"all mailboxes are served after {time.monotonic() - begun_s:.1f} s")
+            report(
+                fault.__name__, f"all mailboxes are served after {time.monotonic() - begun_s:.1f} s"
+            )
             serving = await leaders(cluster)
             await pause(lasts_s)
             assert await leaders(cluster) == serving
 
 
 @pytest.mark.slow
-async def test_clients_of_two_brokers_that_lose_each_other_are_served(tmp_path: Path, network: Network) -> None:
+async def test_clients_of_two_brokers_that_lose_each_other_are_served(
+    tmp_path: Path, network: Network
+) -> None:
     await check_fault(tmp_path, network, cut_two_brokers, lasts_s=0)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [cut_two_brokers, cut_to_brokers, cut_from_brokers, cut_to_meta, cut_from_meta, kill])
-async def test_workers_keep_their_tasks_while_a_fault_lasts(tmp_path: Path, network: Network, fault: Fault) -> None:
+@pytest.mark.parametrize(
+    "fault", [cut_two_brokers, cut_to_brokers, cut_from_brokers, cut_to_meta, cut_from_meta, kill]
+)
+async def test_workers_keep_their_tasks_while_a_fault_lasts(
+    tmp_path: Path, network: Network, fault: Fault
+) -> None:
     await check_fault(tmp_path, network, fault, lasts_s=1.5 * RECONNECT_S)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("period_s", [0.4, 2.0])
-async def test_leader_that_runs_a_quarter_of_the_time_loses_its_shards(tmp_path: Path, period_s: float) -> None:
+async def test_leader_that_runs_a_quarter_of_the_time_loses_its_shards(
+    tmp_path: Path, period_s: float
+) -> None:
     async with Cluster(tmp_path, metas=1) as cluster, running_tasks(cluster):
         with Throttle({cluster.process("b0").pid: 0.25}, period_s):
             begun_s = time.monotonic()
             await until_leaders(cluster, lambda names: "b0" not in names)
-            report(f"period of {period_s} s", f"other leaders after {time.monotonic() - begun_s:.1f} s")
+            report(
+                f"period of {period_s} s", f"other leaders after {time.monotonic() - begun_s:.1f} s"
+            )
             await pause(2.5 * RECONNECT_S)
             assert not any("b0" in slot.isr for slot in (await cluster.view()).slots)
 

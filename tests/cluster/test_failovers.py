@@ -28,7 +28,11 @@ def started() -> FailoverWorld:
 
 
 def serving(world: FailoverWorld, slot: int = 0) -> list[str]:
-    return [name for name, broker in world.brokers.items() if slot in broker.partitions and broker.session.lease_holds()]
+    return [
+        name
+        for name, broker in world.brokers.items()
+        if slot in broker.partitions and broker.session.lease_holds()
+    ]
 
 
 def time_until(world: FailoverWorld, is_reached: Callable[[], bool]) -> float:
@@ -57,7 +61,9 @@ def test_no_schedule_has_two_leaders(part: int) -> None:
 
 
 @pytest.mark.parametrize("fault", [FailoverWorld.kill, FailoverWorld.isolate])
-def test_successor_serves_soon_after_the_connections_have_closed(fault: Callable[[FailoverWorld, str], None]) -> None:
+def test_successor_serves_soon_after_the_connections_have_closed(
+    fault: Callable[[FailoverWorld, str], None],
+) -> None:
     world = started()
     world.run(world.now_s + 0.1)  # just after a heartbeat
     fault(world, "a")
@@ -136,7 +142,9 @@ def replace_leader_that_has_promises(*, forgets: bool = False) -> None:
     world.isolate("a")
     if forgets:
         world.brokers["b"].replicator.promises._given_until_s.clear()
-    world.command(rules.fence, raft.Fence(node="a", incarnation=world.brokers["a"].session.incarnation))
+    world.command(
+        rules.fence, raft.Fence(node="a", incarnation=world.brokers["a"].session.incarnation)
+    )
     time_until(world, lambda: serving(world) == ["b"])
 
 

@@ -14,7 +14,12 @@ import pytest
 
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.adoption import adopt, offer_users
-from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY, check_single, read_id
+from broker_node.cluster.membership.disk_identity import (
+    CLUSTER_KEY,
+    DISK_KEY,
+    check_single,
+    read_id,
+)
 from broker_node.cluster.membership.first_broker import (
     CONVERTING,
     Growth,
@@ -45,7 +50,10 @@ LONG_SESSIONS: Final[dict[str, Any]] = {"session_s": 3600, "lease_s": 60}
 @pytest.fixture
 async def client(tmp_path: Path) -> AsyncIterator[MetaClient]:
     """Of a new cluster with the default numbers of slots and replicas."""
-    async with MetaCluster(tmp_path / "meta", size=1, slots=256, **LONG_SESSIONS) as cluster, cluster.client() as client:
+    async with (
+        MetaCluster(tmp_path / "meta", size=1, slots=256, **LONG_SESSIONS) as cluster,
+        cluster.client() as client,
+    ):
         await created(client)
         yield client
 
@@ -63,7 +71,9 @@ def serve(directory: Path, *payloads: bytes, **headers: float) -> Path:
     check_single(broker.broker.store)
     user = broker.client()
     user.command("MAILBOX.CREATE", {"name": "orders"})
-    assert [user.send("orders", payload, **headers)["error"] for payload in payloads] == [""] * len(payloads)
+    assert [user.send("orders", payload, **headers)["error"] for payload in payloads] == [""] * len(
+        payloads
+    )
     broker.close()
     return directory
 
@@ -74,21 +84,32 @@ def rows(directory: Path, *tables: Table) -> dict[Table, list[Row]]:
 
 
 def first(directory: Path, **values: Any) -> Settings:
-    return Settings(**{"node_id": "one", "first_broker": "one", "data_dir": str(directory), **values})
+    return Settings(
+        **{"node_id": "one", "first_broker": "one", "data_dir": str(directory), **values}
+    )
 
 
 async def check_claimed(client: MetaClient, directory: Path) -> meta.Delta:
     view = await client.view()
     [broker] = view.brokers
     assert {(*slot.replicas, slot.primary) for slot in view.slots} == {("one", "one")}
-    assert (view.config.replication_factor, view.config.min_in_sync, broker.state) == (3, 1, meta.FENCED)
+    assert (view.config.replication_factor, view.config.min_in_sync, broker.state) == (
+        3,
+        1,
+        meta.FENCED,
+    )
     with closing(LmdbStore(directory)) as store:
-        assert (read_id(store, CLUSTER_KEY), read_id(store, DISK_KEY)) == (view.config.cluster_id, broker.disk_id)
+        assert (read_id(store, CLUSTER_KEY), read_id(store, DISK_KEY)) == (
+            view.config.cluster_id,
+            broker.disk_id,
+        )
     assert load_growth(directory) == Growth(view.config.cluster_id, broker.disk_id, 3, 2)
     return view
 
 
-async def test_first_broker_gets_all_slots_and_the_users(client: MetaClient, tmp_path: Path) -> None:
+async def test_first_broker_gets_all_slots_and_the_users(
+    client: MetaClient, tmp_path: Path
+) -> None:
     data = serve(tmp_path / "server", b"a")
     (data / "users").write_text(USERS)
     server_data.note_access_file(data, str(data / "users"))
@@ -102,7 +123,9 @@ async def test_first_broker_gets_all_slots_and_the_users(client: MetaClient, tmp
     assert not must_wait(view, "one", "one")
 
 
-async def test_server_can_run_after_an_interrupted_start(client: MetaClient, tmp_path: Path) -> None:
+async def test_server_can_run_after_an_interrupted_start(
+    client: MetaClient, tmp_path: Path
+) -> None:
     """The first start ends at one request after the other, and the server gets a message after each."""
     data = serve(tmp_path / "server")
 
@@ -138,7 +161,9 @@ async def refusal(settings: Settings, client: MetaClient) -> str:
     return raised.value.text
 
 
-async def test_broker_that_cannot_be_the_first_does_not_start(client: MetaClient, tmp_path: Path) -> None:
+async def test_broker_that_cannot_be_the_first_does_not_start(
+    client: MetaClient, tmp_path: Path
+) -> None:
     data = serve(tmp_path / "server", b"a")
     assert "set --first-broker one" in await refusal(first(data, first_broker=""), client)
     assert "set --first-broker one" in await refusal(first(data, first_broker="two"), client)
@@ -147,19 +172,26 @@ async def test_broker_that_cannot_be_the_first_does_not_start(client: MetaClient
     (tmp_path / "users").write_text("anna may perhaps\n")
     assert "line 1" in await refusal(first(data), client)
     server_data.note_access_file(data, "")
-    await client.register(meta.RegisterRequest(node="two", disk_id=b"2", peer_address="a:1", client_address="a:2"))
+    await client.register(
+        meta.RegisterRequest(node="two", disk_id=b"2", peer_address="a:1", client_address="a:2")
+    )
     assert "joined the cluster before this one: two" in await refusal(first(data), client)
 
 
 async def test_cluster_with_data_or_other_slots_is_refused(tmp_path: Path) -> None:
     data = serve(tmp_path / "server", b"a")
     numbers: dict[str, Any] = {"slots": 4, "replication_factor": 1, "min_in_sync": 1}
-    async with MetaCluster(tmp_path, size=1, **numbers, **LONG_SESSIONS) as cluster, cluster.client() as client:
+    async with (
+        MetaCluster(tmp_path, size=1, **numbers, **LONG_SESSIONS) as cluster,
+        cluster.client() as client,
+    ):
         await created(client)
         assert "has 4 slots" in await refusal(first(data), client)
         await bootstrapped(cluster)
         for node in ("one", "b0"):  # the second one is known with another disk
-            assert "already has data, on b0" in await refusal(first(data, node_id=node, first_broker=node), client)
+            assert "already has data, on b0" in await refusal(
+                first(data, node_id=node, first_broker=node), client
+            )
 
 
 @pytest.mark.slow
@@ -197,7 +229,10 @@ async def test_server_in_another_directory_is_copied(client: MetaClient, tmp_pat
     before = rows(serve(source, b"b"))
     await adopt(first(data, server_dir=str(source)), client)
     await check_claimed(client, data)
-    assert (rows(source), rows(data, Table.MESSAGE)[Table.MESSAGE]) == (before, before[Table.MESSAGE])
+    assert (rows(source), rows(data, Table.MESSAGE)[Table.MESSAGE]) == (
+        before,
+        before[Table.MESSAGE],
+    )
     with pytest.raises(Mq9Error, match="a cluster has copied the data"):
         server_data.check_not_copied(source)
 
@@ -223,7 +258,9 @@ async def test_backup_is_not_converted(client: MetaClient, tmp_path: Path) -> No
     assert server_data.is_outside_cluster(data)
 
 
-async def test_one_replica_is_enough_until_slots_are_copied(client: MetaClient, tmp_path: Path) -> None:
+async def test_one_replica_is_enough_until_slots_are_copied(
+    client: MetaClient, tmp_path: Path
+) -> None:
     data = serve(tmp_path / "server", b"a")
     await adopt(first(data), client)
     growth = load_growth(data)
@@ -266,5 +303,7 @@ def test_access_file_alone_does_not_protect_a_member() -> None:
         ([meta.Broker(id="three", peer_address="a:1", state=meta.FENCED)], "two", "one", False),
     ],
 )
-def test_who_waits(brokers: list[meta.Broker], node: str, first_broker: str, expected: bool) -> None:
+def test_who_waits(
+    brokers: list[meta.Broker], node: str, first_broker: str, expected: bool
+) -> None:
     assert must_wait(meta.Delta(brokers=brokers), node, first_broker) is expected

@@ -23,7 +23,9 @@ EQUAL = {f"r{number}" for number in range(6)}
 def nodes(tmp_path: Path) -> Iterator[DiscoveryCluster]:
     with closing(DiscoveryCluster(tmp_path)) as cluster:
         cluster.register_all({"name": name, "description": REFUND} for name in sorted(EQUAL))
-        cluster.register_all({"name": f"s{number}", "description": "ships damaged orders"} for number in range(9))
+        cluster.register_all(
+            {"name": f"s{number}", "description": "ships damaged orders"} for number in range(9)
+        )
         assert all(len(each.registry.table) for each in cluster.members.values())
         yield cluster
         assert not any(each.coordinator.queries_in_progress for each in cluster.members.values())

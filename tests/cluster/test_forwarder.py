@@ -66,7 +66,9 @@ def test_operator_removes_a_mailbox_of_another_broker(cluster: InProcessCluster)
     access = cluster["a"].broker.access
     access.load("")
     alice.access = access.access_of(OPERATOR, "192.0.2.1")
-    assert alice.command(f"MAILBOX.REMOVE.$mailboxes.{partition.mailboxes.active[box.encode()].id}") == {"error": ""}
+    assert alice.command(
+        f"MAILBOX.REMOVE.$mailboxes.{partition.mailboxes.active[box.encode()].id}"
+    ) == {"error": ""}
     assert alice.command(f"MAILBOX.INFO.{box}")["code"] == "MAILBOX_NOT_FOUND"
 
 
@@ -95,7 +97,9 @@ def test_streamed_fetch_arrives_complete_and_in_order(cluster: InProcessCluster)
     alice.command("MAILBOX.CREATE", {"name": box})
     for number in range(5):
         alice.send(box, b"%d" % number)
-    reply = alice.publish(f"MSG.FETCH.{box}", {"deliver": "earliest", "num_msgs": 10, "config": {"stream": True}})
+    reply = alice.publish(
+        f"MSG.FETCH.{box}", {"deliver": "earliest", "num_msgs": 10, "config": {"stream": True}}
+    )
     cluster.run()
     replies = alice.replies(reply)
     assert [payload for _, payload in replies] == [b"0", b"1", b"2", b"3", b"4", b""]
@@ -110,7 +114,10 @@ def test_streamed_fetch_of_large_messages_has_several_parts(cluster: InProcessCl
     for payload in payloads:
         alice.send(box, payload)
     config = {"stream": True, "fence": True, **NOW}
-    reply = alice.publish(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "num_msgs": 10, "config": config})
+    reply = alice.publish(
+        f"MSG.FETCH.{box}",
+        {"group_name": "g", "deliver": "earliest", "num_msgs": 10, "config": config},
+    )
     cluster.run()
     *messages, end = alice.replies(reply)
     assert [payload for _, payload in messages] == payloads
@@ -137,7 +144,9 @@ def test_long_poll_waits_on_the_other_broker(cluster: InProcessCluster) -> None:
     box = cluster.address_at("b")
     alice, bob = cluster["a"].client(), cluster["b"].client()
     bob.command("MAILBOX.CREATE", {"name": box})
-    reply = alice.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 20_000}})
+    reply = alice.publish(
+        f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 20_000}}
+    )
     cluster.advance(8)
     assert alice.replies(reply) == []
     bob.send(box, b"late")
@@ -200,7 +209,11 @@ def test_second_hop_forgets_a_client(cluster: InProcessCluster) -> None:
     alice, second = cluster["a"].client(), cluster["b"]
     for box in (here, there):
         alice.command("MAILBOX.CREATE", {"name": box})
-    [remote] = [client for clients in second.router.remote_requests._clients.values() for client in clients.values()]
+    [remote] = [
+        client
+        for clients in second.router.remote_requests._clients.values()
+        for client in clients.values()
+    ]
     second.broker.on_command(remote, b"$mq9.AI.MSG.SEND." + here.encode(), b"reply", b"", b"late")
     cluster.run()
     assert alice.command(f"MAILBOX.INFO.{here}")["messages"] == 1
@@ -219,10 +232,14 @@ def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> 
         alice.send(box, b"%d" % number)
     body = {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 3}}
     assert len(alice.command(f"MSG.FETCH.{box}", body)["messages"]) == 3
-    assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_ids": [1], "mode": "single"}) == {"error": ""}
+    assert alice.command(
+        f"MSG.ACK.{box}", {"group_name": "g", "msg_ids": [1], "mode": "single"}
+    ) == {"error": ""}
     cluster.remove_leader(cluster.slot(box))
     cluster.elect(cluster.slot(box), "b")
-    assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 3})["code"] == "DELIVERY_LOST"
+    assert (
+        alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 3})["code"] == "DELIVERY_LOST"
+    )
     assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1}) == {"error": ""}
     assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 99}) == {"error": ""}
     again = alice.command(f"MSG.FETCH.{box}", {**body, "config": NOW})["messages"]
@@ -231,11 +248,15 @@ def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> 
     assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 3}) == {"error": ""}
     cluster.remove_leader(cluster.slot(box))
     cluster.elect(cluster.slot(box), "b")
-    assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 4})["code"] == "DELIVERY_LOST"
+    assert (
+        alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 4})["code"] == "DELIVERY_LOST"
+    )
 
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
-def test_ack_of_a_disconnected_client_is_not_repeated(cluster: InProcessCluster, is_in_flight: bool) -> None:
+def test_ack_of_a_disconnected_client_is_not_repeated(
+    cluster: InProcessCluster, is_in_flight: bool
+) -> None:
     """It would also acknowledge what comes before its message in the reply to another FETCH."""
     box = cluster.address_at("b")
     first, second = cluster["a"].client(), cluster["b"].client()
@@ -251,7 +272,9 @@ def test_ack_of_a_disconnected_client_is_not_repeated(cluster: InProcessCluster,
         cluster.network.cut("a", "b")
     second.send(box, b"new")
     for _ in range(2):
-        assert [each["msg_id"] for each in second.command(f"MSG.FETCH.{box}", body)["messages"]] == [2, 1]
+        assert [
+            each["msg_id"] for each in second.command(f"MSG.FETCH.{box}", body)["messages"]
+        ] == [2, 1]
         if cluster["a"].link("b") is None:
             cluster.network.connect("a", "b")
         cluster.run()
@@ -301,7 +324,10 @@ def test_dialect_of_a_connection_is_the_same_on_all_brokers(cluster: InProcessCl
     assert "error" not in v1.command("MAILBOX.CREATE", {"name": boxes[1]})
     v2.send(boxes[1], b"x", priority="critical")
     listed = [client.command(f"MAILBOX.LIST.{boxes[1]}")["messages"] for client in (v1, v2)]
-    assert [[message["priority"] for message in messages] for messages in listed] == [["high"], ["critical"]]
+    assert [[message["priority"] for message in messages] for messages in listed] == [
+        ["high"],
+        ["critical"],
+    ]
 
 
 # --- Consecutive SENDs, which are forwarded together ------------------------------------------------------------------------
@@ -310,19 +336,30 @@ def test_dialect_of_a_connection_is_the_same_on_all_brokers(cluster: InProcessCl
 RUNS = {
     "plain": [(b"", b"%d" % number) for number in range(20)],
     "with ids": [(header_block(msg_id=f"id{number % 7}"), b"%d" % number) for number in range(20)],
-    "with options": [(header_block(priority="urgent") if number % 5 else header_block(delay=5), b"x") for number in range(20)],
-    "with an error": [(header_block(priority="wrong") if number == 3 else b"", b"x") for number in range(6)],
+    "with options": [
+        (header_block(priority="urgent") if number % 5 else header_block(delay=5), b"x")
+        for number in range(20)
+    ],
+    "with an error": [
+        (header_block(priority="wrong") if number == 3 else b"", b"x") for number in range(6)
+    ],
     "too large": [(b"", b"x" * 50_000) for _ in range(20)],
 }
 
 
 @pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
-def test_bursts_have_the_replies_of_a_single_broker(cluster: InProcessCluster, run: list[tuple[bytes, bytes]]) -> None:
+def test_bursts_have_the_replies_of_a_single_broker(
+    cluster: InProcessCluster, run: list[tuple[bytes, bytes]]
+) -> None:
     box = cluster.address_at("b")
     single = InProcessBroker()
     clients = single.client(), cluster["a"].client()
     expected, found = [
-        (client.send_run(box, run), client.command("MAILBOX.CREATE", {"name": box})["error"], client.send_run(box, run))
+        (
+            client.send_run(box, run),
+            client.command("MAILBOX.CREATE", {"name": box})["error"],
+            client.send_run(box, run),
+        )
         for client in clients
     ]
     for reply in (*found[2], *expected[2]):
@@ -343,7 +380,9 @@ def test_run_follows_its_mailbox(cluster: InProcessCluster) -> None:
     cluster.elect(slot, "a")
     cluster.advance(1)
     found = alice.command(f"MSG.QUERY.{box}", {"encoding": "text"})["messages"]
-    assert [message["payload"] for message in found] == [payload.decode() for _, payload in RUNS["plain"]]
+    assert [message["payload"] for message in found] == [
+        payload.decode() for _, payload in RUNS["plain"]
+    ]
 
 
 def test_run_on_a_broken_link_is_stored_once(cluster: InProcessCluster) -> None:
@@ -353,7 +392,10 @@ def test_run_on_a_broken_link_is_stored_once(cluster: InProcessCluster) -> None:
     alice.command("MAILBOX.CREATE", {"name": box})
     subject = f"$mq9.AI.MSG.SEND.{box}".encode()
     run = [
-        Publish(subject, b"r%d" % number, header_block(msg_id=str(number)) if number % 2 else b"", b"x") for number in range(8)
+        Publish(
+            subject, b"r%d" % number, header_block(msg_id=str(number)) if number % 2 else b"", b"x"
+        )
+        for number in range(8)
     ]
     cluster["a"].broker.on_burst(alice, run)
     while cluster["b"].router.stats()["carried_out"] < 9:
@@ -474,7 +516,9 @@ def test_long_poll_follows_its_mailbox(cluster: InProcessCluster, node: str) -> 
     box = cluster.address_at("b")
     client = cluster[node].client()
     client.command("MAILBOX.CREATE", {"name": box})
-    reply = client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 30_000}})
+    reply = client.publish(
+        f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 30_000}}
+    )
     cluster.run()
     cluster.move(cluster.slot(box), "a")
     cluster.advance(1)
@@ -484,13 +528,18 @@ def test_long_poll_follows_its_mailbox(cluster: InProcessCluster, node: str) -> 
 
 @pytest.mark.parametrize("node", ["a", "b"])
 @pytest.mark.parametrize("command", ["MSG.FETCH", "MSG.QUERY"])
-def test_request_waiting_for_a_commit_follows_its_mailbox(cluster: InProcessCluster, node: str, command: str) -> None:
+def test_request_waiting_for_a_commit_follows_its_mailbox(
+    cluster: InProcessCluster, node: str, command: str
+) -> None:
     """It must not read the closed partition, which may lack new messages."""
     box = cluster.address_at("b")
     client = cluster[node].client()
     client.command("MAILBOX.CREATE", {"name": box})
     client.publish(f"MSG.SEND.{box}", b"sent")
-    reply = client.publish(f"{command}.{box}", {"group_name": "g", "deliver": "earliest"} if command == "MSG.FETCH" else {})
+    reply = client.publish(
+        f"{command}.{box}",
+        {"group_name": "g", "deliver": "earliest"} if command == "MSG.FETCH" else {},
+    )
     while node == "a" and cluster["b"].router.stats()["carried_out"] < 3:
         cluster.loop.turn()
     cluster.remove_leader(cluster.slot(box))
@@ -538,7 +587,9 @@ def test_stopping_broker_replies_to_waiting_requests(cluster: InProcessCluster) 
     box = cluster.address_at("b")
     alice = cluster["a"].client()
     alice.command("MAILBOX.CREATE", {"name": box})
-    reply = alice.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 30_000}})
+    reply = alice.publish(
+        f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 30_000}}
+    )
     cluster.run()
     cluster["a"].close()
     assert reply_to(alice, reply)["code"] == "UNAVAILABLE"
@@ -585,7 +636,10 @@ def test_directory_announces_mailboxes_of_other_brokers(cluster: InProcessCluste
     cluster.run()
     bob.command("MAILBOX.CREATE", {"name": after, "public": True})
     events = [msgspec.json.decode(payload) for _, _, payload in alice.received]
-    assert [(each["event"], each["mail_id"]) for each in events] == [("created", before), ("created", after)]
+    assert [(each["event"], each["mail_id"]) for each in events] == [
+        ("created", before),
+        ("created", after),
+    ]
     assert events[0]["desc"] == "here first"
 
 
@@ -600,7 +654,10 @@ def test_directory_announces_expired_mailboxes_of_others(cluster: InProcessClust
     bob.command(f"MAILBOX.REMOVE.{removed}")
     cluster.advance(120)
     events = [msgspec.json.decode(payload) for _, _, payload in alice.received]
-    assert [(each["event"], each["mail_id"]) for each in events] == [("expired", removed), ("expired", brief)]
+    assert [(each["event"], each["mail_id"]) for each in events] == [
+        ("expired", removed),
+        ("expired", brief),
+    ]
     assert events[1]["desc"] == "a minute"
 
 
@@ -614,7 +671,9 @@ def test_dead_letter_is_stored_once_on_another_broker(cluster: InProcessCluster)
     cluster.network.hold("a", "b")
     alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1, "nack": True})
     assert alice.command(f"MSG.FETCH.{box}", body)["messages"] == []
-    assert alice.command(f"MAILBOX.INFO.{box}")["messages"] == 1, "the message stays until the copy is durable"
+    assert alice.command(f"MAILBOX.INFO.{box}")["messages"] == 1, (
+        "the message stays until the copy is durable"
+    )
     cluster.network.release("a", "b")
     cluster.run()
     assert alice.command(f"MAILBOX.INFO.{box}")["messages"] == 0

@@ -30,7 +30,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield started
 
 
-async def command(client: Client, name: str, body: bytes | dict[str, Any], **headers: str) -> dict[str, Any]:
+async def command(
+    client: Client, name: str, body: bytes | dict[str, Any], **headers: str
+) -> dict[str, Any]:
     payload = body if isinstance(body, bytes) else json.dumps(body).encode()
     reply = await client.request(f"$mq9.AI.{name}", payload, timeout=10, headers=headers or None)
     reply_body: dict[str, Any] = json.loads(reply.data)
@@ -41,9 +43,11 @@ async def send_all(client: Client, box: str, under_way: asyncio.Event) -> list[s
     """Send messages to one mailbox, and repeat each until it is acknowledged. Returns the errors."""
     errors = []
     for number in range(DURING):
-        while (reply_body := await command(client, f"MSG.SEND.{box}", b"late %d" % number, **{"mq9-msg-id": str(number)}))[
-            "error"
-        ]:
+        while (
+            reply_body := await command(
+                client, f"MSG.SEND.{box}", b"late %d" % number, **{"mq9-msg-id": str(number)}
+            )
+        )["error"]:
             errors.append(reply_body["code"])
         if number == DURING // 10:
             under_way.set()
@@ -52,7 +56,9 @@ async def send_all(client: Client, box: str, under_way: asyncio.Event) -> list[s
 
 @pytest.mark.slow
 async def test_mailboxes_work_everywhere_when_a_broker_is_killed(cluster: Cluster) -> None:
-    clients = [await nats.connect(broker.url, allow_reconnect=False) for broker in cluster.brokers.values()]
+    clients = [
+        await nats.connect(broker.url, allow_reconnect=False) for broker in cluster.brokers.values()
+    ]
     survivors = [clients[0], clients[2]]
     for number, box in enumerate(BOXES):
         assert (await command(clients[number % 3], "MAILBOX.CREATE", {"name": box}))["error"] == ""
@@ -64,23 +70,40 @@ async def test_mailboxes_work_everywhere_when_a_broker_is_killed(cluster: Cluste
     for number, box in enumerate(WATCHED):
         await survivors[number % 2].subscribe(f"$mq9.AI.MAILBOX.MSG.{box}.*", cb=on_push)
     for number, box in enumerate(BOXES):
-        sends = [command(clients[(number + turn) % 3], f"MSG.SEND.{box}", b"early %d" % turn) for turn in range(BEFORE)]
-        assert sorted(reply_body["msg_id"] for reply_body in await asyncio.gather(*sends)) == list(range(1, BEFORE + 1))
+        sends = [
+            command(clients[(number + turn) % 3], f"MSG.SEND.{box}", b"early %d" % turn)
+            for turn in range(BEFORE)
+        ]
+        assert sorted(reply_body["msg_id"] for reply_body in await asyncio.gather(*sends)) == list(
+            range(1, BEFORE + 1)
+        )
     polls = [
         asyncio.create_task(
-            command(survivors[number % 2], f"MSG.FETCH.{box}", {"group_name": "g", "num_msgs": 100, "deliver": "earliest"})
+            command(
+                survivors[number % 2],
+                f"MSG.FETCH.{box}",
+                {"group_name": "g", "num_msgs": 100, "deliver": "earliest"},
+            )
         )
         for number, box in enumerate(BOXES)
     ]
     assert {len(reply_body["messages"]) for reply_body in await asyncio.gather(*polls)} == {BEFORE}
     under_way = asyncio.Event()
-    sending = [asyncio.create_task(send_all(survivors[number % 2], box, under_way)) for number, box in enumerate(BOXES)]
+    sending = [
+        asyncio.create_task(send_all(survivors[number % 2], box, under_way))
+        for number, box in enumerate(BOXES)
+    ]
     await under_way.wait()
     cluster.kill("b1")
     assert {code for errors in await asyncio.gather(*sending) for code in errors} <= {"UNAVAILABLE"}
-    expected = sorted([f"early {number}" for number in range(BEFORE)] + [f"late {number}" for number in range(DURING)])
+    expected = sorted(
+        [f"early {number}" for number in range(BEFORE)]
+        + [f"late {number}" for number in range(DURING)]
+    )
     for number, box in enumerate(BOXES):
-        found = await command(survivors[number % 2], f"MSG.QUERY.{box}", {"limit": 1000, "encoding": "text"})
+        found = await command(
+            survivors[number % 2], f"MSG.QUERY.{box}", {"limit": 1000, "encoding": "text"}
+        )
         assert sorted(message["payload"] for message in found["messages"]) == expected
 
     async def all_pushed() -> bool:

@@ -39,8 +39,14 @@ def test_no_full_disk_loses_changes_or_blocks_deletions(part: int) -> None:
 
 @pytest.mark.parametrize(
     ("free", "writable", "room"),
-    [(100, True, "ENOUGH_ROOM"), (99, False, "IN_RESERVE"), (75, False, "IN_RESERVE"), (74, False, "NO_ROOM"),
-     (10, True, "ENOUGH_ROOM"), (100, False, "NO_ROOM")],
+    [
+        (100, True, "ENOUGH_ROOM"),
+        (99, False, "IN_RESERVE"),
+        (75, False, "IN_RESERVE"),
+        (74, False, "NO_ROOM"),
+        (10, True, "ENOUGH_ROOM"),
+        (100, False, "NO_ROOM"),
+    ],
 )
 def test_room_follows_the_reserve(free: int, writable: bool, room: str) -> None:
     """The last two stores have free pages in their file, and have had no room for a commit."""
@@ -59,7 +65,10 @@ def small_parts() -> Iterator[None]:
 
 def world_with_small_disks(small: str) -> FullWorld:
     class World(FullWorld):
-        sizes = {name: RESERVE_BYTES + FITTING * MESSAGE_BYTES if name in small else 1 << 30 for name in NODES}  # noqa: RUF012
+        sizes = {  # noqa: RUF012
+            name: RESERVE_BYTES + FITTING * MESSAGE_BYTES if name in small else 1 << 30
+            for name in NODES
+        }
 
     world = World(1)
     world.reply_s = (0.01,)
@@ -93,7 +102,11 @@ def fill_one_follower() -> None:
     send(world, SENT)
     if world.disk("c").free_bytes < RESERVE_BYTES / 2:
         raise InvariantError("the follower has filled its reserve")
-    assert (sorted(world.view.slots[0].isr), registrations(world), len(world.written)) == (["a", "b"], 0, SENT)
+    assert (sorted(world.view.slots[0].isr), registrations(world), len(world.written)) == (
+        ["a", "b"],
+        0,
+        SENT,
+    )
     world.settle()
     assert registrations(world) == 0
 
@@ -166,7 +179,11 @@ def test_follower_keeps_its_session_after_a_commit_without_room() -> None:
 def test_equal_disks_become_full_together_and_stay_in_sync() -> None:
     world = world_with_small_disks("abc")
     send(world, SENT)
-    assert (len(world.view.slots[0].isr), registrations(world), len(world.written)) == (3, 0, FITTING + 1)
+    assert (len(world.view.slots[0].isr), registrations(world), len(world.written)) == (
+        3,
+        0,
+        FITTING + 1,
+    )
 
 
 # --- Removed repairs --------------------------------------------------------------------------------------------------

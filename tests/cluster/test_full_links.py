@@ -37,4 +37,8 @@ def test_forwarded_messages_are_no_load_of_their_leader() -> None:
     replicator.count_as_forwarded(replicator.uncommitted_bytes - own_bytes)
     assert 10_000 < replicator.load_bytes < 11_000
     broker.tick(1)
-    assert (replicator.load_bytes, replicator.uncommitted_bytes, replicator._forwarded_bytes) == (0, 0, 0)
+    assert (replicator.load_bytes, replicator.uncommitted_bytes, replicator._forwarded_bytes) == (
+        0,
+        0,
+        0,
+    )

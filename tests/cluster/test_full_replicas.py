@@ -18,7 +18,10 @@ def test_only_the_shard_without_room_refuses_messages() -> None:
             client.send(box, b"old")
         commit.have_replicas_room = lambda: False
         cluster.advance(RECLAIM_TICK_S)
-        assert [client.send(boxes[shard], b"new").get("code") for shard in (0, 1)] == ["STORAGE_FULL", None]
+        assert [client.send(boxes[shard], b"new").get("code") for shard in (0, 1)] == [
+            "STORAGE_FULL",
+            None,
+        ]
         assert [message["payload"] for message in fetch(client, boxes[0])] == ["old"]
         assert not client.command(f"MSG.DELETE.{boxes[0]}.1")["error"]
         del commit.have_replicas_room

@@ -17,7 +17,11 @@ from broker_node.cluster.transport.grpc_stream import GrpcStream, StreamClosed
 pytestmark = pytest.mark.anyio
 
 REQUEST = [
-    (":method", "POST"), (":scheme", "http"), (":path", "/test.Test/Echo"), (":authority", "test"), ("te", "trailers"),
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/test.Test/Echo"),
+    (":authority", "test"),
+    ("te", "trailers"),
     ("content-type", "application/grpc"),
 ]
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -43,7 +47,9 @@ async def served_by_grpc() -> AsyncIterator[int]:
     sizes = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
     server = grpc.aio.server(options=sizes)
     handler = grpc.stream_stream_rpc_method_handler(echo)
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Test", {"Echo": handler}),))
+    server.add_generic_rpc_handlers(
+        (grpc.method_handlers_generic_handler("test.Test", {"Echo": handler}),)
+    )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -54,7 +60,9 @@ async def served_by_grpc() -> AsyncIterator[int]:
 
 async def connect(port: int, **options: float) -> GrpcStream:
     loop = asyncio.get_running_loop()
-    _, stream = await loop.create_connection(lambda: GrpcStream(REQUEST, **options), "127.0.0.1", port)
+    _, stream = await loop.create_connection(
+        lambda: GrpcStream(REQUEST, **options), "127.0.0.1", port
+    )
     return stream
 
 
@@ -127,9 +135,21 @@ async def test_connection_that_is_silent_is_closed() -> None:
         PREFACE + SETTINGS + b"\xff\xff\xff\x00\x00" + bytes(4),
         PREFACE + SETTINGS + 10_000 * frame(6, bytes(8)),
     ],
-    ids=["HTTP/1", "no settings", "no stream", "short update", "headers", "reset", "short settings", "large frame", "pings"],
+    ids=[
+        "HTTP/1",
+        "no settings",
+        "no stream",
+        "short update",
+        "headers",
+        "reset",
+        "short settings",
+        "large frame",
+        "pings",
+    ],
 )
-async def test_hostile_client_is_disconnected(data: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_hostile_client_is_disconnected(
+    data: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     loop = asyncio.get_running_loop()
     async with await loop.create_server(GrpcStream, "127.0.0.1", 0) as server:
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())

@@ -37,7 +37,11 @@ def hand_over(cluster: InProcessCluster, slot: int, to: str) -> bool:
 
 
 def fetch(client: Any, box: str, number: int = 10, **config: object) -> list[dict[str, Any]]:
-    body = {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": number, **config}}
+    body = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {**NOW, "num_msgs": number, **config},
+    }
     messages: list[dict[str, Any]] = client.command(f"MSG.FETCH.{box}", body)["messages"]
     return messages
 
@@ -55,12 +59,19 @@ def test_workers_continue_and_no_message_is_repeated(cluster: InProcessCluster) 
         "the other worker gets only new messages"
     )
     assert hand_over(cluster, slot, "a"), "and once more"
-    ack = {"group_name": "g", "msg_id": messages[-1]["msg_id"], "mode": "cumulative", "fence": messages[0]["fence"]}
+    ack = {
+        "group_name": "g",
+        "msg_id": messages[-1]["msg_id"],
+        "mode": "cumulative",
+        "fence": messages[0]["fence"],
+    }
     assert worker.command(f"MSG.ACK.{box}", ack) == {"error": ""}
     cluster.advance(9)
     assert fetch(worker, box) == []
     cluster.advance(30)
-    assert [message["payload"] for message in fetch(worker, box)] == ["4", "5"], "the other worker has not continued its lease"
+    assert [message["payload"] for message in fetch(worker, box)] == ["4", "5"], (
+        "the other worker has not continued its lease"
+    )
 
 
 @pytest.mark.parametrize("fence", [False, True])
@@ -94,7 +105,9 @@ def test_leases_that_are_stored_ahead_continue(cluster: InProcessCluster, fence:
     returned = fetch(other, box, 20)
     assert [message["payload"] for message in returned] == ["5"]
     cluster.advance(26)
-    assert sorted(int(message["payload"]) for message in fetch(other, box, 20)) == list(range(1, 13))
+    assert sorted(int(message["payload"]) for message in fetch(other, box, 20)) == list(
+        range(1, 13)
+    )
 
 
 def test_all_attempts_count(cluster: InProcessCluster) -> None:
@@ -120,7 +133,10 @@ def test_a_waiting_fetch_moves_with_the_slot(cluster: InProcessCluster) -> None:
     near, far = cluster["a"].client(), cluster["b"].client()
     near.command("MAILBOX.CREATE", {"name": box})
     replies = [
-        client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"num_msgs": 1, "max_wait_ms": 20_000}})
+        client.publish(
+            f"MSG.FETCH.{box}",
+            {"group_name": "g", "config": {"num_msgs": 1, "max_wait_ms": 20_000}},
+        )
         for client in (near, far)
     ]
     cluster.advance(1)
@@ -128,7 +144,10 @@ def test_a_waiting_fetch_moves_with_the_slot(cluster: InProcessCluster) -> None:
     cluster.advance(1)
     assert [near.send(box, b"%d" % number)["error"] for number in range(2)] == ["", ""]
     cluster.advance(1)
-    found = [client.decode(reply)["messages"][0]["payload"] for client, reply in zip((near, far), replies, strict=True)]
+    found = [
+        client.decode(reply)["messages"][0]["payload"]
+        for client, reply in zip((near, far), replies, strict=True)
+    ]
     assert sorted(found) == ["0", "1"]
 
 
@@ -140,7 +159,9 @@ def test_a_slot_with_something_to_lose_stays(cluster: InProcessCluster) -> None:
     client.command("MAILBOX.CREATE", {"name": box})
     client.send(box, b"long work")
     assert len(fetch(client, box, fence=True, ack_wait_ms=2000 * round(LEASE_S_MAX))) == 1
-    assert not hand_over(cluster, cluster.slot(box), "b"), "the next leader would not notice that the worker has stopped"
+    assert not hand_over(cluster, cluster.slot(box), "b"), (
+        "the next leader would not notice that the worker has stopped"
+    )
     cluster.advance(LEASE_S_MAX + 1)
     assert hand_over(cluster, cluster.slot(box), "b")
     client.send(box, b"not now")
@@ -168,7 +189,9 @@ def test_repeated_fetch_gets_what_a_dead_leader_leased(cluster: InProcessCluster
     cluster.network.cut("a", "b")
     cluster.run()
     cluster.elect(cluster.slot(box), "a")
-    assert [(each["payload"], each["deliveries"]) for each in worker.decode(reply)["messages"]] == [("job", 1)]
+    assert [(each["payload"], each["deliveries"]) for each in worker.decode(reply)["messages"]] == [
+        ("job", 1)
+    ]
 
 
 def test_overdue_hand_over_keeps_ordinary_leases(cluster: InProcessCluster) -> None:
@@ -179,16 +202,26 @@ def test_overdue_hand_over_keeps_ordinary_leases(cluster: InProcessCluster) -> N
     [message] = fetch(worker, box)
     partition = cluster["a"].partition(slot)
     assert partition is not None
-    assert partition.hand_over_obstacle() == "clients hold leases that end with their connection, or that are long"
+    assert (
+        partition.hand_over_obstacle()
+        == "clients hold leases that end with their connection, or that are long"
+    )
     partition.stage_hand_over()
     cluster.move(slot, "b")
     assert fetch(cluster["a"].client(), box) == []
-    assert worker.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": message["msg_id"]})["error"] == ""
+    assert (
+        worker.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": message["msg_id"]})["error"]
+        == ""
+    )
 
 
 def test_only_clients_make_a_job_overdue() -> None:
     clock = ManualClock()
-    delays, by_clients, other = Delays(clock.monotonic_s), new_job(range(4), SPLIT), new_job(range(4, 8), SPLIT)
+    delays, by_clients, other = (
+        Delays(clock.monotonic_s),
+        new_job(range(4), SPLIT),
+        new_job(range(4, 8), SPLIT),
+    )
     for is_overdue in (False, False, True):
         delays.add(by_clients, by_clients=True)
         delays.add(other)

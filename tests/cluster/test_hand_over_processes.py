@@ -29,7 +29,9 @@ async def lead_everything(cluster: Cluster, name: str) -> None:
         async def is_done() -> bool:
             for slot in (await client.view()).slots:
                 if slot.primary != name:
-                    change = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=name)
+                    change = meta.TransferPrimary(
+                        slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=name
+                    )
                     await client.admin(meta.AdminRequest(transfer=change))
             return await led(cluster) == {name: SLOTS}
 
@@ -54,7 +56,12 @@ async def test_clients_do_not_notice_that_leaders_are_distributed(tmp_path: Path
             await until("every broker to lead its share", is_balanced, 60)
             await load.acknowledged(SENDS)
             assert not load.history.rejections, dict(load.history.rejections)
-            repeated = [each for actor in load.actors if isinstance(actor, Consumer) for each in actor.redelivered]
+            repeated = [
+                each
+                for actor in load.actors
+                if isinstance(actor, Consumer)
+                for each in actor.redelivered
+            ]
             assert not repeated, repeated
             await load.finish()
         finally:

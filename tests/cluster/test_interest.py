@@ -107,7 +107,9 @@ class Client:
 class ClusterBroker:
     """One broker with its connections."""
 
-    def __init__(self, name: str, network: MemoryNetwork, loop: ManualLoop, incarnation: int = 1) -> None:
+    def __init__(
+        self, name: str, network: MemoryNetwork, loop: ManualLoop, incarnation: int = 1
+    ) -> None:
         self.loop = loop
         options = Settings(storage="memory")
         self.core = ClusterRouter(loop)
@@ -116,15 +118,24 @@ class ClusterBroker:
         self.hub = ConnectionManager(options, loop.clock, self.broker, loop, self, timing=Timing())
         attach(self.interest, network.join(name, incarnation))
 
-    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+    def start_tls(
+        self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext
+    ) -> None:
         """The clients do not use TLS."""
 
     def on_empty(self) -> None:
         """The tests do not wait for this."""
 
     def client(self, *, echo: bool = True, verbose: bool = False) -> Client:
-        flags = b'"verbose":%b,"echo":%b' % (str(verbose).lower().encode(), str(echo).lower().encode())
-        return Client(self.hub, self.loop, b'{"pedantic":false,"headers":true,"no_responders":true,' + flags + b"}")
+        flags = b'"verbose":%b,"echo":%b' % (
+            str(verbose).lower().encode(),
+            str(echo).lower().encode(),
+        )
+        return Client(
+            self.hub,
+            self.loop,
+            b'{"pedantic":false,"headers":true,"no_responders":true,' + flags + b"}",
+        )
 
 
 class Cluster:
@@ -181,7 +192,9 @@ def test_message_is_sent_once_to_every_broker(cluster: Cluster) -> None:
         client.send(b"SUB x.y 1\r\nSUB x.* 2\r\nSUB > 3\r\n")
     clients[0].send(b"PUB x.y r 2\r\nhi\r\n")
     for client in clients:
-        assert sorted(client.messages()) == [(b"x.y", sid, b"r", b"hi") for sid in (b"1", b"2", b"3")]
+        assert sorted(client.messages()) == [
+            (b"x.y", sid, b"r", b"hi") for sid in (b"1", b"2", b"3")
+        ]
     assert [node.interest.stats()["out_msgs"] for node in cluster.brokers.values()] == [2, 0, 0]
 
 
@@ -272,7 +285,9 @@ def test_reply_subject_is_known_before_the_request_arrives(cluster: Cluster) -> 
     replies = Receiver()
 
     class Service:
-        def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+        def receive(
+            self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+        ) -> None:
             assert b.core.publish(reply, b"", b"", b"yes", None) == 1
 
     b.core.subscribe(Subscription(Service(), b"service", b"", b"1"))
@@ -313,7 +328,10 @@ def test_one_group_member_in_the_cluster_gets_a_message(cluster: Cluster) -> Non
     for client in clients:
         client.send(b"SUB x q 1\r\nSUB x.> q 2\r\nSUB x r 3\r\n")
     clients[0].send(b"PUB x 1\r\nm\r\n" * 20)
-    assert Counter(message[1] for client in clients for message in client.messages()) == {b"1": 20, b"3": 20}
+    assert Counter(message[1] for client in clients for message in client.messages()) == {
+        b"1": 20,
+        b"3": 20,
+    }
 
 
 def test_group_members_of_the_same_broker_are_preferred(cluster: Cluster) -> None:
@@ -322,7 +340,9 @@ def test_group_members_of_the_same_broker_are_preferred(cluster: Cluster) -> Non
         client.send(b"SUB x q 1\r\n")
     for client in clients:
         client.send(b"PUB x 1\r\nm\r\n" * 5)
-        assert [len(each.messages()) for each in clients] == [5 if each is client else 0 for each in clients]
+        assert [len(each.messages()) for each in clients] == [
+            5 if each is client else 0 for each in clients
+        ]
 
 
 def test_group_skips_a_publisher_that_wants_no_echo(cluster: Cluster) -> None:
@@ -377,18 +397,27 @@ def test_message_names_its_receivers_on_the_other_broker() -> None:
     loop = ManualLoop(ManualClock())
     core = ClusterRouter(loop)
     links = {}
-    subs = {"plain": [(b"a", b"")], "group": [(b"a", b"q"), (b"*", b"r")], "both": [(b"a", b""), (b"a", b"s")], "none": []}
+    subs = {
+        "plain": [(b"a", b"")],
+        "group": [(b"a", b"q"), (b"*", b"r")],
+        "both": [(b"a", b""), (b"a", b"s")],
+        "none": [],
+    }
     for node, pairs in subs.items():
         links[node] = StubLink(node)
         core.interest.on_link_up(links[node])
-        interests = [wire.Interest(subject=subject, queue=queue, count=1) for subject, queue in pairs]
+        interests = [
+            wire.Interest(subject=subject, queue=queue, count=1) for subject, queue in pairs
+        ]
         core.interest.on_interests(StubLink(node), [wire.Interest(first=True), *interests])
     core.subscribe(Subscription(Receiver(), b"a", b"r", b"1"))
     loop.run()
     for link in links.values():
         link.sent.clear()
     assert core.publish(b"a", b"reply", b"header", b"payload", None) == 5
-    common = wire.CoreMessage(subject=b"a", reply_to=b"reply", header=b"header", payload=b"payload").SerializeToString()
+    common = wire.CoreMessage(
+        subject=b"a", reply_to=b"reply", header=b"header", payload=b"payload"
+    ).SerializeToString()
     flags = {"plain": wire.CoreMessage(plain=True), "group": wire.CoreMessage(queues=[b"q"])}
     flags["both"] = wire.CoreMessage(plain=True, queues=[b"s"])
     for node, flag in flags.items():
@@ -400,7 +429,9 @@ def test_message_for_one_group_reaches_no_other_subscription(cluster: Cluster) -
     """The other subscriptions began while the message was on its way."""
     b = cluster["b"].client()
     b.send(b"SUB x 1\r\nSUB x q 2\r\nSUB x r 3\r\n")
-    cluster["b"].interest.on_messages(StubLink("a"), [wire.CoreMessage(subject=b"x", queues=[b"q", b"gone"])])
+    cluster["b"].interest.on_messages(
+        StubLink("a"), [wire.CoreMessage(subject=b"x", queues=[b"q", b"gone"])]
+    )
     cluster.loop.run()
     assert b.messages() == [(b"x", b"2", b"", b"")]
 
@@ -494,7 +525,9 @@ def test_large_interest_is_removed_in_many_turns(cluster: Cluster) -> None:
     everything = [wire.Interest(subject=subject, count=1) for subject in subjects]
     interest.on_interests(source, [wire.Interest(first=True), *everything])
     assert len(interest._remote) == len(subjects)
-    interest.on_interests(source, [wire.Interest(first=True), wire.Interest(subject=b"s.7", count=1)])
+    interest.on_interests(
+        source, [wire.Interest(first=True), wire.Interest(subject=b"s.7", count=1)]
+    )
     assert [core.publish(subject, b"", b"", b"", None) for subject in (b"s.7", b"s.8")] == [1, 0]
     cluster.loop.turn()
     assert REMOVED_PER_TURN < len(interest._remote) < len(subjects)
@@ -589,7 +622,9 @@ def test_invalid_subject_is_rejected_as_on_one_broker(cluster: Cluster) -> None:
 # --- Comparison with one broker ---------------------------------------------------------------------------------------
 
 TOKENS = [b"a", b"b"]
-SUBJECTS = [b".".join(tokens) for length in (1, 2, 3) for tokens in itertools.product(TOKENS, repeat=length)]
+SUBJECTS = [
+    b".".join(tokens) for length in (1, 2, 3) for tokens in itertools.product(TOKENS, repeat=length)
+]
 PATTERNS = [*SUBJECTS[:6], b"*", b"a.*", b"*.a", b">", b"a.>", b"*.*", b"*.>"]
 
 
@@ -600,7 +635,9 @@ class Receiver:
         self.messages: list[tuple[bytes, bytes]] = []
         self.by_sub: dict[Subscription, list[bytes]] = {}
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         self.messages.append((subject, payload))
         self.by_sub.setdefault(sub, []).append(payload)
 
@@ -685,7 +722,12 @@ class SettledMachine(RouterMachine):
     def _is_connected(self, one: str, other: str) -> bool:
         return one == other or {(one, other), (other, one)} <= self.network.dialed.keys()
 
-    @rule(node=st.sampled_from(NODES), publisher=st.integers(0, 1), subject=st.sampled_from(SUBJECTS), echo=st.booleans())
+    @rule(
+        node=st.sampled_from(NODES),
+        publisher=st.integers(0, 1),
+        subject=st.sampled_from(SUBJECTS),
+        echo=st.booleans(),
+    )
     def publish(self, node: str, publisher: int, subject: bytes, echo: bool) -> None:
         single = CoreRouter()
         for sub, other in self.alive.items():
@@ -702,7 +744,9 @@ class SettledMachine(RouterMachine):
         self.after_step()
         reached = self._reached(payload)
         assert {sub for sub in reached if not sub.queue} == plain
-        assert len(reached) == len(set(reached)) == len(plain) + sum(bool(group) for group in groups)
+        assert (
+            len(reached) == len(set(reached)) == len(plain) + sum(bool(group) for group in groups)
+        )
         for group in filter(None, groups):
             [chosen] = group & set(reached)
             local = {sub for sub in group if self.alive[sub] == node}
@@ -711,7 +755,12 @@ class SettledMachine(RouterMachine):
 
     def _reached(self, payload: bytes) -> list[Subscription]:
         receivers = [each for pair in self.receivers.values() for each in pair]
-        return [sub for each in receivers for sub, payloads in each.by_sub.items() for _ in range(payloads.count(payload))]
+        return [
+            sub
+            for each in receivers
+            for sub, payloads in each.by_sub.items()
+            for _ in range(payloads.count(payload))
+        ]
 
 
 class RacingMachine(RouterMachine):
@@ -723,7 +772,13 @@ class RacingMachine(RouterMachine):
     @rule(node=st.sampled_from(NODES), subject=st.sampled_from(SUBJECTS))
     def publish(self, node: str, subject: bytes) -> None:
         self.published += 1
-        self.cores[node].publish(subject, b"", node.encode(), b"%s %d %s" % (node.encode(), self.published, subject), None)
+        self.cores[node].publish(
+            subject,
+            b"",
+            node.encode(),
+            b"%s %d %s" % (node.encode(), self.published, subject),
+            None,
+        )
 
     @rule()
     def turn(self) -> None:
@@ -750,7 +805,11 @@ class RacingMachine(RouterMachine):
         for receiver in (each for pair in self.receivers.values() for each in pair):
             for sub, payloads in receiver.by_sub.items():
                 for node in NODES:
-                    numbers = [int(payload.split()[1]) for payload in payloads if payload.startswith(node.encode())]
+                    numbers = [
+                        int(payload.split()[1])
+                        for payload in payloads
+                        if payload.startswith(node.encode())
+                    ]
                     assert numbers == sorted(set(numbers))
                 chosen.update((payload, sub.queue) for payload in payloads if sub.queue)
         assert set(chosen.values()) <= {1}

@@ -41,7 +41,9 @@ class LinkedRouter:
         self.core.interest.on_interests(link, batch.interests)
         self.core.interest.on_messages(link, batch.messages)
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         self.received.append(payload)
         if reply:
             self.core.publish(reply, b"", b"", b"reply to " + payload, None)
@@ -100,7 +102,9 @@ async def test_messages_arrive_in_order(nodes: tuple[LinkedRouter, LinkedRouter]
     assert b.received == [b"%d" % number for number in range(5000)]
 
 
-async def test_requests_with_new_inboxes_get_replies(nodes: tuple[LinkedRouter, LinkedRouter]) -> None:
+async def test_requests_with_new_inboxes_get_replies(
+    nodes: tuple[LinkedRouter, LinkedRouter],
+) -> None:
     """Each request has its own inbox, and the subscription to it is sent in the same turn."""
     a, b = nodes
     b.subscribe(b"service")
@@ -116,7 +120,9 @@ async def test_requests_with_new_inboxes_get_replies(nodes: tuple[LinkedRouter, 
     await b.wait_for_interest(0)
 
 
-async def test_interest_ends_and_returns_with_the_link(nodes: tuple[LinkedRouter, LinkedRouter]) -> None:
+async def test_interest_ends_and_returns_with_the_link(
+    nodes: tuple[LinkedRouter, LinkedRouter],
+) -> None:
     a, b = nodes
     a.subscribe(b"y")
     b.subscribe(b"x")
@@ -136,7 +142,9 @@ async def test_interest_ends_and_returns_with_the_link(nodes: tuple[LinkedRouter
     assert set(b.received) == {b"found"}
 
 
-async def test_too_many_messages_are_dropped_and_counted(nodes: tuple[LinkedRouter, LinkedRouter]) -> None:
+async def test_too_many_messages_are_dropped_and_counted(
+    nodes: tuple[LinkedRouter, LinkedRouter],
+) -> None:
     """The link stays open."""
     a, b = nodes
     b.subscribe(b"x")

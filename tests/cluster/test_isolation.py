@@ -56,7 +56,13 @@ async def request(client: Nats, subject: str, payload: bytes, msg_id: str = "") 
     for _ in range(ATTEMPTS_MAX):
         try:
             headers = {"mq9-msg-id": msg_id} if msg_id else None
-            reply = json.loads((await client.request(f"$mq9.AI.{subject}", payload, timeout=6.0, headers=headers)).data)
+            reply = json.loads(
+                (
+                    await client.request(
+                        f"$mq9.AI.{subject}", payload, timeout=6.0, headers=headers
+                    )
+                ).data
+            )
         except (nats.errors.Error, OSError):
             continue
         if not reply["error"]:
@@ -72,7 +78,13 @@ async def connected(servers: list[str]) -> AsyncIterator[Nats]:
     async def ignore(_: Exception) -> None:
         """The test breaks connections."""
 
-    client = await nats.connect(servers, dont_randomize=True, reconnect_time_wait=0.1, max_reconnect_attempts=-1, error_cb=ignore)
+    client = await nats.connect(
+        servers,
+        dont_randomize=True,
+        reconnect_time_wait=0.1,
+        max_reconnect_attempts=-1,
+        error_cb=ignore,
+    )
     try:
         yield client
     finally:
@@ -105,7 +117,9 @@ async def wait_until_redirected(client: Nats, broker: ServerProcess) -> None:
     await until(f"a client of {broker.url} to connect to another broker", reached)
 
 
-async def check_redirect(cluster: Cluster, network: Network, name: str, unreachable: list[str]) -> None:
+async def check_redirect(
+    cluster: Cluster, network: Network, name: str, unreachable: list[str]
+) -> None:
     """A client of broker `name` moves when `name` cannot reach the processes in `unreachable`."""
     brokers = cluster.brokers
     others = [broker for other, broker in brokers.items() if other != name]
@@ -115,12 +129,20 @@ async def check_redirect(cluster: Cluster, network: Network, name: str, unreacha
         raw_client = brokers[name].raw()
         for other in unreachable:
             network.block(name, other)
-        sent = {(await request(client, f"MSG.SEND.{box}", b"%d" % n, f"id-{n}"))["msg_id"] for n in range(3)}
+        sent = {
+            (await request(client, f"MSG.SEND.{box}", b"%d" % n, f"id-{n}"))["msg_id"]
+            for n in range(3)
+        }
         await wait_for_isolation(cluster, name, True)
         await wait_until_redirected(client, brokers[name])
-        sent |= {(await request(client, f"MSG.SEND.{box}", b"%d" % n, f"id-{n}"))["msg_id"] for n in range(3, 20)}
+        sent |= {
+            (await request(client, f"MSG.SEND.{box}", b"%d" % n, f"id-{n}"))["msg_id"]
+            for n in range(3, 20)
+        }
     assert sent == set(range(1, 21))
-    infos = [json.loads(frame.payload) for frame in raw_client.expect_closed() if frame.verb == b"INFO"]
+    infos = [
+        json.loads(frame.payload) for frame in raw_client.expect_closed() if frame.verb == b"INFO"
+    ]
     other_urls = sorted(other.url.removeprefix("nats://") for other in others)
     # the list also changes if the broker registers again before
     redirects = dropwhile(lambda info: "ldm" not in info, infos)
@@ -144,22 +166,30 @@ def lonely_session(tmp_path: Path, clock: ManualClock) -> BrokerSession:
 
 
 @pytest.mark.parametrize(("cut_from", "is_isolated"), [("", False), ("b", False), ("bc", True)])
-def test_broker_is_isolated_at_once_if_the_lost_brokers_run(tmp_path: Path, cut_from: str, is_isolated: bool) -> None:
+def test_broker_is_isolated_at_once_if_the_lost_brokers_run(
+    tmp_path: Path, cut_from: str, is_isolated: bool
+) -> None:
     clock = ManualClock()
     session = lonely_session(tmp_path, clock)
     session._lease.on_renewed(1, clock.monotonic_s(), 0)
     session.cut_from = set(cut_from)
-    detector = IsolationDetector(session, PeerStatuses(session.has_meta_lease, clock), clock, lambda _: None)
+    detector = IsolationDetector(
+        session, PeerStatuses(session.has_meta_lease, clock), clock, lambda _: None
+    )
     detector.update()
     assert detector.is_isolated is is_isolated
 
 
 @pytest.mark.parametrize(("step_s", "is_isolated"), [(0.1, True), (60.0, False)])
-def test_busy_event_loop_does_not_isolate_a_broker(tmp_path: Path, step_s: float, is_isolated: bool) -> None:
+def test_busy_event_loop_does_not_isolate_a_broker(
+    tmp_path: Path, step_s: float, is_isolated: bool
+) -> None:
     """While a broker starts, its event loop can be busy for seconds. Its links open after that."""
     clock = ManualClock()
     session = lonely_session(tmp_path, clock)
-    detector = IsolationDetector(session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None)
+    detector = IsolationDetector(
+        session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None
+    )
     for _ in range(3 if step_s > 1 else 20):
         clock.advance(step_s)
         detector.update()
@@ -209,7 +239,9 @@ async def test_clients_stay_while_the_meta_service_is_down(tmp_path: Path) -> No
                 assert (page["reaches_meta"], page["cut_off"]) == (False, False), page
                 async with connected([cluster.brokers[name].url]) as client:
                     await create(client, f"{name}.box{number}")
-                    assert (await request(client, f"MSG.SEND.{name}.box{number}", b"x", "id"))["msg_id"] == 1
+                    assert (await request(client, f"MSG.SEND.{name}.box{number}", b"x", "id"))[
+                        "msg_id"
+                    ] == 1
             await asyncio.to_thread(
                 cluster.start, *cluster.metas.names
             )  # the leases of the brokers become valid one after the other

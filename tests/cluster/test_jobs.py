@@ -29,7 +29,9 @@ def test_each_job_ends_under_faults_that_repeat(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):
         counts.update(jobs.run(seed).counts)
-    assert all(counts[kind] for kind in ("finish_move", "split", "merged", "transfer", "drain")), counts
+    assert all(counts[kind] for kind in ("finish_move", "split", "merged", "transfer", "drain")), (
+        counts
+    )
 
 
 # --- Removed repairs --------------------------------------------------------------------------------------------------
@@ -67,7 +69,9 @@ def keep_long_logs(patch: pytest.MonkeyPatch) -> None:
         (keep_long_logs, "keeps a long log"),
     ],
 )
-def test_simulation_detects_a_removed_repair(mutant: Mutant, finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_removed_repair(
+    mutant: Mutant, finding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutant(monkeypatch)
     with pytest.raises(InvariantError, match=finding):
         list(map(jobs.run, range(MUTANT_SCHEDULES)))

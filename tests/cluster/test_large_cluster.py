@@ -59,7 +59,9 @@ class Steps:
         view = await self.view()
         async with self.cluster.client() as client:
             jobs = (await client.status(client.leader, timeout_s=STEP_S)).jobs
-        return not jobs and all(slot.primary and len(slot.isr) == len(slot.replicas) == 3 for slot in view.slots)
+        return not jobs and all(
+            slot.primary and len(slot.isr) == len(slot.replicas) == 3 for slot in view.slots
+        )
 
     async def measure(self, name: str, step: Callable[[], Awaitable[object]]) -> None:
         before, began_s, longest_s = await self.copied(), time.monotonic(), 0.0
@@ -74,7 +76,9 @@ class Steps:
             await asyncio.wait([running], timeout=0.05)
         await running
         megabytes = (await self.copied() - before).total() / 1e6
-        print(f"{name}: {time.monotonic() - began_s:.0f} s, {megabytes:.0f} MB in snapshots, longest wait {longest_s:.1f} s")  # noqa: T201  # the result
+        print(  # noqa: T201  # the result
+            f"{name}: {time.monotonic() - began_s:.0f} s, {megabytes:.0f} MB in snapshots, longest wait {longest_s:.1f} s"
+        )
 
     async def holds(self, name: str) -> int:
         return sum(name in slot.replicas and name in slot.isr for slot in (await self.view()).slots)
@@ -89,7 +93,10 @@ class Steps:
 
     async def lose_disk(self) -> None:
         async def is_fenced() -> bool:
-            return any(broker.id == "b1" and broker.state == meta.FENCED for broker in (await self.view()).brokers)
+            return any(
+                broker.id == "b1" and broker.state == meta.FENCED
+                for broker in (await self.view()).brokers
+            )
 
         self.cluster.kill("b1")
         self.cluster.wipe("b1")

@@ -13,8 +13,12 @@ from tests.cluster.test_hand_over import fetch, hand_over
 
 @pytest.mark.parametrize("headers", [{}, {"task": "new"}], ids=["message", "task"])
 @pytest.mark.parametrize("event", ["nothing", "failover", "hand-over"])
-@pytest.mark.parametrize(("via", "renewal_ms", "end_s"), [("a", 0, 24), ("b", 1000, 24), ("b", 28_000, 30)])
-def test_lease_outlasts_connection_and_leader(via: str, renewal_ms: int, end_s: int, event: str, headers: Any) -> None:
+@pytest.mark.parametrize(
+    ("via", "renewal_ms", "end_s"), [("a", 0, 24), ("b", 1000, 24), ("b", 28_000, 30)]
+)
+def test_lease_outlasts_connection_and_leader(
+    via: str, renewal_ms: int, end_s: int, event: str, headers: Any
+) -> None:
     with closing(InProcessCluster("ab")) as cluster:
         box, other = cluster.address_at("a"), cluster["b"].client()
         other.command("MAILBOX.CREATE", {"name": box})
@@ -26,7 +30,9 @@ def test_lease_outlasts_connection_and_leader(via: str, renewal_ms: int, end_s: 
         cluster.advance(2)
         if renewal_ms:
             with closing(cluster[via].client()) as worker:
-                assert not worker.command(f"MSG.ACK.{box}", ack | {"outcome": "working", "ack_wait_ms": renewal_ms})["error"]
+                assert not worker.command(
+                    f"MSG.ACK.{box}", ack | {"outcome": "working", "ack_wait_ms": renewal_ms}
+                )["error"]
         if event == "failover":
             cluster.move(cluster.slot(box), "b")
         assert event != "hand-over" or hand_over(cluster, cluster.slot(box), "b")

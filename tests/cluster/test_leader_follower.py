@@ -76,7 +76,13 @@ class StubHost:
         self.now_s = self.clock.monotonic_s
         self.loop = ManualLoop(self.clock)
         call_soon = self.loop.call_soon
-        self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
+        self.commit = GroupCommit(
+            self.store,
+            self.clock,
+            call_soon=call_soon,
+            call_soon_threadsafe=call_soon,
+            mode="inline",
+        )
         self.commit.set_hooks(before_seal=self._before_seal)
         self.slow_brokers = SlowBrokers(name)
         self.rooms: dict[str, peer.Room] = {}
@@ -119,7 +125,11 @@ class StubHost:
         for leader in leaders:
             leader.on_local_commit(leader.log.last, self.now_s())
 
-    def request_isr(self, change: meta.IsrChange, on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None]) -> None:
+    def request_isr(
+        self,
+        change: meta.IsrChange,
+        on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None],
+    ) -> None:
         self.isr_requests.append(list(change.isr))
 
     def lease_holds(self) -> bool:
@@ -136,7 +146,9 @@ class StubHost:
 
     def reregister(self) -> None: ...
 
-    def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
+    def report_positions(
+        self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]
+    ) -> None:
         raise AssertionError("only the replicator reports positions")
 
     def on_floors_changed(self, changes: Changes) -> None: ...
@@ -149,7 +161,10 @@ class ReplicatedSlot:
         self.hosts = {name: StubHost(name) for name in INCARNATIONS}
         self.view = meta.Slot(slot=SLOT, epoch=1, ver=1, primary="a", replicas="abc", isr=isr)
         self.leader = Leader(self.hosts["a"], self.view, ShardLog(self.hosts["a"].store, SHARD))
-        self.followers = {name: Follower(self.hosts[name], ShardLog(self.hosts[name].store, SHARD), 0) for name in "bc"}
+        self.followers = {
+            name: Follower(self.hosts[name], ShardLog(self.hosts[name].store, SHARD), 0)
+            for name in "bc"
+        }
         self.committed: list[bytes] = []
         self.leader.begin()
         self.run()
@@ -168,7 +183,9 @@ class ReplicatedSlot:
         assert failure is None
         self.committed.append(key)
 
-    def deliver(self, *names: str, change: Callable[[peer.AppendAck], None] = lambda ack: None) -> None:
+    def deliver(
+        self, *names: str, change: Callable[[peer.AppendAck], None] = lambda ack: None
+    ) -> None:
         """Deliver all messages to and from these followers. `change` can change the replies."""
         host = self.hosts["a"]
         while messages := [each for each in host.sent if each[0] in names]:
@@ -176,7 +193,9 @@ class ReplicatedSlot:
             links = {name: StubLink() for name in names}
             for node, kind, message in messages:
                 follower = self.followers[node]
-                (follower.on_append if kind == "appends" else follower.on_snapshot_part)(links[node], message)
+                (follower.on_append if kind == "appends" else follower.on_snapshot_part)(
+                    links[node], message
+                )
             self.run()
             for name, link in links.items():
                 for ack in link.acks:
@@ -205,7 +224,9 @@ def test_entry_is_committed_when_the_in_sync_set_has_it() -> None:
     assert slot.committed == []
     slot.deliver("c")
     assert slot.committed == [KEYS[0]]
-    assert [slot.hosts[name].store.get(Table.MESSAGE, KEYS[0]) for name in "abc"] == [seal(KEYS[0], b"x")] * 3
+    assert [slot.hosts[name].store.get(Table.MESSAGE, KEYS[0]) for name in "abc"] == [
+        seal(KEYS[0], b"x")
+    ] * 3
 
 
 def test_too_small_in_sync_set_commits_nothing() -> None:
@@ -252,15 +273,24 @@ def test_ack_of_another_process_or_epoch_is_ignored(field: str, by: int) -> None
     assert slot.committed == []
     valid = {"incarnation": INCARNATIONS["b"], "epoch": 1}
     for values, committed in ((valid | {field: valid[field] + by}, []), (valid, [KEYS[0]])):
-        slot.leader.on_ack("b", peer.AppendAck(slot=SLOT, offset=slot.leader.log.last, result=peer.AppendAck.ACCEPTED, **values))
+        slot.leader.on_ack(
+            "b",
+            peer.AppendAck(
+                slot=SLOT, offset=slot.leader.log.last, result=peer.AppendAck.ACCEPTED, **values
+            ),
+        )
         assert slot.committed == committed
 
 
 @pytest.mark.parametrize(("epoch", "is_replaced"), [(1, False), (2, True)])
-def test_leader_is_replaced_when_a_replica_knows_a_newer_epoch(epoch: int, *, is_replaced: bool) -> None:
+def test_leader_is_replaced_when_a_replica_knows_a_newer_epoch(
+    epoch: int, *, is_replaced: bool
+) -> None:
     slot = ReplicatedSlot()
     slot.deliver("b")
-    ack = peer.AppendAck(slot=SLOT, epoch=epoch, incarnation=INCARNATIONS["b"], result=peer.AppendAck.STALE_EPOCH)
+    ack = peer.AppendAck(
+        slot=SLOT, epoch=epoch, incarnation=INCARNATIONS["b"], result=peer.AppendAck.STALE_EPOCH
+    )
     assert slot.leader.on_ack("b", ack) is is_replaced
 
 
@@ -334,7 +364,12 @@ def follower_with_one_entry() -> tuple[StubHost, Follower]:
     host = StubHost("b")
     follower = Follower(host, ShardLog(host.store, SHARD), 5)
     first = peer.Append(slot=SLOT, epoch=5, previous=0, offset=1)
-    first.rows = encode({int(Table.MESSAGE): {KEYS[0]: seal(KEYS[0], b"x")}, int(Table.META): {sequence_key(SLOT): b"1"}})
+    first.rows = encode(
+        {
+            int(Table.MESSAGE): {KEYS[0]: seal(KEYS[0], b"x")},
+            int(Table.META): {sequence_key(SLOT): b"1"},
+        }
+    )
     link = StubLink()
     follower.on_append(link, first)
     host.loop.run()
@@ -360,7 +395,9 @@ def test_snapshot_of_an_older_epoch_is_refused() -> None:
     host, follower = follower_with_one_entry()
     link = StubLink("c")
     rows = encode({int(Table.MESSAGE): {KEYS[1]: b"stale"}})
-    follower.on_snapshot_part(link, peer.CopyRows(slot=SLOT, epoch=4, copy=1, first=True, last=True, rows=rows))
+    follower.on_snapshot_part(
+        link, peer.CopyRows(slot=SLOT, epoch=4, copy=1, first=True, last=True, rows=rows)
+    )
     host.loop.run()
     assert link.results() == [(peer.AppendAck.STALE_EPOCH, 5)]
     assert (follower.log.needs_snapshot, message_keys(host)) == (False, [KEYS[0]])
@@ -392,7 +429,9 @@ def test_slot_that_has_moved_leaves_no_rows() -> None:
     follower.wipe(lambda: calls.append(True), forget=True)
     host.loop.run()
     assert calls == [True]
-    assert [key for table in Table for key in host.store.keys(table, b"", b"\xff" * 40, 100)] == [FORMAT_KEY]
+    assert [key for table in Table for key in host.store.keys(table, b"", b"\xff" * 40, 100)] == [
+        FORMAT_KEY
+    ]
     assert ShardLog(host.store, SHARD).is_empty
 
 
@@ -410,7 +449,13 @@ def test_rows_of_a_newer_release_are_rejected() -> None:
     slot.deliver("b", "c")
     follower, link = slot.followers["b"], StubLink()
     last = follower.log.last
-    entry = peer.Append(slot=SLOT, epoch=1, previous=last, offset=last + 1, rows=encode({TABLE_COUNT: {b"key": b"value"}}))
+    entry = peer.Append(
+        slot=SLOT,
+        epoch=1,
+        previous=last,
+        offset=last + 1,
+        rows=encode({TABLE_COUNT: {b"key": b"value"}}),
+    )
     follower.on_append(link, entry)
     assert (link.results(), follower.log.last) == ([(peer.AppendAck.FAILED, 1)], last)
     slot.write(KEYS[0])

@@ -50,7 +50,9 @@ def test_lease_waits_for_the_changes_that_the_reply_names(lease: Lease, clock: M
     assert lease.holds()
 
 
-def test_late_reply_does_not_renew_the_lease_of_an_ended_session(lease: Lease, clock: ManualClock) -> None:
+def test_late_reply_does_not_renew_the_lease_of_an_ended_session(
+    lease: Lease, clock: ManualClock
+) -> None:
     lease.on_renewed(1, clock.monotonic_s(), 5)
     assert lease.holds()
     lease.end()
@@ -63,7 +65,9 @@ def test_late_reply_does_not_renew_the_lease_of_an_ended_session(lease: Lease, c
     assert lease.holds()
 
 
-def test_busy_event_loop_finds_the_renewals_of_the_meantime(lease: Lease, clock: ManualClock) -> None:
+def test_busy_event_loop_finds_the_renewals_of_the_meantime(
+    lease: Lease, clock: ManualClock
+) -> None:
     """The heartbeat thread has renewed the lease several times, and the event loop has processed no reply."""
     for _ in range(8):
         lease.on_renewed(1, clock.monotonic_s(), 5)
@@ -81,7 +85,9 @@ def short(lease: Lease, clock: ManualClock) -> Lease:
     return lease
 
 
-def test_partitions_stay_open_when_a_short_renewal_has_run_out(short: Lease, clock: ManualClock) -> None:
+def test_partitions_stay_open_when_a_short_renewal_has_run_out(
+    short: Lease, clock: ManualClock
+) -> None:
     assert (short.holds(), short.is_late()) == (True, False)
     clock.advance(0.8)
     assert (short.holds(), short.is_late()) == (True, True)
@@ -101,7 +107,9 @@ def test_broker_asks_for_whole_leases_after_a_late_reply(short: Lease, clock: Ma
     assert (lengths_s[0], lengths_s[-3], lengths_s[-1]) == (LEASE_S, LEASE_S, 1.0)
 
 
-def test_promises_renew_only_a_session_that_has_had_a_lease(short: Lease, clock: ManualClock) -> None:
+def test_promises_renew_only_a_session_that_has_had_a_lease(
+    short: Lease, clock: ManualClock
+) -> None:
     clock.advance(60)
     short.on_promised(clock.monotonic_s(), 1.8)
     assert (short.holds(), short.is_from_meta()) == (True, False)

@@ -52,10 +52,14 @@ class Load:
         self.leaders = leaders
         self.count = count
 
-    def name(self, prefix: str, at: str = "b1", address: Callable[[str], bytes] = str.encode) -> str:
+    def name(
+        self, prefix: str, at: str = "b1", address: Callable[[str], bytes] = str.encode
+    ) -> str:
         """A name whose slot another broker leads."""
         names = (f"{prefix}{number}" for number in itertools.count())
-        return next(each for each in names if self.leaders[slot_of(address(each), self.cluster.slots)] == at)
+        return next(
+            each for each in names if self.leaders[slot_of(address(each), self.cluster.slots)] == at
+        )
 
     async def mailbox(self, prefix: str, at: str = "b1") -> str:
         return str(await self.client.mailbox_create(self.name(prefix, at)))
@@ -63,8 +67,12 @@ class Load:
     async def api(self, call: str, **body: Any) -> dict[str, Any]:
         return await self.request(f"$JS.API.{call}", json.dumps(body).encode())
 
-    async def request(self, subject: str, payload: bytes, headers: dict[str, str] | None = None) -> dict[str, Any]:
-        reply: dict[str, Any] = json.loads((await self.nats.request(subject, payload, TIMEOUT_S, headers=headers)).data or "{}")
+    async def request(
+        self, subject: str, payload: bytes, headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
+        reply: dict[str, Any] = json.loads(
+            (await self.nats.request(subject, payload, TIMEOUT_S, headers=headers)).data or "{}"
+        )
         assert not reply.get("error"), (subject, reply)
         return reply
 
@@ -97,7 +105,9 @@ class Load:
         box = await self.mailbox("waits")
         await self.client.send(box, "x", tags=["other"])
         for number in range(self.count):
-            assert not await self.client.fetch(box, group_name=f"g{number}", max_wait_s=0.001, tags=["none"])
+            assert not await self.client.fetch(
+                box, group_name=f"g{number}", max_wait_s=0.001, tags=["none"]
+            )
             await self.client.group_remove(box, f"g{number}")
             assert len(await self.client.query(box)) == 1
 
@@ -108,7 +118,9 @@ class Load:
             client = await nats.connect(self.broker.url)
             body = b'{"group_name": "g", "config": {"max_wait_ms": 60000}}'
             await client.publish(f"$mq9.AI.MSG.FETCH.{box}", body, reply=client.new_inbox())
-            assert not json.loads((await client.request(f"$mq9.AI.MAILBOX.INFO.{box}", b"", TIMEOUT_S)).data)["error"]
+            assert not json.loads(
+                (await client.request(f"$mq9.AI.MAILBOX.INFO.{box}", b"", TIMEOUT_S)).data
+            )["error"]
             await client.close()
         assert not await self.client.fetch(box, group_name="g", max_wait_s=0.01)
 
@@ -126,7 +138,9 @@ class Load:
             if "features.webhooks" in FOLDERS:
                 await self.client.webhook_set(box, url)
             await self.client.mailbox_remove(box)
-            await self.client.agent_register({"name": agent, "mailbox": box, "description": f"{number} {PAYLOAD.decode()}"})
+            await self.client.agent_register(
+                {"name": agent, "mailbox": box, "description": f"{number} {PAYLOAD.decode()}"}
+            )
             await self.client.agent_unregister(agent)
 
     async def schedules(self) -> None:
@@ -139,22 +153,36 @@ class Load:
         subjects = [f"{letter * 200}.*" for letter in "abcd"]
         headers = {"Nats-Schedule": "@every 1h", "Nats-Schedule-Target": "timer.out"}
         for _ in range(self.count):
-            name = await self.stream("streams", subjects=[*subjects, "timer.>"], allow_msg_schedules=True)
+            name = await self.stream(
+                "streams", subjects=[*subjects, "timer.>"], allow_msg_schedules=True
+            )
             await self.request("timer.hourly", b"x", headers)
             await self.api(f"STREAM.DELETE.{name}")
 
     async def pull_consumers(self) -> None:
         """Each message is an atomic batch, and its ACK has no reply subject."""
         name = await self.stream("pulls", allow_atomic=True)
-        await self.api(f"CONSUMER.CREATE.{name}.c", stream_name=name, config={"durable_name": "c", "ack_policy": "explicit"})
+        await self.api(
+            f"CONSUMER.CREATE.{name}.c",
+            stream_name=name,
+            config={"durable_name": "c", "ack_policy": "explicit"},
+        )
         for number in range(self.count):
             batch = {"Nats-Batch-Id": str(number), "Nats-Batch-Sequence": "1"}
             await self.request(f"{name}.a", PAYLOAD, batch)
-            await self.request(f"{name}.a", b"", batch | {"Nats-Batch-Sequence": "2", "Nats-Batch-Commit": "eob"})
-            message = await self.nats.request(f"$JS.API.CONSUMER.MSG.NEXT.{name}.c", b"1", TIMEOUT_S, old_style=True)
+            await self.request(
+                f"{name}.a", b"", batch | {"Nats-Batch-Sequence": "2", "Nats-Batch-Commit": "eob"}
+            )
+            message = await self.nats.request(
+                f"$JS.API.CONSUMER.MSG.NEXT.{name}.c", b"1", TIMEOUT_S, old_style=True
+            )
             assert message.data == PAYLOAD
             await message.ack()
-            await self.api(f"CONSUMER.CREATE.{name}.d", stream_name=name, config={"name": "d", "ack_policy": "explicit"})
+            await self.api(
+                f"CONSUMER.CREATE.{name}.d",
+                stream_name=name,
+                config={"name": "d", "ack_policy": "explicit"},
+            )
             await self.api(f"CONSUMER.DELETE.{name}.d")
             await self.api(f"STREAM.PURGE.{name}")
 
@@ -169,7 +197,9 @@ class Load:
             await (await asyncio.wait_for(received.get(), TIMEOUT_S)).ack()
 
     async def mqtt(self) -> None:
-        await asyncio.to_thread(self._mqtt, self.name("device", address=lambda name: address_of("", name)))
+        await asyncio.to_thread(
+            self._mqtt, self.name("device", address=lambda name: address_of("", name))
+        )
 
     def _mqtt(self, name: str) -> None:
         """Each connection begins a session, and waits for its queue."""
@@ -188,8 +218,17 @@ class Load:
 
 
 WORKLOADS: Final[list[Callable[[Load], Awaitable[None]]]] = [
-    Load.windows, Load.tasks, Load.waits_and_scans, Load.connections, Load.transfers_and_contexts, Load.stored_things,
-    Load.schedules, Load.streams, Load.pull_consumers, Load.push_consumers, *([Load.mqtt] if "protocols.mqtt" in FOLDERS else []),
+    Load.windows,
+    Load.tasks,
+    Load.waits_and_scans,
+    Load.connections,
+    Load.transfers_and_contexts,
+    Load.stored_things,
+    Load.schedules,
+    Load.streams,
+    Load.pull_consumers,
+    Load.push_consumers,
+    *([Load.mqtt] if "protocols.mqtt" in FOLDERS else []),
 ]
 
 
@@ -202,10 +241,19 @@ async def test_small_limits_of_real_brokers(tmp_path: Path) -> None:
     class SmallCluster(Cluster):
         command = [sys.executable, "-m", "tests.cluster.small_limits", str(places)]  # noqa: RUF012  # as in the base class
 
-    settings: dict[str, Any] = dict.fromkeys(("max_connections", "max_subscriptions", "max_mailboxes", "max_agents"), places)
+    settings: dict[str, Any] = dict.fromkeys(
+        ("max_connections", "max_subscriptions", "max_mailboxes", "max_agents"), places
+    )
     times = {"lease_s": 10.0, "session_s": 15.0}  # a new leader would begin to count again
-    others: dict[str, Any] = {"mqtt_port": 0, "mqtt_host": "127.0.0.1", "webhook_networks": "localhost", "sync": False}
-    async with SmallCluster(tmp_path, metas=1, meta_settings=times, **settings, **others) as cluster:
+    others: dict[str, Any] = {
+        "mqtt_port": 0,
+        "mqtt_host": "127.0.0.1",
+        "webhook_networks": "localhost",
+        "sync": False,
+    }
+    async with SmallCluster(
+        tmp_path, metas=1, meta_settings=times, **settings, **others
+    ) as cluster:
 
         async def is_balanced() -> bool:
             view = await cluster.view()
@@ -220,7 +268,9 @@ async def test_small_limits_of_real_brokers(tmp_path: Path) -> None:
             for workload in WORKLOADS:
                 begun_s = time.monotonic()
                 await workload(load)
-                print(f"{workload.__name__}: {load.count} times in {time.monotonic() - begun_s:.1f} s")  # noqa: T201  # with -s
+                print(  # noqa: T201  # with -s
+                    f"{workload.__name__}: {load.count} times in {time.monotonic() - begun_s:.1f} s"
+                )
         await load.nats.close()
         assert {each.slot: each.primary for each in (await cluster.view()).slots} == leaders
         page = await cluster.varz("b0")
@@ -241,7 +291,9 @@ def test_requests_that_wait_for_a_leader() -> None:
         for _ in range(FORWARD_WAITING_MAX):
             client.publish(f"MSG.SEND.{box}", b"x")
         cluster.elect(cluster.slot(box), "cb"[number % 2])
-    assert [json.loads(payload)["msg_id"] for _, _, payload in client.received] == list(range(1, TIMES * FORWARD_WAITING_MAX + 1))
+    assert [json.loads(payload)["msg_id"] for _, _, payload in client.received] == list(
+        range(1, TIMES * FORWARD_WAITING_MAX + 1)
+    )
     cluster.close()
 
 
@@ -254,7 +306,9 @@ def test_outcomes_without_a_reply_subject() -> None:
     sender.command("MAILBOX.CREATE", {"name": box})
     client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"window": window}})
     for _ in range(TIMES * FORWARDS_MAX // window):
-        cluster["b"].broker.on_burst(sender, [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), b"", b"", b"x")] * window)
+        cluster["b"].broker.on_burst(
+            sender, [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), b"", b"", b"x")] * window
+        )
         cluster.run()
         assert len(client.outcomes) == window
         outcomes, client.outcomes, client.received = client.outcomes, [], []

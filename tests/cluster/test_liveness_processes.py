@@ -21,7 +21,9 @@ async def test_next_leaders_know_the_lease_and_notice_its_end(tmp_path: Path) ->
         client = cluster.brokers["b1"].raw()
 
         async def call(verb: str, **body: Any) -> dict[str, Any]:
-            return await asyncio.to_thread(client.call, f"$mq9.AI.AGENT.{verb}".encode(), body, headers={"mq9-lease": LEASE})
+            return await asyncio.to_thread(
+                client.call, f"$mq9.AI.AGENT.{verb}".encode(), body, headers={"mq9-lease": LEASE}
+            )
 
         async def is_renewed() -> bool:
             count = (await call("KEEPALIVE", lease=LEASE)).get("agents")
@@ -32,7 +34,9 @@ async def test_next_leaders_know_the_lease_and_notice_its_end(tmp_path: Path) ->
             return bool((await call("DISCOVER", status="offline"))["total"] == AGENTS)
 
         for number in range(AGENTS):
-            assert (await call("REGISTER", name=f"agent{number}", instance="one", heartbeat=1))["leased"]
+            assert (await call("REGISTER", name=f"agent{number}", instance="one", heartbeat=1))[
+                "leased"
+            ]
         await until("the lease to be renewed", is_renewed)
         cluster.kill("b0")
         await until("the lease to be renewed by the next leaders", is_renewed)

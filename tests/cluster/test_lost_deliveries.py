@@ -22,12 +22,23 @@ class Failover(InProcessCluster):
         assert self.fetch() == [1, 2]
 
     def fetch(self) -> list[int]:
-        body = {"group_name": "g", "deliver": "earliest", "config": {"max_wait_ms": 0, "num_msgs": 9}}
-        return [each["msg_id"] for each in self.worker.command(f"MSG.FETCH.{self.box}", body)["messages"]]
+        body = {
+            "group_name": "g",
+            "deliver": "earliest",
+            "config": {"max_wait_ms": 0, "num_msgs": 9},
+        }
+        return [
+            each["msg_id"]
+            for each in self.worker.command(f"MSG.FETCH.{self.box}", body)["messages"]
+        ]
 
     def ack(self, msg_id: int, **fields: object) -> str:
         """Returns the code of the error."""
-        return str(self.worker.command(f"MSG.ACK.{self.box}", {"group_name": "g", "msg_id": msg_id, **fields}).get("code", ""))
+        return str(
+            self.worker.command(
+                f"MSG.ACK.{self.box}", {"group_name": "g", "msg_id": msg_id, **fields}
+            ).get("code", "")
+        )
 
     def change_leader(self) -> None:
         self.move(self.slot(self.box), "a")
@@ -43,9 +54,17 @@ def cluster() -> Iterator[Failover]:
 @pytest.mark.parametrize("has_later_row", [False, True])
 @pytest.mark.parametrize(
     "fields",
-    [{}, {"mode": "single"}, {"outcome": "dead"}, {"outcome": "retry", "delay": 60}, {"outcome": "release", "delay": 60}],
+    [
+        {},
+        {"mode": "single"},
+        {"outcome": "dead"},
+        {"outcome": "retry", "delay": 60},
+        {"outcome": "release", "delay": 60},
+    ],
 )
-def test_outcome_without_effect_is_an_error(cluster: Failover, fields: dict[str, Any], has_later_row: bool) -> None:
+def test_outcome_without_effect_is_an_error(
+    cluster: Failover, fields: dict[str, Any], has_later_row: bool
+) -> None:
     """If message 2 has a stored attempt, the new leader reaches message 1 too, but has never delivered it."""
     if has_later_row:
         assert cluster.ack(2, outcome="release", reason="busy") == ""
@@ -56,8 +75,12 @@ def test_outcome_without_effect_is_an_error(cluster: Failover, fields: dict[str,
     assert cluster.fetch() == [2]
 
 
-@pytest.mark.parametrize(("mode", "code", "left"), [("single", "", [2]), ("cumulative", "DELIVERY_LOST", [1, 2])])
-def test_message_with_a_stored_attempt_has_no_earlier_lease(cluster: Failover, mode: str, code: str, left: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("mode", "code", "left"), [("single", "", [2]), ("cumulative", "DELIVERY_LOST", [1, 2])]
+)
+def test_message_with_a_stored_attempt_has_no_earlier_lease(
+    cluster: Failover, mode: str, code: str, left: list[int]
+) -> None:
     assert cluster.ack(1, outcome="retry", delay=0, reason="failed") == ""
     assert cluster.fetch() == [1, 2]
     cluster.change_leader()
@@ -66,4 +89,8 @@ def test_message_with_a_stored_attempt_has_no_earlier_lease(cluster: Failover, m
 
 def test_returning_a_message_at_once_succeeds(cluster: Failover) -> None:
     cluster.change_leader()
-    assert (cluster.ack(1, nack=True), cluster.ack(2, outcome="release"), cluster.fetch()) == ("", "", [1, 2])
+    assert (cluster.ack(1, nack=True), cluster.ack(2, outcome="release"), cluster.fetch()) == (
+        "",
+        "",
+        [1, 2],
+    )

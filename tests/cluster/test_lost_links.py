@@ -61,7 +61,13 @@ def test_worker_has_time_to_return_after_a_lost_link(is_alive: bool) -> None:
         cluster.advance(RECONNECT_S - 1)
         assert not fetch(other, box)
         cluster.network.connect_all()
-        working = {"group_name": "g", "msg_id": task["msg_id"], "fence": task["fence"], "outcome": "working", "ack_wait_ms": 3000}
+        working = {
+            "group_name": "g",
+            "msg_id": task["msg_id"],
+            "fence": task["fence"],
+            "outcome": "working",
+            "ack_wait_ms": 3000,
+        }
         assert not is_alive or not worker.command(f"MSG.ACK.{box}", working)["error"]
         cluster.advance(2)
         assert len(fetch(other, box)) == (not is_alive)
@@ -75,7 +81,12 @@ def test_worker_keeps_its_task_after_hand_over_and_failover() -> None:
         [task] = fetch(worker, box, fence=True, ack_wait_ms=10_000)
         assert hand_over(cluster, cluster.slot(box), "b")
         cluster.advance(9)
-        working = {"group_name": "g", "msg_id": task["msg_id"], "fence": task["fence"], "outcome": "working"}
+        working = {
+            "group_name": "g",
+            "msg_id": task["msg_id"],
+            "fence": task["fence"],
+            "outcome": "working",
+        }
         assert not worker.command(f"MSG.ACK.{box}", working)["error"]
         cluster.move(cluster.slot(box), "a")
         assert not fetch(other, box)

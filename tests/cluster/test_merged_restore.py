@@ -18,7 +18,15 @@ from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
 from broker_node.restoration.slot_copies import BrokerDisk, Copy, SlotCopies
 from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.layout import Direction, ExpiryKind, expiry_key, pin_key, slot_of, slot_range, unpack_transfer_key
+from broker_node.storage.layout import (
+    Direction,
+    ExpiryKind,
+    expiry_key,
+    pin_key,
+    slot_of,
+    slot_range,
+    unpack_transfer_key,
+)
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import seal, unseal
 from meta_service.change import View
@@ -47,8 +55,14 @@ def merged(store: Store, folder: Path, slots: int = SLOTS) -> MemoryStore:
             for key, value in rows(store, table).items():
                 target.put(table, key, value)
         target.flush()
-    for old, new, step in (("cluster", "changed", change_slots), ("changed", "single", write_single)):
-        with closing(FileReader(folder / old)) as source, closing(FileWriter(folder / new)) as target:
+    for old, new, step in (
+        ("cluster", "changed", change_slots),
+        ("changed", "single", write_single),
+    ):
+        with (
+            closing(FileReader(folder / old)) as source,
+            closing(FileWriter(folder / new)) as target,
+        ):
             step(source, target, slots)
     batch, single = Batch(), MemoryStore()
     with closing(FileReader(folder / "single")) as source:
@@ -58,8 +72,12 @@ def merged(store: Store, folder: Path, slots: int = SLOTS) -> MemoryStore:
 
 
 def payloads(broker: InProcessBroker, box: str) -> list[str]:
-    messages = broker.client().command(f"MSG.QUERY.{box}", {"encoding": "text", "limit": 1000})["messages"]
-    return [message["payload"] for message in sorted(messages, key=lambda message: message["msg_id"])]
+    messages = broker.client().command(f"MSG.QUERY.{box}", {"encoding": "text", "limit": 1000})[
+        "messages"
+    ]
+    return [
+        message["payload"] for message in sorted(messages, key=lambda message: message["msg_id"])
+    ]
 
 
 # --- Which copy ---------------------------------------------------------------------------------------------------------
@@ -113,16 +131,30 @@ def test_slot_needs_a_holder_that_reaches_the_mark(
     assert found.endswith(problem) if problem else not found
 
 
-@pytest.mark.parametrize(("offset", "mark", "is_lost"), [(5, (3, 0), False), (4, (3, 0), True), (5, (4, 9), True)])
-def test_logs_from_before_a_merge_reach_its_first_mark(offset: int, mark: tuple[int, int], is_lost: bool) -> None:
-    shared = {"replicas": "a", "isr": "a", "origin": origin_of([(range(1), 1, 7), (range(1, 3), 2, 5)]), "origin_epoch": 3}
+@pytest.mark.parametrize(
+    ("offset", "mark", "is_lost"), [(5, (3, 0), False), (4, (3, 0), True), (5, (4, 9), True)]
+)
+def test_logs_from_before_a_merge_reach_its_first_mark(
+    offset: int, mark: tuple[int, int], is_lost: bool
+) -> None:
+    shared = {
+        "replicas": "a",
+        "isr": "a",
+        "origin": origin_of([(range(1), 1, 7), (range(1, 3), 2, 5)]),
+        "origin_epoch": 3,
+    }
     view = View(
         brokers={"a": meta.Broker(id="a", disk_id=b"a")},
-        slots={slot: meta.Slot(slot=slot, slots_before=slot, slots_after=2 - slot, **shared) for slot in range(3)},
+        slots={
+            slot: meta.Slot(slot=slot, slots_before=slot, slots_after=2 - slot, **shared)
+            for slot in range(3)
+        },
         marks={0: meta.LogPosition(epoch=mark[0], offset=mark[1])},
     )
     copies = {0: Copy(range(1), (1, 7))} | dict.fromkeys((1, 2), Copy(range(1, 3), (2, offset)))
-    found = find_losses(view, [BrokerDisk(b"a", b"cluster", frozenset())], copies, is_one_moment=True)
+    found = find_losses(
+        view, [BrokerDisk(b"a", b"cluster", frozenset())], copies, is_one_moment=True
+    )
     assert found.endswith("3 of 3 slots") if is_lost else not found
 
 
@@ -162,7 +194,9 @@ def test_messages_between_slots_arrive_once_and_in_order(tmp_path: Path) -> None
         cases.add((bool(directions[Direction.OUT]), bool(directions[Direction.LAST_IN])))
         (tmp_path / str(number)).mkdir()
         single = merged(store, tmp_path / str(number))
-        with closing(InProcessBroker(store=single, clock=cluster.clock, embedding="none")) as broker:
+        with closing(
+            InProcessBroker(store=single, clock=cluster.clock, embedding="none")
+        ) as broker:
             broker.restart()
             assert [payloads(broker, box) for box in targets] == [["1", "2", "3"]] * len(targets)
             assert not rows(single, Table.TRANSFER)
@@ -182,11 +216,18 @@ def test_idempotency_ids_stay_until_their_end(tmp_path: Path, count: int) -> Non
     with closing(InProcessBroker(store=single, clock=cluster.clock, embedding="none")) as broker:
         client = broker.client()
         assert all(client.send(box, b"again", msg_id="the id").get("duplicate") for box in boxes)
-        assert client.send(boxes[0], b"other", msg_id="the ie", ttl=3600) == {"error": "", "msg_id": 2}
+        assert client.send(boxes[0], b"other", msg_id="the ie", ttl=3600) == {
+            "error": "",
+            "msg_id": 2,
+        }
         assert [each.mailboxes.count() for each in broker.broker.cluster.partitions()] == [count]
         broker.clock.advance(3 * 86_400)
         broker.advance(120)
-        assert [rows(single, table) for table in (Table.IDS, Table.MESSAGE, Table.EXPIRY)] == [{}, {}, {}]
+        assert [rows(single, table) for table in (Table.IDS, Table.MESSAGE, Table.EXPIRY)] == [
+            {},
+            {},
+            {},
+        ]
 
 
 @pytest.mark.slow
@@ -195,7 +236,9 @@ def test_schedules_run_and_removed_mailboxes_leave_nothing(tmp_path: Path) -> No
     client = cluster["a"].client()
     for box, ttl in (("box", 600), ("removed", 0)):
         assert not client.command("MAILBOX.CREATE", {"name": box, "ttl": ttl})["error"]
-        assert not client.command(f"SCHEDULE.SET.{box}", {"name": "s", "every": 100, "message": {"payload": "run"}})["error"]
+        assert not client.command(
+            f"SCHEDULE.SET.{box}", {"name": "s", "every": 100, "message": {"payload": "run"}}
+        )["error"]
         client.send(box, b"delayed", delay=50)
     assert not client.command("MAILBOX.REMOVE.removed")["error"]
     single = merged(cluster.store, tmp_path)
@@ -207,7 +250,10 @@ def test_schedules_run_and_removed_mailboxes_leave_nothing(tmp_path: Path) -> No
 
 
 def test_outboxes_of_all_slots_arrive_once_and_in_order(tmp_path: Path) -> None:
-    with closing(Site("us", "eu", is_cluster=True)) as us, closing(Site("eu", "us", is_cluster=True)) as eu:
+    with (
+        closing(Site("us", "eu", is_cluster=True)) as us,
+        closing(Site("eu", "us", is_cluster=True)) as eu,
+    ):
         eu.load("us may send orders.>")
         eu.create("orders.in")
         wire, sources = Wire(us, eu), [f"work{number}" for number in range(12)]
@@ -216,7 +262,9 @@ def test_outboxes_of_all_slots_arrive_once_and_in_order(tmp_path: Path) -> None:
         def work(site: Site, text: str) -> None:
             for box in sources:
                 site.operator.send(box, b"")
-                assert not ack_with_sends(site.operator, box, {"to": "orders.in@eu", "payload": f"{box} {text}"})["error"]
+                assert not ack_with_sends(
+                    site.operator, box, {"to": "orders.in@eu", "payload": f"{box} {text}"}
+                )["error"]
 
         us.create(*sources)
         work(us, "1")
@@ -239,7 +287,9 @@ def test_outboxes_of_all_slots_arrive_once_and_in_order(tmp_path: Path) -> None:
         Wire(us, eu).run(5)
         arrived = eu.payloads("orders.in")
         for box in sources:
-            assert [text for text in arrived if text.split()[0] == box] == [f"{box} {number}" for number in "123"]
+            assert [text for text in arrived if text.split()[0] == box] == [
+                f"{box} {number}" for number in "123"
+            ]
         assert (us.status().waiting_bytes, rows(us.store, Table.PEER)) == (0, {})
 
 
@@ -247,11 +297,18 @@ def test_outboxes_of_all_slots_arrive_once_and_in_order(tmp_path: Path) -> None:
 def test_rows_without_a_name_are_found_with_other_slots(tmp_path: Path, slots: int) -> None:
     store, batch, groups = MemoryStore(), Batch(), [b"group%d" % number for number in range(5)]
     keys: list[tuple[Table, bytes, Any]] = [
-        (Table.KAFKA_OFFSET, kafka_offset_key(slot_of(group, slots), group, b"topic", 0), group) for group in groups
+        (Table.KAFKA_OFFSET, kafka_offset_key(slot_of(group, slots), group, b"topic", 0), group)
+        for group in groups
     ]
     pin = pin_key(slot_of(b"name", slots), b"name")
-    keys += [(Table.STEP, pin, b"pin"), (Table.EXPIRY, expiry_key(slot_of(b"name", slots), 9, ExpiryKind.PIN, pin), b"")]
-    keys += [(Table.PEER, slot.to_bytes(2) + bytes((Kind.QUEUE,)) + digest(b"box@eu"), b"") for slot in range(slots)]
+    keys += [
+        (Table.STEP, pin, b"pin"),
+        (Table.EXPIRY, expiry_key(slot_of(b"name", slots), 9, ExpiryKind.PIN, pin), b""),
+    ]
+    keys += [
+        (Table.PEER, slot.to_bytes(2) + bytes((Kind.QUEUE,)) + digest(b"box@eu"), b"")
+        for slot in range(slots)
+    ]
     for table, key, payload in keys:
         batch.put(table, key, seal(key, payload))
     store.commit(batch)

@@ -30,7 +30,12 @@ from tests.support.server import ServerProcess
 pytestmark = pytest.mark.anyio
 
 SLOTS = 8
-SETTINGS: dict[str, Any] = {"slots": SLOTS, "replication_factor": 3, "min_in_sync": 2, "barrier_s": 0.05}
+SETTINGS: dict[str, Any] = {
+    "slots": SLOTS,
+    "replication_factor": 3,
+    "min_in_sync": 2,
+    "barrier_s": 0.05,
+}
 
 
 class BrokerProcesses:
@@ -60,7 +65,9 @@ class BrokerProcesses:
 
     def served(self) -> int:
         """The number of slots that the running brokers serve."""
-        return sum(cluster(broker)["slots_served"] for broker in self.brokers.values() if broker.running)
+        return sum(
+            cluster(broker)["slots_served"] for broker in self.brokers.values() if broker.running
+        )
 
     async def wait_until_served(self) -> None:
         await until("every slot to be served", in_thread(lambda: self.served() == SLOTS))
@@ -90,7 +97,9 @@ def page(broker: ServerProcess, path: str) -> tuple[int, dict[str, Any]]:
 
 def metrics(broker: ServerProcess) -> dict[str, float]:
     with urllib.request.urlopen(broker.monitor_url + "/metrics", timeout=10) as reply:  # noqa: S310  # http on this machine
-        lines = [line.split() for line in reply.read().decode().splitlines() if not line.startswith("#")]
+        lines = [
+            line.split() for line in reply.read().decode().splitlines() if not line.startswith("#")
+        ]
     return {name: float(value) for name, value in lines if "{" not in name}
 
 
@@ -115,9 +124,15 @@ async def test_brokers_join_and_share_the_slots(nodes: BrokerProcesses) -> None:
     assert a.ready.peer is not None
     assert a.ready.peer.startswith("127.0.0.1:")
     await nodes.wait_until_served()
-    await until("links both ways", in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))))
+    await until(
+        "links both ways",
+        in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))),
+    )
     shown = cluster(a)
-    assert shown.items() >= {"node": "a", "lease": True, "brokers": 3, "brokers_alive": 3, "slots": SLOTS}.items()
+    assert (
+        shown.items()
+        >= {"node": "a", "lease": True, "brokers": 3, "brokers_alive": 3, "slots": SLOTS}.items()
+    )
     assert shown["slots_led"] + shown["slots_followed"] == SLOTS
     assert sum(cluster(each)["slots_led"] for each in (a, b, c)) == SLOTS
     assert len({cluster(each)["incarnation"] for each in (a, b, c)}) == 3
@@ -136,22 +151,37 @@ async def test_every_broker_shows_what_waits_on_all_of_them(nodes: BrokerProcess
     def send() -> None:
         with a.raw() as client:
             for number in range(SLOTS):  # probably not all on one broker
-                client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"box{number}", "public": number > 0})
+                client.call(
+                    b"$mq9.AI.MAILBOX.CREATE", {"name": f"box{number}", "public": number > 0}
+                )
                 client.call(b"$mq9.AI.MSG.SEND.box%d" % number, b"x")
-                client.call(b"$mq9.AI.MSG.FETCH.box%d" % number, {"group_name": "g", "deliver": "earliest"})
+                client.call(
+                    b"$mq9.AI.MSG.FETCH.box%d" % number, {"group_name": "g", "deliver": "earliest"}
+                )
 
     await asyncio.to_thread(send)
     brokers = (a, b, c)
-    await until("the backlog", in_thread(lambda: all(len(page(each, "/backlogz")[1]["groups"]) == SLOTS for each in brokers)))
+    await until(
+        "the backlog",
+        in_thread(
+            lambda: all(len(page(each, "/backlogz")[1]["groups"]) == SLOTS for each in brokers)
+        ),
+    )
     for each in brokers:
         groups = (await asyncio.to_thread(page, each, "/backlogz"))[1]["groups"]
-        assert {group["mail_address"] for group in groups} == {"(hidden)", *(f"box{number}" for number in range(1, SLOTS))}
+        assert {group["mail_address"] for group in groups} == {
+            "(hidden)",
+            *(f"box{number}" for number in range(1, SLOTS)),
+        }
 
 
 @pytest.mark.slow
 async def test_core_message_reaches_clients_of_other_brokers(nodes: BrokerProcesses) -> None:
     a, b = await nodes.start("a", "b")
-    await until("links both ways", in_thread(lambda: cluster(a)["peers_up"] == ["b"] and cluster(b)["peers_up"] == ["a"]))
+    await until(
+        "links both ways",
+        in_thread(lambda: cluster(a)["peers_up"] == ["b"] and cluster(b)["peers_up"] == ["a"]),
+    )
     listener, speaker = a.raw(), b.raw()
     listener.send(b"SUB far.> 1\r\n")
     listener.flush()
@@ -160,7 +190,9 @@ async def test_core_message_reaches_clients_of_other_brokers(nodes: BrokerProces
         # repeated until the other broker knows the subscription
         speaker.send(b"PUB far.away 2\r\nhi\r\n")
         speaker.flush()
-        return any(frame.verb == b"MSG" and frame.subject == b"far.away" for frame in listener.flush())
+        return any(
+            frame.verb == b"MSG" and frame.subject == b"far.away" for frame in listener.flush()
+        )
 
     await until("the message", arrived)
 
@@ -227,7 +259,10 @@ async def test_clients_get_no_hidden_or_repeated_address(nodes: BrokerProcesses)
     await writer.wait_closed()
     assert info["connect_urls"] == ["balancer.example:4222"]
     async with connect(str(a.websocket_url)) as client:
-        assert json.loads((await client.recv(decode=False)).removeprefix(b"INFO "))["connect_urls"] == []
+        assert (
+            json.loads((await client.recv(decode=False)).removeprefix(b"INFO "))["connect_urls"]
+            == []
+        )
 
 
 @pytest.mark.slow
@@ -244,7 +279,10 @@ async def test_slots_of_a_stopped_broker_move_at_once(tmp_path: Path) -> None:
         assert cluster(a)["brokers_alive"] == 2
         await asyncio.to_thread(c.start)
         assert cluster(c)["incarnation"] > incarnation
-        await until("the slots to be followed again", in_thread(lambda: cluster(c)["slots_followed"] == SLOTS))
+        await until(
+            "the slots to be followed again",
+            in_thread(lambda: cluster(c)["slots_followed"] == SLOTS),
+        )
         for broker in (a, b, c):
             assert await asyncio.to_thread(broker.stop) == 0
             broker.check_log()
@@ -259,11 +297,16 @@ async def test_slots_of_a_killed_broker_move(nodes: BrokerProcesses) -> None:
 
 
 @pytest.mark.slow
-async def test_broker_without_a_lease_is_unhealthy_and_serves_nothing(nodes: BrokerProcesses) -> None:
+async def test_broker_without_a_lease_is_unhealthy_and_serves_nothing(
+    nodes: BrokerProcesses,
+) -> None:
     a, b, _ = await nodes.start("a", "b", "c")
     await nodes.wait_until_served()
     nodes.meta.processes["n0"].signal(signal.SIGSTOP)
-    await until("a lease by promises", in_thread(lambda: not cluster(a)["reaches_meta"] and cluster(a)["lease"]))
+    await until(
+        "a lease by promises",
+        in_thread(lambda: not cluster(a)["reaches_meta"] and cluster(a)["lease"]),
+    )
     b.process.signal(signal.SIGSTOP)
     await until("the lease to end", in_thread(lambda: page(a, "/healthz")[0] == 503))
     assert "lease" in page(a, "/healthz")[1]["error"]
@@ -290,7 +333,14 @@ class NoServer:
 
 def make_node(directory: Path) -> tuple[ClusterNode, Broker]:
     """A broker whose meta service does not exist."""
-    settings = Settings(data_dir=str(directory), node_id="a", meta="127.0.0.1:1", peer_port=0, embedding="none", disk_reserve=0)
+    settings = Settings(
+        data_dir=str(directory),
+        node_id="a",
+        meta="127.0.0.1:1",
+        peer_port=0,
+        embedding="none",
+        disk_reserve=0,
+    )
     nodes: list[ClusterNode] = []
 
     def make_cluster(broker: Broker) -> MailboxRouter:
@@ -298,7 +348,9 @@ def make_node(directory: Path) -> tuple[ClusterNode, Broker]:
         return nodes[0].router
 
     loop = ManualLoop(ManualClock())
-    broker = FullBroker(settings, loop.clock, loop, make_cluster=make_cluster, core=ClusterRouter(loop))
+    broker = FullBroker(
+        settings, loop.clock, loop, make_cluster=make_cluster, core=ClusterRouter(loop)
+    )
     return nodes[0], broker
 
 
@@ -332,7 +384,9 @@ async def test_broker_is_overloaded_by_uncommitted_entries(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_data_directory_cannot_join_or_leave_a_cluster(nodes: BrokerProcesses, tmp_path: Path) -> None:
+async def test_data_directory_cannot_join_or_leave_a_cluster(
+    nodes: BrokerProcesses, tmp_path: Path
+) -> None:
     single = ServerProcess(tmp_path / "single", embedding="none").start()
     with single.raw() as client:
         client.call(b"$mq9.AI.MAILBOX.CREATE", {})
@@ -346,7 +400,9 @@ async def test_data_directory_cannot_join_or_leave_a_cluster(nodes: BrokerProces
 
 
 @pytest.mark.slow
-async def test_directory_of_another_cluster_is_rejected(nodes: BrokerProcesses, tmp_path: Path) -> None:
+async def test_directory_of_another_cluster_is_rejected(
+    nodes: BrokerProcesses, tmp_path: Path
+) -> None:
     (member,) = await nodes.start("m")
     assert await asyncio.to_thread(member.stop) == 0
     async with MetaCluster(tmp_path / "other", size=1, **SETTINGS) as other:
@@ -368,14 +424,22 @@ async def test_paused_broker_returns_as_another_incarnation(nodes: BrokerProcess
     incarnation = cluster(c)["incarnation"]
     c.process.signal(signal.SIGSTOP)
     await until(
-        "the others to close its links", in_thread(lambda: cluster(a)["brokers_alive"] == 2 and cluster(a)["peers_up"] == ["b"])
+        "the others to close its links",
+        in_thread(lambda: cluster(a)["brokers_alive"] == 2 and cluster(a)["peers_up"] == ["b"]),
     )
     await until(
-        "the others to serve all slots", in_thread(lambda: cluster(a)["slots_served"] + cluster(b)["slots_served"] == SLOTS)
+        "the others to serve all slots",
+        in_thread(lambda: cluster(a)["slots_served"] + cluster(b)["slots_served"] == SLOTS),
     )
     c.process.signal(signal.SIGCONT)
-    await until("a new session", in_thread(lambda: cluster(c)["incarnation"] > incarnation and cluster(c)["lease"]))
-    await until("its links", in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))))
+    await until(
+        "a new session",
+        in_thread(lambda: cluster(c)["incarnation"] > incarnation and cluster(c)["lease"]),
+    )
+    await until(
+        "its links",
+        in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))),
+    )
     await nodes.wait_until_served()
 
 
@@ -383,7 +447,10 @@ async def test_paused_broker_returns_as_another_incarnation(nodes: BrokerProcess
 async def test_cluster_token_may_end_with_a_line_break(tmp_path: Path) -> None:
     async with MetaCluster(tmp_path / "meta", size=1, **SETTINGS, token="t0ken\n") as meta:
         nodes = BrokerProcesses(meta, tmp_path)
-        brokers = [*await nodes.start("a", "b", cluster_token="t0ken\n"), *await nodes.start("c", cluster_token="t0ken")]
+        brokers = [
+            *await nodes.start("a", "b", cluster_token="t0ken\n"),
+            *await nodes.start("c", cluster_token="t0ken"),
+        ]
         await nodes.wait_until_served()
         for broker in brokers:
             assert await asyncio.to_thread(broker.stop) == 0

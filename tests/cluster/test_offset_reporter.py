@@ -46,13 +46,22 @@ class Service:
         self.view = {slot: meta_pb2.Slot(slot=slot, epoch=5) for slot in range(4)}
         self.reporter = OffsetReporter(self, self.view, 3600)
 
-    async def commit_offsets(self, request: meta_pb2.CommitOffsetsRequest) -> meta_pb2.CommitOffsetsReply:
+    async def commit_offsets(
+        self, request: meta_pb2.CommitOffsetsRequest
+    ) -> meta_pb2.CommitOffsetsReply:
         self.requests.append(request)
-        return meta_pb2.CommitOffsetsReply(stale_slots=[each.slot for each in request.slots if each.epoch != 5])
+        return meta_pb2.CommitOffsetsReply(
+            stale_slots=[each.slot for each in request.slots if each.epoch != 5]
+        )
 
     def floors(self) -> list[tuple[int, int]]:
         slots = [each for request in self.requests for each in request.slots if each.epoch == 5]
-        return sorted((floor.mailbox, floor.floor) for each in slots for floor in each.floors if floor.mailbox >> 48 == each.slot)
+        return sorted(
+            (floor.mailbox, floor.floor)
+            for each in slots
+            for floor in each.floors
+            if floor.mailbox >> 48 == each.slot
+        )
 
 
 async def test_report_has_the_newest_floors_of_existing_mailboxes() -> None:
@@ -66,7 +75,10 @@ async def test_report_has_the_newest_floors_of_existing_mailboxes() -> None:
     assert not service.requests
     await service.reporter.finish(30)
     assert service.floors() == [(mailbox, 2) for mailbox in kept]
-    assert [[mailbox for each in request.slots for mailbox in each.forget] for request in service.requests] == [[], [removed]]
+    assert [
+        [mailbox for each in request.slots for mailbox in each.forget]
+        for request in service.requests
+    ] == [[], [removed]]
     assert not service.reporter.waiting
 
 
@@ -112,7 +124,10 @@ async def test_acknowledged_offsets_reach_the_meta_service(tmp_path: Path) -> No
 
 async def test_failed_report_of_offsets_is_repeated(tmp_path: Path) -> None:
     """The report was lost. The displayed lag was too large until the next acknowledgement."""
-    async with MetaCluster(tmp_path, size=1, **STORE) as cluster, cluster.client(deadline_s=0.2) as client:
+    async with (
+        MetaCluster(tmp_path, size=1, **STORE) as cluster,
+        cluster.client(deadline_s=0.2) as client,
+    ):
         slot = (await bootstrapped(cluster)).slots[0]
         reporter = OffsetReporter(client, {slot.slot: slot}, 0.05)
         cluster.kill()

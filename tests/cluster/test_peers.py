@@ -35,7 +35,12 @@ class Node:
     """The links of one broker. It records their events."""
 
     def __init__(
-        self, name: str, incarnation: int = 1, bounds: Bounds | None = None, connections_max: int = 100, **settings: Any
+        self,
+        name: str,
+        incarnation: int = 1,
+        bounds: Bounds | None = None,
+        connections_max: int = 100,
+        **settings: Any,
     ) -> None:
         self.hello = PeerHello(node=name, incarnation=incarnation, cluster_id=CLUSTER, version=1)
         self.links = self._make(settings, bounds)
@@ -72,7 +77,9 @@ class Node:
         return self
 
     def set_peers(self, *others: Node) -> None:
-        self.links.set_peers({node.hello.node: (f"127.0.0.1:{node.port}", node.hello.incarnation) for node in others})
+        self.links.set_peers(
+            {node.hello.node: (f"127.0.0.1:{node.port}", node.hello.incarnation) for node in others}
+        )
 
     async def link(self, node: Node) -> Link:
         async def found() -> Link | None:
@@ -91,7 +98,11 @@ class Node:
 
         def messages() -> list[Any]:
             fields = [each for _, batch in self.batches for each in getattr(batch, kind)]
-            return [row for rows in fields for row in read_forwards(rows)] if kind == "forwards" else fields
+            return (
+                [row for rows in fields for row in read_forwards(rows)]
+                if kind == "forwards"
+                else fields
+            )
 
         async def enough() -> bool:
             return len(messages()) >= count
@@ -120,7 +131,9 @@ async def make() -> AsyncIterator[Callable[..., Any]]:
         await node.links.close()
 
 
-def forward(request: int = 0, *, header: bytes = b"", payload: bytes = b"") -> tuple[str, Forward, int]:
+def forward(
+    request: int = 0, *, header: bytes = b"", payload: bytes = b""
+) -> tuple[str, Forward, int]:
     """Arguments for `Link.send_row`."""
     row = Forward(request, 0, 0, 0, 2, b"s", b"", header, payload, "")
     return "forwards", row, ROW_BYTES + len(header) + len(payload)
@@ -164,7 +177,9 @@ async def _raw_once(node: Node, *batches: bytes, token: str) -> tuple[list[Any],
 
 def hello(node: str = "b", incarnation: int = 2, **other: Any) -> bytes:
     fields = {"cluster_id": CLUSTER, "version": 1, **other}
-    return PeerBatch(hello=PeerHello(node=node, incarnation=incarnation, **fields)).SerializeToString()
+    return PeerBatch(
+        hello=PeerHello(node=node, incarnation=incarnation, **fields)
+    ).SerializeToString()
 
 
 # --- Messages ---------------------------------------------------------------------------------------------------------------
@@ -218,7 +233,9 @@ async def test_batches_have_a_limit_and_keep_their_order(make: Any) -> None:
 
 async def test_largest_client_message_arrives(make: Any) -> None:
     a, b = await pair(make)
-    (await a.link(b)).send_row(*forward(payload=bytes(limits.PAYLOAD_BYTES_HARD_MAX), header=b"h" * 16_000))
+    (await a.link(b)).send_row(
+        *forward(payload=bytes(limits.PAYLOAD_BYTES_HARD_MAX), header=b"h" * 16_000)
+    )
     (row,) = await b.received("forwards", 1)
     assert len(row.payload) == limits.PAYLOAD_BYTES_HARD_MAX
 
@@ -307,7 +324,12 @@ async def test_every_link_event_is_reported_once(make: Any) -> None:
     await a.wait_for("accepted down", b)
     await a.links.close()
     for node, other in ((a, "b"), (b, "a")):
-        assert sorted(node.events) == [("accepted", other), ("accepted down", other), ("down", other), ("up", other)]
+        assert sorted(node.events) == [
+            ("accepted", other),
+            ("accepted down", other),
+            ("down", other),
+            ("up", other),
+        ]
 
 
 # --- Authentication ---------------------------------------------------------------------------------------------------------
@@ -349,7 +371,17 @@ async def _first_reply(node: Node, token: str = "") -> PeerBatch:
         PeerBatch(gone=[ClientGone(client=1)]).SerializeToString(),
         b"",
     ],
-    ids=["cluster", "version", "no version", "our name", "unknown", "nameless", "old incarnation", "no hello", "empty"],
+    ids=[
+        "cluster",
+        "version",
+        "no version",
+        "our name",
+        "unknown",
+        "nameless",
+        "old incarnation",
+        "no hello",
+        "empty",
+    ],
 )
 async def test_invalid_hello_is_rejected(make: Any, first: bytes) -> None:
     a, b = await make("a", 1), await make("b", 2)
@@ -387,7 +419,9 @@ async def test_number_of_streams_without_a_hello_is_limited(make: Any) -> None:
     assert await raw(a, hello()) == ([], grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
-@pytest.mark.parametrize("first", [b"", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")])
+@pytest.mark.parametrize(
+    "first", [b"", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")]
+)
 @pytest.mark.slow
 async def test_connection_without_a_stream_is_closed(make: Any, first: bytes) -> None:
     a = await make("a", 1)
@@ -425,7 +459,10 @@ async def test_exception_in_a_handler_closes_only_the_link(make: Any) -> None:
 
 
 def tls(authority: Authority, name: str, host: str = "127.0.0.1") -> dict[str, str]:
-    return {f"cluster_{key}": value for key, value in authority.issue(name, hosts=[host]).settings().items()}
+    return {
+        f"cluster_{key}": value
+        for key, value in authority.issue(name, hosts=[host]).settings().items()
+    }
 
 
 async def test_brokers_connect_with_certificates(make: Any, tmp_path: Path) -> None:
@@ -447,7 +484,9 @@ async def test_certificate_of_another_authority_is_rejected(make: Any, tmp_path:
     assert a.events == b.events == []
 
 
-async def test_certificate_of_another_host_is_rejected(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_certificate_of_another_host_is_rejected(
+    make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """The log of both says why, once: only an operator can repair it."""
     authority = Authority(tmp_path)
     a = await make("a", 1, **tls(authority, "a"))
@@ -457,7 +496,10 @@ async def test_certificate_of_another_host_is_rejected(make: Any, tmp_path: Path
     await a.wait_for_rejection()
 
     async def is_explained() -> bool:
-        return "certificate is not valid for" in caplog.text and "does not name the host of b" in caplog.text
+        return (
+            "certificate is not valid for" in caplog.text
+            and "does not name the host of b" in caplog.text
+        )
 
     await until("warnings", is_explained)
     assert caplog.text.count("does not name the host of b") == 1
@@ -513,7 +555,10 @@ async def test_lanes_do_not_wait_for_each_other(make: Any) -> None:
     link = await a.link(b)
     for offset in range(12):
         link.send("appends", Append(offset=offset, rows=bytes(900_000)))
-    assert (link.is_half_full, link.replication_bytes > limits.PEER_QUEUE_BYTES_MAX) == (False, True)
+    assert (link.is_half_full, link.replication_bytes > limits.PEER_QUEUE_BYTES_MAX) == (
+        False,
+        True,
+    )
     for number in range(12):
         link.send_row(*forward(number, payload=bytes(900_000)))
     assert [each.offset for each in await b.received("appends", 12)] == list(range(12))
@@ -521,7 +566,9 @@ async def test_lanes_do_not_wait_for_each_other(make: Any) -> None:
     assert [bool(batch.appends) for _, batch in b.batches][:22] == [True, False] * 11
 
 
-async def test_stop_leaves_no_socket_to_the_garbage_collector(make: Any, recwarn: pytest.WarningsRecorder) -> None:
+async def test_stop_leaves_no_socket_to_the_garbage_collector(
+    make: Any, recwarn: pytest.WarningsRecorder
+) -> None:
     """A connection arrives some turns before the stop."""
     for turns in range(6):
         node = await make("a")

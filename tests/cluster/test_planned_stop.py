@@ -35,14 +35,19 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 async def command(client: Client, subject: str, body: bytes) -> None:
-    assert not json.loads((await client.request(f"$mq9.AI.{subject}", body, timeout=TIMEOUT_S)).data)["error"]
+    assert not json.loads(
+        (await client.request(f"$mq9.AI.{subject}", body, timeout=TIMEOUT_S)).data
+    )["error"]
 
 
 async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster) -> None:
     """First one broker stops, with a short grace period. Then the other two stop together, with the default periods."""
     await cluster.settled()
     # nats-py pauses before it tries a server to which it has connected a moment ago.
-    moving, staying = [await nats.connect(cluster.brokers[name].url, reconnect_time_wait=0.1) for name in ("b0", "b1")]
+    moving, staying = [
+        await nats.connect(cluster.brokers[name].url, reconnect_time_wait=0.1)
+        for name in ("b0", "b1")
+    ]
     for box in BOXES:
         await command(staying, "MAILBOX.CREATE", json.dumps({"name": box}).encode())
     pulls = []
@@ -51,7 +56,9 @@ async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster
         # it waits only a second for a client, and a machine can be slow
         is_leaving = await cluster.owner(f"$js.{name}") == "b0"
         for number, client in enumerate((staying,) if is_leaving else (staying, moving)):
-            subscription = await client.jetstream(timeout=TIMEOUT_S).pull_subscribe(name, f"C{number}", stream=name)
+            subscription = await client.jetstream(timeout=TIMEOUT_S).pull_subscribe(
+                name, f"C{number}", stream=name
+            )
             pulls.append(asyncio.create_task(subscription.fetch(1, timeout=2 * TIMEOUT_S)))
     await moving.flush(TIMEOUT_S)
     stopped = asyncio.create_task(asyncio.to_thread(cluster.brokers["b0"].stop))

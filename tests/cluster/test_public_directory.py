@@ -24,7 +24,11 @@ def cluster() -> Iterator[InProcessCluster]:
 
 def pop_events(client: InProcessClient) -> list[tuple[str, str]]:
     """Remove the announced events from the client, and return (event, mailbox) of each."""
-    events = [msgspec.json.decode(payload) for subject, _, payload in client.received if subject == b"$mq9.AI.PUBLIC.LIST"]
+    events = [
+        msgspec.json.decode(payload)
+        for subject, _, payload in client.received
+        if subject == b"$mq9.AI.PUBLIC.LIST"
+    ]
     client.received.clear()
     return [(event["event"], event["mail_id"]) for event in events]
 
@@ -36,7 +40,9 @@ def subscribe(broker: ClusterBroker) -> InProcessClient:
 
 
 def create(broker: ClusterBroker, box: str, **fields: object) -> str:
-    assert broker.client().command("MAILBOX.CREATE", {"name": box, "public": True, **fields})["is_new"]
+    assert broker.client().command("MAILBOX.CREATE", {"name": box, "public": True, **fields})[
+        "is_new"
+    ]
     return box
 
 
@@ -52,7 +58,9 @@ def reconnect(cluster: InProcessCluster) -> None:
 
 def test_mailbox_created_without_a_link_is_announced_later(cluster: InProcessCluster) -> None:
     subscriber = subscribe(cluster["a"])
-    before, during, after = (cluster.address_at("b", prefix) for prefix in ("before", "during", "after"))
+    before, during, after = (
+        cluster.address_at("b", prefix) for prefix in ("before", "during", "after")
+    )
     create(cluster["b"], before)
     assert pop_events(subscriber) == [("created", before)]
     disconnect(cluster)
@@ -68,9 +76,15 @@ def test_mailbox_created_without_a_link_is_announced_later(cluster: InProcessClu
 
 def test_removed_and_recreated_mailboxes_are_announced_later(cluster: InProcessCluster) -> None:
     prefixes = ("kept", "ended", "anew")
-    kept, ended, anew = (create(cluster["b"], cluster.address_at("b", prefix), desc=prefix) for prefix in prefixes)
+    kept, ended, anew = (
+        create(cluster["b"], cluster.address_at("b", prefix), desc=prefix) for prefix in prefixes
+    )
     subscriber = subscribe(cluster["a"])
-    assert sorted(pop_events(subscriber)) == [("created", anew), ("created", ended), ("created", kept)]
+    assert sorted(pop_events(subscriber)) == [
+        ("created", anew),
+        ("created", ended),
+        ("created", kept),
+    ]
     disconnect(cluster)
     bob = cluster["b"].client()
     for box in (ended, anew):
@@ -125,7 +139,9 @@ def test_mailbox_of_a_slot_without_a_leader_has_not_expired(cluster: InProcessCl
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
-def test_event_is_newer_than_a_page_that_arrives_later(cluster: InProcessCluster, is_recreated: bool) -> None:
+def test_event_is_newer_than_a_page_that_arrives_later(
+    cluster: InProcessCluster, is_recreated: bool
+) -> None:
     """The page was written before the mailbox was removed, and arrives after the event."""
     box = create(cluster["b"], cluster.address_at("b"))
     cluster.network.hold("a", "b")
@@ -177,7 +193,9 @@ def test_subscriber_above_the_memory_limit_gets_events_again(cluster: InProcessC
 
 def test_recreated_mailbox_is_not_announced_as_expired(cluster: InProcessCluster) -> None:
     subscriber = subscribe(cluster["a"])
-    back, gone = (create(cluster["b"], cluster.address_at("b", prefix)) for prefix in ("back", "gone"))
+    back, gone = (
+        create(cluster["b"], cluster.address_at("b", prefix)) for prefix in ("back", "gone")
+    )
     pop_events(subscriber)
     disconnect(cluster)
     for box in (back, gone):
@@ -202,7 +220,11 @@ def test_recreated_mailbox_is_not_announced_as_expired(cluster: InProcessCluster
 @pytest.mark.slow
 def test_many_expired_mailboxes_are_all_announced_later(cluster: InProcessCluster) -> None:
     bob = cluster["b"].client()
-    boxes = [box for box in (f"many{number:04}" for number in range(1400)) if cluster.leaders[cluster.slot(box)][0] == "b"]
+    boxes = [
+        box
+        for box in (f"many{number:04}" for number in range(1400))
+        if cluster.leaders[cluster.slot(box)][0] == "b"
+    ]
     assert len(boxes) > 2 * PAGE
     for box in boxes:
         create(cluster["b"], box)

@@ -93,7 +93,9 @@ async def is_done(client: RawClient) -> bool:
     return [group["lag"] for group in groups if group["name"] == "workers"] == [0]
 
 
-async def work_and_stop(cluster: Cluster, jobs: Iterator[int], victim: ServerProcess, stop: StopBroker) -> list[Frame]:
+async def work_and_stop(
+    cluster: Cluster, jobs: Iterator[int], victim: ServerProcess, stop: StopBroker
+) -> list[Frame]:
     """Let a group work, stop a broker, and let the group finish all jobs."""
     others = [broker for broker in cluster.running if broker is not victim]
     await asyncio.to_thread(fill, victim, BOX, islice(jobs, BACKLOG))
@@ -144,17 +146,27 @@ async def run_rounds(directory: Path, stop: StopBroker, *, is_owner: bool = True
             victim = owner if is_owner else next(name for name in cluster.names if name != owner)
             received += await work_and_stop(cluster, jobs, cluster.brokers[victim], stop)
         broker = cluster.brokers["b0"]
-        stored = await asyncio.to_thread(read_stored, broker, (await info(broker.raw()))["messages"])
+        stored = await asyncio.to_thread(
+            read_stored, broker, (await info(broker.raw()))["messages"]
+        )
     result = outcome(stored, received)
     title = f"queue group on 3 brokers, {ROUNDS} stops of {'its owner' if is_owner else 'another'}, {len(stored)} jobs"
     unmarked = f"repeated without a mark {len(result.unmarked_repeats)}"
-    report(title, f"lost {len(result.lost)}", unmarked, f"repeated {result.repeats}", f"marked {result.marked}")
+    report(
+        title,
+        f"lost {len(result.lost)}",
+        unmarked,
+        f"repeated {result.repeats}",
+        f"marked {result.marked}",
+    )
     return result
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_owner", [True, False], ids=["owner", "other"])
-async def test_killed_broker_loses_nothing_and_marks_repeats(tmp_path: Path, is_owner: bool) -> None:
+async def test_killed_broker_loses_nothing_and_marks_repeats(
+    tmp_path: Path, is_owner: bool
+) -> None:
     result = await run_rounds(tmp_path, ServerProcess.kill, is_owner=is_owner)
     assert (result.lost, result.unmarked_repeats) == ([], [])
 

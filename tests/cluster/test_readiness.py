@@ -38,7 +38,12 @@ class Pods:
     def __init__(self, replication_factor: int = 3, min_in_sync: int = 2) -> None:
         self.view, self.clock, self.targets = View(), ManualClock(), Targets()
         self.running: dict[str, Readiness] = {}
-        found = pb.Found(cluster_id=b"c", slots=SLOTS, replication_factor=replication_factor, min_in_sync=min_in_sync)
+        found = pb.Found(
+            cluster_id=b"c",
+            slots=SLOTS,
+            replication_factor=replication_factor,
+            min_in_sync=min_in_sync,
+        )
         self.apply(rules.bootstrap, found)
 
     def apply(self, rule: Callable[[Change, Any], object], op: object) -> None:
@@ -54,20 +59,31 @@ class Pods:
     def start(self, names: str, *, disk: bytes = b"disk", **fields: Any) -> None:
         for name in names:
             addresses: dict[str, Any] = {"peer_address": name, "client_address": name, **fields}
-            self.apply(rules.register, meta.RegisterRequest(node=name, disk_id=disk, feature_level=FEATURE_LEVEL, **addresses))
+            self.apply(
+                rules.register,
+                meta.RegisterRequest(
+                    node=name, disk_id=disk, feature_level=FEATURE_LEVEL, **addresses
+                ),
+            )
             self.running[name] = Readiness(Seen(name, self.view), self.clock)
             self.running[name].on_slots_changed(self.view.slots.values())
 
     def stop(self, names: str) -> None:
         for name in names:
             del self.running[name]
-            self.apply(rules.fence, pb.Fence(node=name, incarnation=self.view.brokers[name].incarnation))
+            self.apply(
+                rules.fence, pb.Fence(node=name, incarnation=self.view.brokers[name].incarnation)
+            )
 
     def set_isr(self, slot: meta.Slot, names: list[str]) -> None:
         brokers = self.view.brokers
         numbers = [brokers[name].incarnation for name in names]
-        change = meta.IsrChange(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=names, incarnations=numbers)
-        request = meta.AlterIsrRequest(node=slot.primary, incarnation=brokers[slot.primary].incarnation, changes=[change])
+        change = meta.IsrChange(
+            slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=names, incarnations=numbers
+        )
+        request = meta.AlterIsrRequest(
+            node=slot.primary, incarnation=brokers[slot.primary].incarnation, changes=[change]
+        )
         self.apply(rules.alter_isr, request)
 
     def drop(self, name: str, leader: str) -> int:
@@ -84,7 +100,11 @@ class Pods:
             kind = str(command.WhichOneof("op"))
             with suppress(Refused):  # an earlier command has changed the slot
                 self.apply(RULES[kind], getattr(command, kind))
-        planned = list(reshapes(self.view, self.targets.get(self.view), ())) if self.view.config.rebalance else []
+        planned = (
+            list(reshapes(self.view, self.targets.get(self.view), ()))
+            if self.view.config.rebalance
+            else []
+        )
         for reshape in planned:
             self.apply(RULES["reshape"], with_versions(reshape, self.view))
         return bool(commands or planned)
@@ -93,14 +113,20 @@ class Pods:
         """The running replicas compare their logs, and get all entries."""
         for name in self.running:
             positions = [
-                meta.SlotPosition(slot=slot.slot, epoch=slot.epoch, position=meta.LogPosition(), waited_ms=60_000)
+                meta.SlotPosition(
+                    slot=slot.slot, epoch=slot.epoch, position=meta.LogPosition(), waited_ms=60_000
+                )
                 for slot in self.view.shards()
             ]
-            report = meta.PositionsRequest(node=name, incarnation=self.view.brokers[name].incarnation, slots=positions)
+            report = meta.PositionsRequest(
+                node=name, incarnation=self.view.brokers[name].incarnation, slots=positions
+            )
             self.apply(RULES["positions"], report)
         for slot in self.view.shards():
             if slot.primary in self.running:
-                self.set_isr(slot, [name for name in (*slot.replicas, *slot.adding) if name in self.running])
+                self.set_isr(
+                    slot, [name for name in (*slot.replicas, *slot.adding) if name in self.running]
+                )
 
     def settle(self) -> None:
         self.catch_up()
@@ -108,7 +134,13 @@ class Pods:
             self.catch_up()
 
     def ready(self) -> str:
-        return "".join(sorted(name for name, readiness in self.running.items() if not readiness.problem(self.running)))
+        return "".join(
+            sorted(
+                name
+                for name, readiness in self.running.items()
+                if not readiness.problem(self.running)
+            )
+        )
 
 
 def cluster_of(names: str, replication_factor: int = 3, min_in_sync: int = 2) -> Pods:
@@ -141,7 +173,10 @@ def test_restarted_broker_is_ready_when_it_has_caught_up() -> None:
         pods.clock.advance(3600)
         assert pods.ready() == others
         pods.start(name, disk=disk)
-        assert (pods.ready(), pods.running[name].problem()) == (others, "16 slots are not in sync on this broker")
+        assert (pods.ready(), pods.running[name].problem()) == (
+            others,
+            "16 slots are not in sync on this broker",
+        )
         pods.settle()
         assert pods.ready() == "abc"
 
@@ -155,7 +190,13 @@ def test_new_session_of_a_running_broker_starts_out_of_sync() -> None:
 
 
 def test_start_of_all_brokers_waits_only_for_the_elections() -> None:
-    for names, copies, needed in (("a", 1, 1), ("ab", 2, 1), ("ab", 2, 2), ("abc", 3, 2), ("abcde", 3, 2)):
+    for names, copies, needed in (
+        ("a", 1, 1),
+        ("ab", 2, 1),
+        ("ab", 2, 2),
+        ("abc", 3, 2),
+        ("abcde", 3, 2),
+    ):
         pods = cluster_of(names, copies, needed)
         pods.stop(names)
         pods.start(names)
@@ -188,7 +229,10 @@ def test_follower_stays_ready_while_it_drops_out_briefly() -> None:
         pods.catch_up()
     count = pods.drop("c", leader="a")
     pods.clock.advance(OUT_OF_SYNC_READY_S)
-    assert (pods.ready(), pods.running["c"].problem()) == ("ab", f"{count} slots are not in sync on this broker")
+    assert (pods.ready(), pods.running["c"].problem()) == (
+        "ab",
+        f"{count} slots are not in sync on this broker",
+    )
 
 
 def test_one_broker_stays_ready_if_all_of_them_lag() -> None:

@@ -25,7 +25,9 @@ def broker() -> SingleReplicator:
 
 
 @pytest.mark.parametrize("missing", [2, 1, 0, -1])
-def test_entry_is_durable_when_it_completes_in_a_full_commit(broker: SingleReplicator, missing: int) -> None:
+def test_entry_is_durable_when_it_completes_in_a_full_commit(
+    broker: SingleReplicator, missing: int
+) -> None:
     """The commit has nearly as many completions as it may have. One of them is that of the replicator."""
     for _ in range(COMMIT_OPS_MAX // 4 - missing):
         broker.commit.then(ignore_result)
@@ -57,7 +59,10 @@ def test_atomic_block_is_one_entry(broker: SingleReplicator, is_commit_full: boo
             commit.then(ignore_result)
     broker.loop.run()
     assert broker.replicator.leaders[SLOT].log.last == entry + 1
-    assert len(broker.store.keys(Table.MESSAGE, KEY, KEY + b"\xff" * 2, COMMIT_OPS_MAX + 1)) == COMMIT_OPS_MAX
+    assert (
+        len(broker.store.keys(Table.MESSAGE, KEY, KEY + b"\xff" * 2, COMMIT_OPS_MAX + 1))
+        == COMMIT_OPS_MAX
+    )
 
 
 def test_changes_of_a_lost_slot_fail_at_once(broker: SingleReplicator) -> None:
@@ -88,7 +93,9 @@ def test_damaged_slot_is_handed_over_to_an_intact_replica(broker: SingleReplicat
     broker.tick()
     assert SLOT not in broker.served
     assert broker.session.reregistrations == 1
-    assert broker.replicator.followers[SLOT].log.needs_snapshot, "the next leader must send a snapshot"
+    assert broker.replicator.followers[SLOT].log.needs_snapshot, (
+        "the next leader must send a snapshot"
+    )
 
 
 def test_view_that_arrives_before_the_registration_is_used_later(broker: SingleReplicator) -> None:

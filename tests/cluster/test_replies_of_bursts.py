@@ -39,7 +39,9 @@ class Producer:
 
     def replies(self) -> list[str]:
         """The broker and the id or the error of each reply that the socket has got, by broker."""
-        found = re.findall(r'MSG in\.(\w) \d \d+\r\n.*"(?:msg_id":|code":")(\w+)', self.wire.flushed.decode())
+        found = re.findall(
+            r'MSG in\.(\w) \d \d+\r\n.*"(?:msg_id":|code":")(\w+)', self.wire.flushed.decode()
+        )
         return [name + result for name, result in sorted(found, key=lambda each: each[0])]
 
 
@@ -63,7 +65,9 @@ def test_replies_of_all_shards_share_one_write(producer: Producer) -> None:
 
 
 @pytest.mark.parametrize(("commit_s", "wait_s"), [(COMMIT_S, 4 * COMMIT_S), (0.5, 0.1)])
-def test_silent_shard_delays_the_others_only_once(producer: Producer, commit_s: float, wait_s: float) -> None:
+def test_silent_shard_delays_the_others_only_once(
+    producer: Producer, commit_s: float, wait_s: float
+) -> None:
     for name in "bc":
         producer.cluster.network.hold("a", name)
     producer.send("abcabc", commit_s)

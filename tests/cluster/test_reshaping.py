@@ -66,7 +66,11 @@ def before(kind):
 
 def is_done(world, kind):
     first = world.brokers["a"].replicator.leaders.get(0)
-    return first is not None and first.shard == RESULTS[kind] and {0, 1, 2} <= world.brokers["a"].partitions.keys()
+    return (
+        first is not None
+        and first.shard == RESULTS[kind]
+        and {0, 1, 2} <= world.brokers["a"].partitions.keys()
+    )
 
 
 def run_steps(world, kind, steps):
@@ -93,7 +97,11 @@ def test_change_copies_no_message(kind, wiped):
     world.settle()
     assert is_done(world, kind)
     batches = [batch for name, start in starts.items() for batch in world.commits[name][start:]]
-    assert {table for batch in batches for table in batch.tables} == {Table.META, Table.SLOT, Table.SLOT_LOG}
+    assert {table for batch in batches for table in batch.tables} == {
+        Table.META,
+        Table.SLOT,
+        Table.SLOT_LOG,
+    }
     assert wiped == []
 
 
@@ -117,7 +125,9 @@ def test_crash_at_each_step_loses_nothing(kind, victims, lost_commits, wiped):
         if was_done:
             break
     assert steps > 6
-    assert {*wiped} <= ({victims[0]} if lost_commits else set()), "an intact replica needs no snapshot"
+    assert {*wiped} <= ({victims[0]} if lost_commits else set()), (
+        "an intact replica needs no snapshot"
+    )
 
 
 @pytest.mark.parametrize("kind", CHANGES)
@@ -159,13 +169,22 @@ def test_replica_with_a_late_view_keeps_the_probe(patch):
 
 @pytest.mark.parametrize(
     ("shards", "cuts", "outcome"),
-    [([0], [], meta.INVALID), ([0], [3], meta.INVALID), ([0], [2, 1], meta.INVALID), ([0, 6], [], meta.INVALID),
-     ([0, 3], [1], meta.INVALID), ([], [], meta.INVALID), ([0, 3], [], meta.REFUSED)],
+    [
+        ([0], [], meta.INVALID),
+        ([0], [3], meta.INVALID),
+        ([0], [2, 1], meta.INVALID),
+        ([0, 6], [], meta.INVALID),
+        ([0, 3], [1], meta.INVALID),
+        ([], [], meta.INVALID),
+        ([0, 3], [], meta.REFUSED),
+    ],
 )
 def test_wrong_request_changes_nothing(shards, cuts, outcome):
     world = simulation.World(1, width=3)
     slots = dict(world.view.slots)
-    ends = [meta.ShardEnd(slot=slot, epoch=slots[slot].epoch, ver=slots[slot].ver) for slot in shards]
+    ends = [
+        meta.ShardEnd(slot=slot, epoch=slots[slot].epoch, ver=slots[slot].ver) for slot in shards
+    ]
     assert world.command(reshaping.reshape, meta.Reshape(shards=ends, cuts=cuts)).outcome == outcome
     assert world.view.slots == slots
 
@@ -196,7 +215,9 @@ def test_leader_stays_closed_after_a_stale_reply():
 
 
 def test_simulation_detects_a_log_that_ignores_the_origin(patch):
-    patch.setattr(shard_logs, "_position", lambda slot, _: (slot.origin_epoch, 1000 * slot.origin_epoch))
+    patch.setattr(
+        shard_logs, "_position", lambda slot, _: (slot.origin_epoch, 1000 * slot.origin_epoch)
+    )
     with pytest.raises(InvariantError):
         test_newest_disk_leads_if_all_are_older_than_the_shard("merge")
 

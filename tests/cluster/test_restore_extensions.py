@@ -18,15 +18,27 @@ from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
 
 def _change_without_extensions(folder: Path) -> None:
-    with closing(FileReader(folder / "cluster")) as source, closing(FileWriter(folder / "changed")) as target:
+    with (
+        closing(FileReader(folder / "cluster")) as source,
+        closing(FileWriter(folder / "changed")) as target,
+    ):
         change_slots(source, target, SLOTS, extensions=())
 
 
 def test_restore_imports_no_extension() -> None:
     trees = [ast.parse(path.read_text()) for path in Path(restoration.__file__).parent.glob("*.py")]
-    modules = {node.module or "" for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+    modules = {
+        node.module or ""
+        for tree in trees
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+    }
     assert "broker_node.installed" in modules
-    assert not [each for each in modules if each.startswith(("broker_node.protocols", "broker_node.features"))]
+    assert not [
+        each
+        for each in modules
+        if each.startswith(("broker_node.protocols", "broker_node.features"))
+    ]
 
 
 def test_mailboxes_get_new_slots_without_extensions(tmp_path: Path) -> None:
@@ -45,10 +57,14 @@ def test_mailboxes_get_new_slots_without_extensions(tmp_path: Path) -> None:
         assert [key[:2] for key, _ in changed.rows(Table.MESSAGE)] == [mailbox_key(b"box")[:2]]
 
 
-@pytest.mark.parametrize("table", [Table.KAFKA_OFFSET, Table.MQTT_SESSION, Table.PEER, Table.SCHEDULE])
+@pytest.mark.parametrize(
+    "table", [Table.KAFKA_OFFSET, Table.MQTT_SESSION, Table.PEER, Table.SCHEDULE]
+)
 def test_rows_of_a_missing_extension_are_named(tmp_path: Path, table: Table) -> None:
     with closing(FileWriter(tmp_path / "cluster")) as target:
         target.put_payload(table, bytes(32), b"")
         target.flush()
-    with pytest.raises(Mq9Error, match=f"table {table.name}, and the extension for them is not installed"):
+    with pytest.raises(
+        Mq9Error, match=f"table {table.name}, and the extension for them is not installed"
+    ):
         _change_without_extensions(tmp_path)

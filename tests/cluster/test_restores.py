@@ -13,7 +13,12 @@ import pytest
 
 from broker_node.cluster.replication import replicator
 from broker_node.cluster.replication.releases import Releases
-from broker_node.cluster.replication.stored_view import VIEW_KEY, StoredView, endangered_shard, load_view
+from broker_node.cluster.replication.stored_view import (
+    VIEW_KEY,
+    StoredView,
+    endangered_shard,
+    load_view,
+)
 from broker_node.storage.interface import Batch, Table
 from meta_service import learning, rules
 from meta_service.change import View
@@ -38,7 +43,9 @@ def test_no_older_meta_service_loses_acknowledged_changes(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):
         counts.update(restores.run(seed).counts)
-    assert all(counts[kind] for kind in ("restored", "rebuilt", "learned", "moves ended", "split")), counts
+    assert all(
+        counts[kind] for kind in ("restored", "rebuilt", "learned", "moves ended", "split")
+    ), counts
 
 
 # --- Single schedules. At the backup, slot 0 has the replicas a, b and c, and a leads it ------------------------------
@@ -52,7 +59,10 @@ def write(world: RestoredWorld) -> None:
 
 def set_users(world: RestoredWorld, document: str) -> None:
     previous = hashlib.sha256(world.view.config.access.encode()).digest()
-    world.command(rules.configure, meta.Configure(access=meta.AccessChange(document=document, previous=previous)))
+    world.command(
+        rules.configure,
+        meta.Configure(access=meta.AccessChange(document=document, previous=previous)),
+    )
     world.run(world.now_s + 1)
 
 
@@ -80,7 +90,9 @@ def run_with(world: RestoredWorld, names: str, duration_s: float = 20) -> None:
 
 @pytest.mark.parametrize("is_rebuilt", [False, True], ids=["restored", "rebuilt"])
 @pytest.mark.parametrize("do_brokers_run", [False, True], ids=["stopped", "running"])
-def test_service_learns_replicas_and_users_without_a_copy(is_rebuilt: bool, do_brokers_run: bool) -> None:
+def test_service_learns_replicas_and_users_without_a_copy(
+    is_rebuilt: bool, do_brokers_run: bool
+) -> None:
     world, backup = moved_after_backup()
     set_users(world, "user ann")
     rows = world._content("d", 0)
@@ -92,7 +104,12 @@ def test_service_learns_replicas_and_users_without_a_copy(is_rebuilt: bool, do_b
     world.settle()
     config = world.view.config
     assert sorted(world.view.slots[0].isr) == ["a", "b", "d"]
-    assert (config.cluster_id, config.access, config.replication_factor, config.min_in_sync) == (b"sim", "user ann", 3, 2)
+    assert (config.cluster_id, config.access, config.replication_factor, config.min_in_sync) == (
+        b"sim",
+        "user ann",
+        3,
+        2,
+    )
     assert world._content("d", 0) == rows
     assert len(world.written) == 2
 
@@ -142,7 +159,9 @@ def test_broker_keeps_its_data_if_others_have_continued() -> None:
     world.restore(backup)
     run_with(world, "bc")
     assert world.view.slots[0].primary == "b"
-    with pytest.raises(InvariantError, match="has continued slot 0 on b, c, perhaps with older data"):
+    with pytest.raises(
+        InvariantError, match="has continued slot 0 on b, c, perhaps with older data"
+    ):
         world.start("d")
     world.run(world.now_s + 5)
     assert world._content("d", 0) == rows
@@ -182,7 +201,9 @@ def test_disk_without_a_view_shows_that_the_service_is_older() -> None:
     write(world)
     views = [meta.Delta(slots=view.slots.values()) for view in (old, world.view)]
     assert [endangered_shard(world.stores["d"], "d", view) for view in views] == [range(1), None]
-    assert endangered_shard(world.stores["a"], "a", views[0]) is None, "a replica compares its log in the election"
+    assert endangered_shard(world.stores["a"], "a", views[0]) is None, (
+        "a replica compares its log in the election"
+    )
 
 
 def test_damaged_view_counts_as_missing() -> None:
@@ -206,7 +227,10 @@ def test_restarts_of_the_service_are_no_restore() -> None:
 
 def test_service_refuses_wrong_views_and_a_rebuild_of_its_data() -> None:
     world, backup = moved_after_backup()
-    assert "needs meta nodes with empty directories" in world.command(learning.rebuild, meta.Rebuild()).text
+    assert (
+        "needs meta nodes with empty directories"
+        in world.command(learning.rebuild, meta.Rebuild()).text
+    )
     world.restore(backup)
     changes: dict[str, Callable[[meta.KnownView], object]] = {
         "another cluster": lambda known: setattr(known.config, "cluster_id", b"other"),
@@ -237,7 +261,9 @@ def delete_without_a_confirmation(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [store_no_view, confirm_no_release])
-def test_simulation_detects_a_removed_repair(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_removed_repair(
+    mutant: Mutant, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutant(monkeypatch)
     with pytest.raises(InvariantError):
         list(map(restores.run, range(PART_SCHEDULES)))

@@ -56,12 +56,16 @@ async def test_one_command_rebuilds_the_service_with_its_users(tmp_path: Path) -
             await set_users(client, USERS, "")
         await send(cluster, "old", create=True)
         before, copied = (await cluster.view()).config, copies(cluster)
-        assert "needs meta nodes with empty directories" in (await command(cluster, "rebuild")).stderr
+        assert (
+            "needs meta nodes with empty directories" in (await command(cluster, "rebuild")).stderr
+        )
         cluster.kill(*cluster.metas.names, "b1", "b2")
         for name in cluster.metas.names:
             shutil.rmtree(cluster.metas.data(name))
         await asyncio.to_thread(cluster.start, *cluster.metas.names)
-        assert "run `mq9 cluster rebuild`" in str(await asyncio.to_thread(cluster.brokers["b1"].start_error))
+        assert "run `mq9 cluster rebuild`" in str(
+            await asyncio.to_thread(cluster.brokers["b1"].start_error)
+        )
         assert (await command(cluster, "rebuild")).returncode == 0
         await asyncio.to_thread(cluster.start, "b1", "b2")
         await cluster.settled()
@@ -70,7 +74,11 @@ async def test_one_command_rebuilds_the_service_with_its_users(tmp_path: Path) -
         await send(cluster, "new")
         await check_texts(cluster, "old", "new")
         view = await cluster.view()
-        assert (view.config.cluster_id, view.config.access, copies(cluster)) == (before.cluster_id, USERS, copied)
+        assert (view.config.cluster_id, view.config.access, copies(cluster)) == (
+            before.cluster_id,
+            USERS,
+            copied,
+        )
         assert [broker.state for broker in view.brokers] == [meta.ALIVE] * 3
 
 

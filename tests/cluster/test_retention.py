@@ -22,9 +22,13 @@ def test_queue_outlives_its_limit_and_its_leaders() -> None:
             assert [reply["error"] for reply in replies] == [""] * 20
             body = {"group_name": "g", "config": {"max_wait_ms": 0}}
             messages = client.command(f"MSG.FETCH.{box}", body)["messages"]
-            assert [message["msg_id"] for message in messages] == list(range(expected + 1, expected + 21))
+            assert [message["msg_id"] for message in messages] == list(
+                range(expected + 1, expected + 21)
+            )
             expected += 20
-            assert not client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": expected})["error"]
+            assert not client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": expected})[
+                "error"
+            ]
         cluster.move(cluster.slot(box), leader)
         cluster.run()
         info = client.command(f"MAILBOX.INFO.{box}")
@@ -45,7 +49,9 @@ def test_dead_letter_reaches_a_full_mailbox_in_another_slot() -> None:
     assert client.send(dead, b"old")["code"] == "MAILBOX_FULL"
     assert not client.send(jobs, b"poison")["error"]
     client.command(f"MSG.FETCH.{jobs}", {"group_name": "g", "config": {"max_wait_ms": 0}})
-    assert not client.command(f"MSG.ACK.{jobs}", {"group_name": "g", "msg_id": 1, "outcome": "dead"})["error"]
+    assert not client.command(
+        f"MSG.ACK.{jobs}", {"group_name": "g", "msg_id": 1, "outcome": "dead"}
+    )["error"]
     cluster.advance(1)
     letters = client.command(f"MSG.QUERY.{dead}")["messages"]
     assert [letter["payload"] for letter in letters][-1] == "poison"

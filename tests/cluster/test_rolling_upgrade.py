@@ -50,7 +50,9 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release(commit: str, directory: Path) -> Path:
     """Fill a directory with the code of an earlier release."""
     git = ["git", "-C", str(ROOT)]
-    if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
+    if subprocess.run(
+        [*git, "cat-file", "-e", commit], capture_output=True, check=False
+    ).returncode:
         pytest.skip(f"this copy of the repository does not contain the release {commit}")
     archive = subprocess.run([*git, "archive", commit, *PACKAGES], capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
@@ -89,12 +91,22 @@ class MixedCluster(Cluster):
         process = self.process(name)
         process.signal(signal.SIGTERM)
         await asyncio.to_thread(process.wait)
-        command = [*self._release_of(name), sys.executable, "-c", INVALIDATE, str(self.brokers[name].data_dir)]
+        command = [
+            *self._release_of(name),
+            sys.executable,
+            "-c",
+            INVALIDATE,
+            str(self.brokers[name].data_dir),
+        ]
         await asyncio.to_thread(subprocess.run, command, check=True)
         await faults.start(self, name)
 
     async def status(self) -> ClusterStatus:
-        return await ClusterStatus.read(ClusterSession(meta=",".join(self.metas.addresses), cluster_token=self.token, timeout=60))
+        return await ClusterStatus.read(
+            ClusterSession(
+                meta=",".join(self.metas.addresses), cluster_token=self.token, timeout=60
+            )
+        )
 
     async def feature_level(self) -> int:
         return (await self.view()).config.feature_level
@@ -123,7 +135,9 @@ async def test_upgrade_under_load_loses_nothing(tmp_path: Path, previous: Path) 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("commit", "level"), [(PREVIOUS, PREVIOUS_LEVEL), ("b1f81583", 3)])
-async def test_upgrade_ends_by_itself_if_the_brokers_come_first(tmp_path: Path, commit: str, level: int) -> None:
+async def test_upgrade_ends_by_itself_if_the_brokers_come_first(
+    tmp_path: Path, commit: str, level: int
+) -> None:
     """Kubernetes replaces both kinds at the same time."""
     (tmp_path / "old").mkdir()
     async with MixedCluster(tmp_path, release(commit, tmp_path / "old")) as cluster:
@@ -133,8 +147,9 @@ async def test_upgrade_ends_by_itself_if_the_brokers_come_first(tmp_path: Path, 
             await cluster.settled()
         assert await cluster.feature_level() == level
         assert (
-            await cluster.status()
-        ).upgrade == f"feature level {FEATURE_LEVEL} waits until meta nodes {last} run the new release"
+            (await cluster.status()).upgrade
+            == f"feature level {FEATURE_LEVEL} waits until meta nodes {last} run the new release"
+        )
         incarnations = {each.id: each.incarnation for each in (await cluster.view()).brokers}
         await cluster.upgrade(last)
 
@@ -143,7 +158,9 @@ async def test_upgrade_ends_by_itself_if_the_brokers_come_first(tmp_path: Path, 
 
         await until("the new feature level", has_ended)
         assert (await cluster.status()).upgrade == ""
-        assert {each.id: each.incarnation for each in (await cluster.view()).brokers} == incarnations
+        assert {
+            each.id: each.incarnation for each in (await cluster.view()).brokers
+        } == incarnations
 
 
 @pytest.mark.slow
@@ -166,4 +183,6 @@ async def test_both_releases_copy_shards_to_each_other(tmp_path: Path, previous:
             await load.disconnect()
         (await load.check("snapshots between releases")).check()
         await wait_until_equal(cluster)
-        assert [f"to {name}, which is too far behind" in cluster.log() for name in ("b0", "b2")] == [True, True]
+        assert [
+            f"to {name}, which is too far behind" in cluster.log() for name in ("b0", "b2")
+        ] == [True, True]

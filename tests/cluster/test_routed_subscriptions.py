@@ -25,7 +25,11 @@ def pop_payloads(*clients: InProcessClient) -> list[bytes]:
     """Remove the pushed messages from the clients, and return their payloads."""
     payloads = []
     for client in clients:
-        payloads += [payload for subject, _, payload in client.received if subject.startswith(b"$mq9.AI.MAILBOX.MSG.")]
+        payloads += [
+            payload
+            for subject, _, payload in client.received
+            if subject.startswith(b"$mq9.AI.MAILBOX.MSG.")
+        ]
         client.received.clear()
     return payloads
 
@@ -142,7 +146,9 @@ def test_flushed_messages_are_not_delivered_again(cluster: InProcessCluster) -> 
     assert pop_payloads(carol) == []
 
 
-@pytest.mark.parametrize(("client_at", "first", "second"), [("a", "b", "c"), ("a", "b", "a"), ("b", "b", "a")])
+@pytest.mark.parametrize(
+    ("client_at", "first", "second"), [("a", "b", "c"), ("a", "b", "a"), ("b", "b", "a")]
+)
 def test_plain_subscription_follows_its_mailbox(client_at: str, first: str, second: str) -> None:
     """The mailbox moves between two other brokers, to the broker of the client, and away from it.
 
@@ -266,7 +272,11 @@ def test_claimed_but_unsent_message_is_not_marked(cluster: InProcessCluster) -> 
     # the link is congested when the claim is durable, so the message waits
     link.other.queued_bytes_max = -1
     cluster.run()
-    assert [len(push.undelivered) for pushes in partition.push_dispatcher.by_client.values() for push in pushes] == [1]
+    assert [
+        len(push.undelivered)
+        for pushes in partition.push_dispatcher.by_client.values()
+        for push in pushes
+    ] == [1]
     cluster.network.cut("a", "b")
     carol = cluster["b"].client()
     carol.subscribe(subject_of(box), b"workers")
@@ -300,7 +310,9 @@ def test_message_is_marked_if_its_member_may_have_it(member_at: str) -> None:
 # --- Credits ----------------------------------------------------------------------------------------------------------------
 
 
-def member_with_unflushed_message(cluster: InProcessCluster, box: str) -> tuple[InProcessClient, Subscription]:
+def member_with_unflushed_message(
+    cluster: InProcessCluster, box: str
+) -> tuple[InProcessClient, Subscription]:
     """A member on the other broker. Its socket has not accepted the message yet, but would accept more."""
     alice = cluster["a"].client()
     alice.flushed_offset = lambda: alice.flushed_bytes  # type: ignore[method-assign]
@@ -385,7 +397,9 @@ def test_group_member_with_a_full_socket_is_skipped(cluster: InProcessCluster) -
 
 
 @pytest.mark.parametrize("queue", [b"", b"workers"])
-def test_remote_group_member_has_a_small_send_buffer(cluster: InProcessCluster, queue: bytes) -> None:
+def test_remote_group_member_has_a_small_send_buffer(
+    cluster: InProcessCluster, queue: bytes
+) -> None:
     """The bytes in this buffer are lost when the connection breaks."""
     box, calls = make_box(cluster), []
     alice = cluster["a"].client()

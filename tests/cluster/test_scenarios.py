@@ -30,7 +30,14 @@ from broker_node.storage.records import seal
 from mq9.errors import Mq9Error
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
-from tests.cluster.test_leader_follower import INCARNATIONS, KEYS, SLOT, StubHost, StubLink, message_keys
+from tests.cluster.test_leader_follower import (
+    INCARNATIONS,
+    KEYS,
+    SLOT,
+    StubHost,
+    StubLink,
+    message_keys,
+)
 
 SCENARIOS = sorted(Path(__file__).parent.glob("scenarios/*.txt"))
 
@@ -70,12 +77,16 @@ class Scenario:
         """All running brokers must have the rows of the leader."""
         assert self.leader is not None
         expected = message_keys(self.hosts[self.leader.node])
-        assert {name: message_keys(self.hosts[name]) for name in self.running} == dict.fromkeys(self.running, expected)
+        assert {name: message_keys(self.hosts[name]) for name in self.running} == dict.fromkeys(
+            self.running, expected
+        )
 
     def _run_loops(self) -> None:
         for name, host in self.hosts.items():
             host.loop.run()
-            self.events += [f"{name} requests the in-sync set {''.join(isr)}" for isr in host.isr_requests]
+            self.events += [
+                f"{name} requests the in-sync set {''.join(isr)}" for isr in host.isr_requests
+            ]
             host.isr_requests.clear()
 
     # --- Commands -------------------------------------------------------------------------------------------------
@@ -87,14 +98,18 @@ class Scenario:
         for each in INCARNATIONS:
             self._restart(each)
         self.followers.pop(name)
-        self.leader = Leader(self.hosts[name], self.view, ShardLog(self.hosts[name].store, range(SLOT, SLOT + 1)))
+        self.leader = Leader(
+            self.hosts[name], self.view, ShardLog(self.hosts[name].store, range(SLOT, SLOT + 1))
+        )
         self.leader.begin()
 
     def _restart(self, name: str) -> None:
         host = self.hosts[name]
         host.sent.clear()
         self.followers[name] = Follower(
-            host, ShardLog(host.store, range(SLOT, SLOT + 1)), self.followers[name].epoch if name in self.followers else 0
+            host,
+            ShardLog(host.store, range(SLOT, SLOT + 1)),
+            self.followers[name].epoch if name in self.followers else 0,
         )
 
     def _on_write(self, text: str) -> None:
@@ -105,7 +120,9 @@ class Scenario:
 
     def _on_committed(self, failure: Mq9Error | None, text: str) -> None:
         self.events.append(
-            f"the client of {text!r} gets its reply" if failure is None else f"the client of {text!r} gets {failure.code}"
+            f"the client of {text!r} gets its reply"
+            if failure is None
+            else f"the client of {text!r} gets {failure.code}"
         )
 
     def _on_stop(self, name: str) -> None:

@@ -38,7 +38,11 @@ def lose_data_file(directory: Path, *slots: meta.Slot) -> None:
 
 def test_only_replica_is_not_touched(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="cut short"):
-        lose_data_file(tmp_path, meta.Slot(replicas="ab", isr="b"), meta.Slot(replicas="a", adding="b", isr="a"))
+        lose_data_file(
+            tmp_path,
+            meta.Slot(replicas="ab", isr="b"),
+            meta.Slot(replicas="a", adding="b", isr="a"),
+        )
     assert not damaged_folders(tmp_path)
     assert (tmp_path / DATA_FILE).exists()
 
@@ -47,7 +51,9 @@ def test_only_replica_is_not_touched(tmp_path: Path) -> None:
 def test_old_damaged_files_are_deleted_if_others_have_everything(tmp_path: Path) -> None:
     for _ in range(DAMAGED_FOLDERS_MAX + 1):
         lose_data_file(tmp_path, meta.Slot(replicas="abc", isr="bc"))
-    assert [(folder / DATA_FILE).stat().st_size for folder in damaged_folders(tmp_path)] == [100] * DAMAGED_FOLDERS_MAX
+    assert [(folder / DATA_FILE).stat().st_size for folder in damaged_folders(tmp_path)] == [
+        100
+    ] * DAMAGED_FOLDERS_MAX
 
 
 @pytest.mark.slow
@@ -101,7 +107,10 @@ async def damage_running_broker(cluster: Cluster) -> None:
 @pytest.mark.anyio
 async def test_replica_repairs_its_files(tmp_path: Path) -> None:
     damages: dict[str, tuple[Callable[[Path], object], str]] = {
-        "journal": (lambda data: flip_text(data / JOURNAL_FILE, b"journal 05"), "the commits before the damage"),
+        "journal": (
+            lambda data: flip_text(data / JOURNAL_FILE, b"journal 05"),
+            "the commits before the damage",
+        ),
         "data": (lambda data: os.truncate(data / DATA_FILE, 3 * 4096), "an empty disk"),
     }
     async with Cluster(tmp_path, metas=1, meta_settings={"slots": 4}) as cluster:

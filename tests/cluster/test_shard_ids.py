@@ -32,7 +32,10 @@ class Sender:
 
     def send(self, ids: list[str]) -> None:
         """The mailboxes take turns."""
-        run = [(BOXES[number % len(BOXES)], header_block(msg_id=each), b"") for number, each in enumerate(ids)]
+        run = [
+            (BOXES[number % len(BOXES)], header_block(msg_id=each), b"")
+            for number, each in enumerate(ids)
+        ]
         replies = self.client.send_mixed(run)
         assert not any("duplicate" in reply for reply in replies)
         self.sent.update(zip(run, [reply["msg_id"] for reply in replies], strict=True))
@@ -42,13 +45,19 @@ class Sender:
 
     def check(self) -> None:
         replies = self.client.send_mixed(self.sent)
-        assert [(each["msg_id"], each.get("duplicate")) for each in replies] == [(each, True) for each in self.sent.values()]
+        assert [(each["msg_id"], each.get("duplicate")) for each in replies] == [
+            (each, True) for each in self.sent.values()
+        ]
 
     def rows(self) -> tuple[int, int]:
         """How many belong to a shard, and to a slot."""
         kinds = []
         for key, row in self.cluster.store.scan(Table.IDS, *shard_range(None), 10_000):
-            slots = [entry[3] >> SEQUENCE_BITS for entry in ENTRY.iter_unpack(unseal(key, row)) if entry[3]]
+            slots = [
+                entry[3] >> SEQUENCE_BITS
+                for entry in ENTRY.iter_unpack(unseal(key, row))
+                if entry[3]
+            ]
             assert len(slots) <= ENTRIES_MAX
             assert set(slots) <= set(self.cluster.shard(key[1]) if key[8] & OF_SHARD else [key[1]])
             kinds += [] if any(key[2:8]) else [key[8] & OF_SHARD]
@@ -64,7 +73,9 @@ class Sender:
 @pytest.fixture
 def sender(tmp_path: Path) -> Iterator[Sender]:
     """On a disk: a store in memory has no shared rows."""
-    cluster = InProcessCluster("ab", LmdbStore(tmp_path, sync=False), {ALL: "a"}, dedup_window_s=120)
+    cluster = InProcessCluster(
+        "ab", LmdbStore(tmp_path, sync=False), {ALL: "a"}, dedup_window_s=120
+    )
     yield Sender(cluster)
     cluster.close()
 

@@ -32,7 +32,11 @@ def stored(log: ShardLog) -> list[int]:
 def check_restart(log: ShardLog) -> None:
     """A restarted broker knows the same."""
     restarted = ShardLog(log.store, SHARD)
-    assert (restarted.log_start, restarted.last, restarted.needs_snapshot) == (log.log_start, log.last, False)
+    assert (restarted.log_start, restarted.last, restarted.needs_snapshot) == (
+        log.log_start,
+        log.last,
+        False,
+    )
 
 
 @pytest.mark.slow
@@ -63,14 +67,19 @@ def test_size_of_the_keys_has_a_limit() -> None:
     log = ShardLog(MemoryStore(), SHARD)
     append(log, *range(1, 300))
     batch = Batch()
-    log.append(batch, 300, {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(SLOT_LOG_BYTES_MAX // 500)}})
+    log.append(
+        batch,
+        300,
+        {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(SLOT_LOG_BYTES_MAX // 500)}},
+    )
     log.store.commit(batch)
     assert (log.log_start, stored(log)) == (300, [300])
     check_restart(log)
 
 
 @pytest.mark.parametrize(
-    ("offset", "log_start", "rows"), [(12, 1, [1, 2, 10, 11, 12]), (10, 1, [1, 2, 10]), (6, 7, []), (2, 1, [1, 2])]
+    ("offset", "log_start", "rows"),
+    [(12, 1, [1, 2, 10, 11, 12]), (10, 1, [1, 2, 10]), (6, 7, []), (2, 1, [1, 2])],
 )
 def test_truncated_joint_entry_is_useless(offset: int, log_start: int, rows: list[int]) -> None:
     """The entries 3 to 10 are joint."""
@@ -120,7 +129,10 @@ def test_new_log_replaces_a_damaged_one() -> None:
 
 def test_start_reads_only_the_end_of_a_long_log() -> None:
     """The start would count a damaged entry as a loss if it read it."""
-    shard, rows = range(SLOT, SLOT + 10), {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(100)}}
+    shard, rows = (
+        range(SLOT, SLOT + 10),
+        {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(100)}},
+    )
     log, batch = ShardLog(MemoryStore(), shard), Batch()
     log.set_long(True)
     for offset in range(1, 1001):
@@ -128,7 +140,9 @@ def test_start_reads_only_the_end_of_a_long_log() -> None:
     log.store.commit(batch)
     assert (log.log_start, stored(log)) == (1, list(range(1, 1001)))
     batch = Batch()
-    batch.put(Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 500)[-1], b"damaged")
+    batch.put(
+        Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 500)[-1], b"damaged"
+    )
     log.store.commit(batch)
     restarted = ShardLog(log.store, shard)
     log.set_long(False)
@@ -152,7 +166,10 @@ def test_log_is_long_only_while_a_replica_can_use_it() -> None:
                 world.brokers["a"].partitions[0].write()
                 world.run(world.now_s + 0.2)
             world.run(world.now_s + 2)
-            assert len(world.stores["a"].keys(Table.SLOT_LOG, *slot_range(0), 100)) == log.last + 1 - log.log_start
+            assert (
+                len(world.stores["a"].keys(Table.SLOT_LOG, *slot_range(0), 100))
+                == log.last + 1 - log.log_start
+            )
             return log.last + 1 - log.log_start
 
         assert length_after(20) == 12

@@ -62,7 +62,9 @@ def lose_patience(cluster: InProcessCluster) -> None:
 
 
 @pytest.mark.parametrize("shapes", [(), (SINGLE,), (SINGLE, {ALL: "b"})])
-def test_rows_are_in_their_slots_and_expire(cluster: InProcessCluster, shapes: tuple[dict[range, str], ...]) -> None:
+def test_rows_are_in_their_slots_and_expire(
+    cluster: InProcessCluster, shapes: tuple[dict[range, str], ...]
+) -> None:
     client = create(cluster, ttl=8)
     cluster.advance(1)
     files = [File(box).put(client) for box in BOXES]
@@ -73,13 +75,22 @@ def test_rows_are_in_their_slots_and_expire(cluster: InProcessCluster, shapes: t
         assert {key[1] for key in keys(cluster, table)} == set(map(cluster.slot, BOXES))
     for shape in shapes:
         cluster.reshape(shape)
-    assert sum(cluster[name].router.partitions_here.count_mailboxes() for name in "ab") == len(BOXES)
+    assert sum(cluster[name].router.partitions_here.count_mailboxes() for name in "ab") == len(
+        BOXES
+    )
     assert sum(counted(cluster, name)[0] for name in "ab") == len(BOXES)
     cluster.advance(3)
     assert len(keys(cluster, Table.MESSAGE)) == len(BOXES)
     assert all(file.exists(client) for file in files)
     cluster.advance(8)
-    for table in (Table.MAILBOX, Table.MESSAGE, Table.ACCOUNT, Table.EXPIRY, Table.OBJECT, Table.TRASH):
+    for table in (
+        Table.MAILBOX,
+        Table.MESSAGE,
+        Table.ACCOUNT,
+        Table.EXPIRY,
+        Table.OBJECT,
+        Table.TRASH,
+    ):
         assert not keys(cluster, table)
     assert counted(cluster, "a") == counted(cluster, "b") == (0, 0)
 
@@ -115,7 +126,9 @@ def test_rest_costs_the_same_for_each_size_of_a_shard(cluster: InProcessCluster)
 
 def test_generated_addresses_are_in_all_slots_of_the_shard(cluster: InProcessCluster) -> None:
     cluster.reshape(HALVES)
-    assert {cluster.slot(first(cluster).mailboxes.unused_address().decode()) for _ in range(200)} == set(range(4))
+    assert {
+        cluster.slot(first(cluster).mailboxes.unused_address().decode()) for _ in range(200)
+    } == set(range(4))
 
 
 def test_a_list_continues_after_each_change(cluster: InProcessCluster) -> None:
@@ -144,11 +157,17 @@ def test_memory_mailboxes_stay_while_their_broker_does(cluster: InProcessCluster
     cluster.advance(4)
     for box, fence in fences.items():
         assert client.send(box, b"leased", msg_id="once")["duplicate"]
-        assert [each["payload"] for each in fetch(cluster["a"].client(), box, fence=True)] == ["later"]
-        assert client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1, "fence": fence}) == {"error": ""}
+        assert [each["payload"] for each in fetch(cluster["a"].client(), box, fence=True)] == [
+            "later"
+        ]
+        assert client.command(
+            f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1, "fence": fence}
+        ) == {"error": ""}
     cluster.reshape({range(4): "b"})
     cluster.move(0, "a")
-    assert [not client.send(box, b"")["error"] for box in BOXES] == [cluster.slot(box) >= 4 for box in BOXES]
+    assert [not client.send(box, b"")["error"] for box in BOXES] == [
+        cluster.slot(box) >= 4 for box in BOXES
+    ]
     cluster.move(4, "b")
     assert (counted(cluster, "a"), cluster["a"].broker.memory.shares.used) == ((0, 0), 0)
 
@@ -166,7 +185,11 @@ def test_ordinary_leases_do_not_keep_a_shard(cluster: InProcessCluster) -> None:
     assert worker.command("MSG.ACK.box0", {"group_name": "g", "msg_id": 3}) == {"error": ""}
     assert len(fetch(worker, "box1")) == 3, "the next FETCH of the worker ends its lease"
     cluster.advance(5)
-    assert [[each["deliveries"] for each in fetch(other, box)] for box in BOXES[:3]] == [[], [], [2, 2, 2]]
+    assert [[each["deliveries"] for each in fetch(other, box)] for box in BOXES[:3]] == [
+        [],
+        [],
+        [2, 2, 2],
+    ]
 
 
 @pytest.mark.parametrize("moves", [True, False])
@@ -188,16 +211,26 @@ def test_busy_queue_groups_pause_for_a_hand_over(cluster: InProcessCluster, move
     assert [b"mq9-deliveries" in header for _, header, _ in subscriber.received] == [False] * sent
 
 
-@pytest.mark.parametrize(("name", "storage"), [("a", "disk"), ("b", "disk"), ("a", "memory"), ("b", "memory")])
+@pytest.mark.parametrize(
+    ("name", "storage"), [("a", "disk"), ("b", "disk"), ("a", "memory"), ("b", "memory")]
+)
 @pytest.mark.parametrize("turns", range(5))
-def test_requests_in_the_last_commit_succeed(cluster: InProcessCluster, name: str, storage: str, turns: int) -> None:
+def test_requests_in_the_last_commit_succeed(
+    cluster: InProcessCluster, name: str, storage: str, turns: int
+) -> None:
     create(cluster, storage=storage)
     client = cluster[name].client()
     client.send("box1", b"done")
     task = client.send("box2", b"work", task="new")["task"]
     [leased] = fetch(client, "box1", fence=True)
-    fenced: dict[str, Any] = {"group_name": "g", "deliver": "earliest", "config": {"fence": True, "max_wait_ms": 5000}}
-    window = client.publish("MSG.FETCH.box3", {**fenced, "config": {**fenced["config"], "window": 5}})
+    fenced: dict[str, Any] = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {"fence": True, "max_wait_ms": 5000},
+    }
+    window = client.publish(
+        "MSG.FETCH.box3", {**fenced, "config": {**fenced["config"], "window": 5}}
+    )
     waiting = client.publish("MSG.FETCH.box4", fenced)
     lose_patience(cluster)
     client.replies(window)
@@ -224,8 +257,12 @@ def test_requests_in_the_last_commit_succeed(cluster: InProcessCluster, name: st
     cluster.advance(0.5)
     found = [client.decode(reply) for reply in replies]
     assert not [each for each in found if not each or each.get("error")]
-    assert [[message.get("deliveries", 1) for message in each["messages"]] for each in found[:2]] == [[1], [1]]
-    assert [b"mq9-deliveries: 2" in header for header, payload in client.replies(window) if payload] == [False]
+    assert [
+        [message.get("deliveries", 1) for message in each["messages"]] for each in found[:2]
+    ] == [[1], [1]]
+    assert [
+        b"mq9-deliveries: 2" in header for header, payload in client.replies(window) if payload
+    ] == [False]
     assert [fetch(cluster["a"].client(), box) for box in BOXES] == [[]] * len(BOXES)
 
 

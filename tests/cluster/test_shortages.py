@@ -59,7 +59,9 @@ def test_shortage_counts_after_some_seconds_until_it_ends() -> None:
 def test_status_names_the_shortage() -> None:
     pods = cluster_of("abc")
     pods.stop("bc")
-    view = meta.Delta(config=pods.view.config, brokers=pods.view.brokers.values(), slots=pods.view.slots.values())
+    view = meta.Delta(
+        config=pods.view.config, brokers=pods.view.brokers.values(), slots=pods.view.slots.values()
+    )
     status = ClusterStatus(view, summary(view.config, view.brokers, view.slots), [], {})
     assert status.problems()[:2] == ["16 slots accept no messages", ONE_OF_THREE]
 
@@ -71,18 +73,27 @@ def test_only_requests_of_short_slots_stop_waiting() -> None:
         for box in (short, moving):
             cluster.remove_leader(cluster.slot(box))
             cluster.announce(cluster.slot(box))
-        replies = [alice.publish("MAILBOX.CREATE", b'{"name":"%b"}' % box.encode()) for box in (short, moving)]
+        replies = [
+            alice.publish("MAILBOX.CREATE", b'{"name":"%b"}' % box.encode())
+            for box in (short, moving)
+        ]
         cluster["a"].shortages[cluster.slot(short)] = ONE_OF_THREE
         cluster.advance(2 * FORWARD_RETRY_S)
-        assert [reply_to(alice, reply).get("error") for reply in replies] == [f"unavailable: {ONE_OF_THREE}", None]
+        assert [reply_to(alice, reply).get("error") for reply in replies] == [
+            f"unavailable: {ONE_OF_THREE}",
+            None,
+        ]
         cluster.elect(cluster.slot(moving), "b")
         assert reply_to(alice, replies[1])["is_new"]
 
 
 @pytest.mark.parametrize(
-    ("stopped", "for_s", "fails"), [("bc", SHORTAGE_WAIT_S, True), ("bc", 1, False), ("c", SHORTAGE_WAIT_S, False)]
+    ("stopped", "for_s", "fails"),
+    [("bc", SHORTAGE_WAIT_S, True), ("bc", 1, False), ("c", SHORTAGE_WAIT_S, False)],
 )
-def test_first_change_does_not_wait_for_brokers_that_are_off(stopped: str, for_s: float, fails: bool) -> None:
+def test_first_change_does_not_wait_for_brokers_that_are_off(
+    stopped: str, for_s: float, fails: bool
+) -> None:
     broker = SingleReplicator()
     broker.start()
     broker.tick(50)
@@ -98,7 +109,9 @@ def test_first_change_does_not_wait_for_brokers_that_are_off(stopped: str, for_s
 
 def mqtt_refusal(broker: ServerProcess, version: int) -> ConnAck:
     with RawDevice(broker.mqtt_port) as device:
-        return device.connect("device", version=version, is_clean=False, session_expiry_s=60).connack
+        return device.connect(
+            "device", version=version, is_clean=False, session_expiry_s=60
+        ).connack
 
 
 async def until_all_say(broker: ServerProcess, text: str) -> None:
@@ -125,17 +138,23 @@ async def test_cluster_shrinks_safely_and_names_its_shortage(nodes: BrokerProces
     if "protocols.mqtt" in FOLDERS:
         # server unavailable; only the log can have a text
         assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3
-        await until("the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log))
+        await until(
+            "the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log)
+        )
         assert TOO_FEW in str(await asyncio.to_thread(mqtt_refusal, a, V5))
     b, c = await nodes.start("b", "c", catch_up_wait_s=600)
-    await until("readiness", in_thread(lambda: all(page(each, IN_SYNC)[0] == 200 for each in (a, b, c))))
+    await until(
+        "readiness", in_thread(lambda: all(page(each, IN_SYNC)[0] == 200 for each in (a, b, c)))
+    )
     assert a.raw().call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders"})["error"] == ""
 
     with socket.socket() as closed:  # the others cannot reach c, so it never catches up
         closed.bind(("127.0.0.1", 0))
         await asyncio.to_thread(c.restart, peer_advertise=f"127.0.0.1:{closed.getsockname()[1]}")
         assert page(c, IN_SYNC)[0] == 503
-        await until("b to see c", in_thread(lambda: page(b, "/varz")[1]["cluster"]["brokers_alive"] == 3))
+        await until(
+            "b to see c", in_thread(lambda: page(b, "/varz")[1]["cluster"]["brokers_alive"] == 3)
+        )
         b.process.signal(signal.SIGTERM)
         await until("b to wait", in_thread(lambda: "8 slots need this broker" in b.log))
         assert a.raw().call(b"$mq9.AI.MSG.SEND.orders", {})["error"] == ""
@@ -145,4 +164,7 @@ async def test_cluster_shrinks_safely_and_names_its_shortage(nodes: BrokerProces
     await until_all_say(a, ONE_OF_THREE)
     await asyncio.to_thread(b.start)
     client = a.raw()
-    await until("a stored message", in_thread(lambda: client.call(b"$mq9.AI.MSG.SEND.orders", {})["error"] == ""))
+    await until(
+        "a stored message",
+        in_thread(lambda: client.call(b"$mq9.AI.MSG.SEND.orders", {})["error"] == ""),
+    )

@@ -52,7 +52,9 @@ def test_slots_without_replicas_move_completely(part: int) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(10))
 def test_no_long_schedule_loses_acknowledged_changes(part: int) -> None:
-    for seed in range(10_000 + part * LONG_SCHEDULES // 10, 10_000 + (part + 1) * LONG_SCHEDULES // 10):
+    for seed in range(
+        10_000 + part * LONG_SCHEDULES // 10, 10_000 + (part + 1) * LONG_SCHEDULES // 10
+    ):
         simulation.run(seed, steps=600)
 
 
@@ -61,7 +63,11 @@ def test_schedules_contain_every_kind_of_fault() -> None:
     """Otherwise they prove little: the last schedules contain elections, lost disks, moves and snapshots."""
     counts: Counter[str] = Counter()
     init: Any = SnapshotTransfer.__init__
-    wanted = Counter(dict.fromkeys(("fenced", "wiped", "moves ended", "split", "merged", "changes", "snapshots"), 6))
+    wanted = Counter(
+        dict.fromkeys(
+            ("fenced", "wiped", "moves ended", "split", "merged", "changes", "snapshots"), 6
+        )
+    )
     wanted["acknowledged"] = 1000
 
     def count(self: SnapshotTransfer, *arguments: Any, kind: Kind) -> None:
@@ -106,7 +112,9 @@ def test_leader_that_reaches_only_the_meta_service_gives_up() -> None:
         if other != alone:
             world.partition(alone, other)
     until_s = world.now_s + 30
-    while not any(0 in broker.partitions for name, broker in world.brokers.items() if name != alone):
+    while not any(
+        0 in broker.partitions for name, broker in world.brokers.items() if name != alone
+    ):
         world.run(world.now_s + 0.1)
         assert world.now_s < until_s, world.view.slots[0]
 
@@ -157,12 +165,17 @@ def check_that_two_serve(renew: Renew, reply_s: float) -> None:
 
 def test_lease_without_the_newest_changes_is_detected() -> None:
     on_renewed = Lease.on_renewed
-    check_that_two_serve(lambda lease, incarnation, sent_s, *_: on_renewed(lease, incarnation, sent_s, 0), 0.01)
+    check_that_two_serve(
+        lambda lease, incarnation, sent_s, *_: on_renewed(lease, incarnation, sent_s, 0), 0.01
+    )
 
 
 def test_lease_that_begins_with_the_reply_is_detected() -> None:
     on_renewed = Lease.on_renewed
-    check_that_two_serve(lambda lease, incarnation, _, rev, __: on_renewed(lease, incarnation, lease._now_s(), rev), 1.5)
+    check_that_two_serve(
+        lambda lease, incarnation, _, rev, __: on_renewed(lease, incarnation, lease._now_s(), rev),
+        1.5,
+    )
 
 
 # --- A slow disk ------------------------------------------------------------------------------------------------------
@@ -191,7 +204,10 @@ def test_slow_broker_leads_nothing_until_it_is_fast() -> None:
     write_until(world, lambda: all(slow not in slot.isr for slot in world.view.slots.values()))
     assert all(len(slot.isr) >= simulation.MIN_IN_SYNC for slot in world.view.slots.values())
     world.brokers[slow].sync_s = 0.0
-    write_until(world, lambda: all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values()))
+    write_until(
+        world,
+        lambda: all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values()),
+    )
 
 
 def test_broker_with_many_agents_stays_leader_while_briefly_slow() -> None:
@@ -240,7 +256,9 @@ def pause_meta_service() -> simulation.World:
 
 
 def test_memory_mailboxes_outlast_a_pause_of_the_meta_service() -> None:
-    assert sorted(slot for broker in pause_meta_service().brokers.values() for slot in broker.memory) == [0, 1, 2]
+    assert sorted(
+        slot for broker in pause_meta_service().brokers.values() for slot in broker.memory
+    ) == [0, 1, 2]
 
 
 def test_loss_of_memory_mailboxes_in_a_pause_is_detected() -> None:
@@ -275,7 +293,12 @@ def finish_move(world: simulation.World) -> None:
     while set(world.view.slots[0].adding) - set(world.view.slots[0].isr):
         world.run(world.now_s + 0.1)
     slot = world.view.slots[0]
-    assert world.command(rules.finish_move, meta.FinishMove(slot=0, epoch=slot.epoch, ver=slot.ver)).outcome == meta.OK
+    assert (
+        world.command(
+            rules.finish_move, meta.FinishMove(slot=0, epoch=slot.epoch, ver=slot.ver)
+        ).outcome
+        == meta.OK
+    )
 
 
 def check_in_sync_set(world: simulation.World, late: str) -> None:
@@ -303,7 +326,9 @@ def test_old_news_does_not_delete_data_of_a_new_replica() -> None:
     check_in_sync_set(world, late)
 
 
-def leave_and_return(world: simulation.World, replica: str, other: str, late: str, lags_s: tuple[float, float]) -> None:
+def leave_and_return(
+    world: simulation.World, replica: str, other: str, late: str, lags_s: tuple[float, float]
+) -> None:
     """`other` replaces a replica, and then the replica replaces `other`.
 
     The broker `late` learns of these moves after `lags_s`.
@@ -378,14 +403,20 @@ def shrink_before_meta_agrees(patch: pytest.MonkeyPatch) -> None:
 def no_repair_of_forks(patch: pytest.MonkeyPatch) -> None:
     """A repair does not contain the rows that only the replica has changed."""
     catch_up = Leader._catch_up
-    patch.setattr(Leader, "_catch_up", lambda self, replica, common, keys: catch_up(self, replica, common, b""))
+    patch.setattr(
+        Leader,
+        "_catch_up",
+        lambda self, replica, common, keys: catch_up(self, replica, common, b""),
+    )
 
 
 def snapshot_without_later_changes(patch: pytest.MonkeyPatch) -> None:
     """After a snapshot, the leader does not send the changes that were made during it."""
     on_part_stored = SnapshotSender.on_part_stored
 
-    def skip_changes(self: SnapshotSender, replica: Replica, transfer: SnapshotTransfer, ack: peer.AppendAck) -> None:
+    def skip_changes(
+        self: SnapshotSender, replica: Replica, transfer: SnapshotTransfer, ack: peer.AppendAck
+    ) -> None:
         if transfer.has_read_tables:
             transfer.offset = self._leader.local_durable_offset
         on_part_stored(self, replica, transfer, ack)
@@ -416,7 +447,11 @@ def commit_with_one_replica(patch: pytest.MonkeyPatch) -> None:
 def copy_without_its_first_part(patch: pytest.MonkeyPatch) -> None:
     """A replica that keeps its rows does not get the oldest changes."""
     begin = SnapshotSender.begin_changes
-    patch.setattr(SnapshotSender, "begin_changes", lambda self, replica, changes: begin(self, replica, changes._replace(rows={})))
+    patch.setattr(
+        SnapshotSender,
+        "begin_changes",
+        lambda self, replica, changes: begin(self, replica, changes._replace(rows={})),
+    )
 
 
 @pytest.mark.slow

@@ -63,9 +63,17 @@ def test_broker_that_is_slow_again_has_a_longer_penalty() -> None:
 
 @pytest.mark.parametrize(
     ("shares", "slow"),
-    [((0.7, 0.0, 0.1), {"a"}), ((0.0, 0.0, 0.4), {"c"}), ((0.3, 0.0, 0.0), set()), ((0.7, 0.7, 0.0), set()), ((0.7,), set())],
+    [
+        ((0.7, 0.0, 0.1), {"a"}),
+        ((0.0, 0.0, 0.4), {"c"}),
+        ((0.3, 0.0, 0.0), set()),
+        ((0.7, 0.7, 0.0), set()),
+        ((0.7,), set()),
+    ],
 )
-def test_broker_that_stands_still_is_slow_if_enough_others_run(shares: tuple[float, ...], slow: set[str]) -> None:
+def test_broker_that_stands_still_is_slow_if_enough_others_run(
+    shares: tuple[float, ...], slow: set[str]
+) -> None:
     """Its changes are fast, because they are measured while it runs."""
     brokers = Measured()
     brokers.standstills = dict(zip("abc", shares, strict=False))
@@ -77,9 +85,12 @@ def test_broker_that_stands_still_is_slow_if_enough_others_run(shares: tuple[flo
 
 
 @pytest.mark.parametrize(
-    ("length_s", "count", "share"), [(1.5, 4, 0.7), (0.3, 20, 0.7), (3.0, 2, 1.0), (3.0, 1, 0.0), (0.075, 100, 0.0)]
+    ("length_s", "count", "share"),
+    [(1.5, 4, 0.7), (0.3, 20, 0.7), (3.0, 2, 1.0), (3.0, 1, 0.0), (0.075, 100, 0.0)],
 )
-def test_share_has_the_repeated_standstills_that_clients_notice(length_s: float, count: int, share: float) -> None:
+def test_share_has_the_repeated_standstills_that_clients_notice(
+    length_s: float, count: int, share: float
+) -> None:
     clock = ManualClock()
     standstills = Standstills(clock.monotonic_s)
     for _ in range(count):

@@ -66,7 +66,9 @@ def test_operator_limits_the_rate_and_sees_the_progress() -> None:
         size_bytes, leader = world.fill(), world.brokers["a"].replicator.leaders[0]
         messages = world.stores["a"].scan(Table.MESSAGE, *slot_range(0), ALL)
         key, batch = pack_u64(1), Batch()
-        state = MailboxState(0, (0, 0, 0, 0), size=sum(len(value) for _, value in messages), delayed=0, last_ms=0)
+        state = MailboxState(
+            0, (0, 0, 0, 0), size=sum(len(value) for _, value in messages), delayed=0, last_ms=0
+        )
         batch.put(Table.STATE, key, pack_state(key, state))
         world.stores["a"].commit(batch)
         world.command(rules.configure, meta.Configure(copy_bytes_per_s=rate))
@@ -122,8 +124,12 @@ def begin_again(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mutant", "fault"), [(begin_again, "break_links"), (find_no_equal_rows, "change_leader")])
-def test_simulation_detects_a_removed_repair(mutant: Mutant, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("mutant", "fault"), [(begin_again, "break_links"), (find_no_equal_rows, "change_leader")]
+)
+def test_simulation_detects_a_removed_repair(
+    mutant: Mutant, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutant(monkeypatch)
     with pytest.raises(InvariantError, match="has not ended"):
         move_during(fault)

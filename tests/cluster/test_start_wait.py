@@ -50,8 +50,14 @@ async def wait_for(port: int, path: str, status: int, text: str = "") -> None:
     await until(f"status {status} of {path} with {text!r}", is_shown, 60)
 
 
-async def test_attempts_are_repeated_and_their_reason_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    failures = [error("UNAVAILABLE", reason="no reply"), Postponed("not its turn"), error("FORBIDDEN", reason="wrong token")]
+async def test_attempts_are_repeated_and_their_reason_is_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    failures = [
+        error("UNAVAILABLE", reason="no reply"),
+        Postponed("not its turn"),
+        error("FORBIDDEN", reason="wrong token"),
+    ]
     begun: list[str] = []
 
     async def on_begin() -> None:
@@ -82,8 +88,13 @@ async def test_only_a_postponed_broker_counts_as_in_sync() -> None:
     try:
         for is_in_sync, status in ((False, 503), (True, 200)):
             await wait.show("a reason", is_in_sync=is_in_sync)
-            assert [(await get(port, path))[0] for path in ("/varz", "/healthz", "/metrics", IN_SYNC)] == [200, 503, 503, status]
-        assert (await get(port, "/healthz"))[1] == {"status": "unavailable", "error": "starting: a reason"}
+            assert [
+                (await get(port, path))[0] for path in ("/varz", "/healthz", "/metrics", IN_SYNC)
+            ] == [200, 503, 503, status]
+        assert (await get(port, "/healthz"))[1] == {
+            "status": "unavailable",
+            "error": "starting: a reason",
+        }
     finally:
         await monitor.close()
 
@@ -106,7 +117,12 @@ async def test_brokers_wait_for_the_meta_service_and_their_data(tmp_path: Path) 
 
         async with meta:
             await starts[0]
-            await wait_for(ports["a"], IN_SYNC, 503, "8 slots are not assigned to brokers yet: the cluster has too few brokers")
+            await wait_for(
+                ports["a"],
+                IN_SYNC,
+                503,
+                "8 slots are not assigned to brokers yet: the cluster has too few brokers",
+            )
             assert (await get(ports["a"], "/healthz"))[0] == 200
             await asyncio.gather(*(asyncio.to_thread(each.start) for each in (b, c)))
             for port in ports.values():
@@ -118,7 +134,11 @@ async def test_brokers_wait_for_the_meta_service_and_their_data(tmp_path: Path) 
             await wait_for(ports["c"], IN_SYNC, 200)
             async with meta.client() as client:
                 assert all("c" in slot.isr for slot in (await client.view()).slots)
-            assert await asyncio.gather(*(asyncio.to_thread(each.stop) for each in (a, b, c))) == [0, 0, 0]
+            assert await asyncio.gather(*(asyncio.to_thread(each.stop) for each in (a, b, c))) == [
+                0,
+                0,
+                0,
+            ]
     finally:
         for each in (a, b, c):
             if each.running:

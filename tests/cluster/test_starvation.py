@@ -44,7 +44,11 @@ async def test_busy_brokers_take_over_the_slots_of_another_one(tmp_path: Path) -
     async with Cluster(tmp_path, metas=1, meta_settings={"slots": 256}) as cluster:
         await create_boxes(cluster, "b0")
         pids = [cluster.process(name).pid for name in ("b0", "b1")]
-        sessions = {name: page["cluster"]["incarnation"] for name in ("b0", "b1") if (page := await cluster.varz(name))}
+        sessions = {
+            name: page["cluster"]["incarnation"]
+            for name in ("b0", "b1")
+            if (page := await cluster.varz(name))
+        }
         with Throttle(dict.fromkeys(pids, 0.05)) as throttle:
             cluster.kill("b2")
             served: dict[str, int] = {}
@@ -59,13 +63,19 @@ async def test_busy_brokers_take_over_the_slots_of_another_one(tmp_path: Path) -
             await until("all slots to be served", serves_all, LIMIT_S)
             throttle.shares = dict.fromkeys(pids, 0.2)
             await cluster.settled(replicas=2)
-        pages = {name: page["cluster"]["incarnation"] for name in sessions if (page := await cluster.varz(name))}
+        pages = {
+            name: page["cluster"]["incarnation"]
+            for name in sessions
+            if (page := await cluster.varz(name))
+        }
         assert pages == sessions, "a broker has lost its session"
 
 
 def is_left_out(view: meta.Delta, name: str) -> bool:
     """Whether no slot waits for this broker."""
-    return all(name not in slot.isr and slot.primary != name and len(slot.isr) == 2 for slot in view.slots)
+    return all(
+        name not in slot.isr and slot.primary != name and len(slot.isr) == 2 for slot in view.slots
+    )
 
 
 @pytest.mark.timeout(300)
@@ -83,7 +93,11 @@ async def test_cluster_does_not_wait_for_one_slow_disk(tmp_path: Path) -> None:
             async def condition() -> bool:
                 await asyncio.to_thread(send)
                 view = await cluster.view()
-                return is_left_out(view, "b2") if left_out else all(len(slot.isr) == 3 for slot in view.slots)
+                return (
+                    is_left_out(view, "b2")
+                    if left_out
+                    else all(len(slot.isr) == 3 for slot in view.slots)
+                )
 
             await until(reached, condition, LIMIT_S)
 
@@ -91,7 +105,13 @@ async def test_cluster_does_not_wait_for_one_slow_disk(tmp_path: Path) -> None:
 
             def send() -> None:
                 for box in one_for_each_slot:  # leaders learn from changes that a broker is slow
-                    replies.append(json.dumps(call(client, f"MSG.SEND.{box}", b"x", **{"mq9-msg-id": f"{len(replies)}"})))
+                    replies.append(
+                        json.dumps(
+                            call(
+                                client, f"MSG.SEND.{box}", b"x", **{"mq9-msg-id": f"{len(replies)}"}
+                            )
+                        )
+                    )
 
             machine.set(sync_ms=1500)
             await send_until("the slow broker to be left out", left_out=True)

@@ -37,7 +37,15 @@ def test_no_storage_fault_loses_acknowledged_changes(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):
         counts.update(storage_faults.run(seed).counts)
-    kinds = ("lost end", "ignored sync", "old copy", "unreadable", "changed bit", "all crashed", "compared")
+    kinds = (
+        "lost end",
+        "ignored sync",
+        "old copy",
+        "unreadable",
+        "changed bit",
+        "all crashed",
+        "compared",
+    )
     assert all(counts[kind] for kind in kinds), counts
 
 
@@ -60,7 +68,9 @@ def come_back(world: FaultyWorld, order: tuple[str, ...], late_s: float = LATE_S
     world.settle()
 
 
-def lose_one_of_two_copies(order: tuple[str, ...], *, is_known: bool, is_unnoticed: bool = False) -> None:
+def lose_one_of_two_copies(
+    order: tuple[str, ...], *, is_known: bool, is_unnoticed: bool = False
+) -> None:
     """The slot has committed without c, and b loses the last entry. If b does not know that, the entry is a second old.
 
     `is_unnoticed`: it is newer than the mark, and the last broker returns while the meta service waits.
@@ -128,7 +138,11 @@ def trust_a_broker_that_returns(patch: pytest.MonkeyPatch) -> None:
 
     def stay(change: Change, number: int, node: str, lost_disk: bytes) -> None:
         slot = change.peek_slot(number)
-        if lost_disk or node not in slot.isr or (slot.primary not in {"", node} and change.is_serving(slot.primary)):
+        if (
+            lost_disk
+            or node not in slot.isr
+            or (slot.primary not in {"", node} and change.is_serving(slot.primary))
+        ):
             rejoin(change, number, node, lost_disk)
         else:
             start_epoch(change.slot(number), node)
@@ -138,7 +152,11 @@ def trust_a_broker_that_returns(patch: pytest.MonkeyPatch) -> None:
 
 def forget_eligible_replicas(patch: pytest.MonkeyPatch) -> None:
     """Only the in-sync set counts."""
-    patch.setattr(rules, "_shrink_isr", lambda change, slot, staying: slot.isr.__setitem__(slice(None), staying))
+    patch.setattr(
+        rules,
+        "_shrink_isr",
+        lambda change, slot, staying: slot.isr.__setitem__(slice(None), staying),
+    )
 
 
 def commit_without_eligible_replicas(patch: pytest.MonkeyPatch) -> None:
@@ -156,12 +174,21 @@ def ignore_a_known_loss(patch: pytest.MonkeyPatch) -> None:
     """A broker that has found damage stays a holder."""
     rejoin = rules._rejoin
     patch.setattr(
-        rules, "_rejoin", lambda change, number, node, disk: rejoin(change, number, node, disk.removeprefix(rules.DAMAGED_DISK))
+        rules,
+        "_rejoin",
+        lambda change, number, node, disk: rejoin(
+            change, number, node, disk.removeprefix(rules.DAMAGED_DISK)
+        ),
     )
 
 
 def elect_the_oldest_log(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(elections, "max", lambda values, *more, **key: max(values, *more, **key) if more else min(values), False)
+    patch.setattr(
+        elections,
+        "max",
+        lambda values, *more, **key: max(values, *more, **key) if more else min(values),
+        False,
+    )
 
 
 def report_no_marks(patch: pytest.MonkeyPatch) -> None:

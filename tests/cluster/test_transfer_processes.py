@@ -29,7 +29,11 @@ pytestmark = pytest.mark.anyio
 BOXES: Final = 16
 MESSAGES: Final = 150  # for each mailbox
 KILLS: Final = 6
-FETCH: Final = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 5, "max_wait_ms": 0}}
+FETCH: Final = {
+    "group_name": "g",
+    "deliver": "earliest",
+    "config": {"num_msgs": 5, "max_wait_ms": 0},
+}
 
 
 class CorrectCluster(Cluster):
@@ -49,7 +53,9 @@ def waiting(directory: Path) -> int:
     with lmdb.open(str(directory), readonly=True, max_dbs=TABLE_COUNT + 8) as env:
         table = env.open_db(Table.TRANSFER.name.encode(), create=False)
         with env.begin() as txn:
-            return sum(unpack_transfer_key(key)[1] == Direction.OUT for key, _ in txn.cursor(db=table))
+            return sum(
+                unpack_transfer_key(key)[1] == Direction.OUT for key, _ in txn.cursor(db=table)
+            )
 
 
 class Exchange:
@@ -63,13 +69,25 @@ class Exchange:
         self.delivered: Counter[str] = Counter()
 
     async def create(self, box: int) -> None:
-        assert slot_of(b"in%d" % box, self.cluster.slots) != slot_of(b"dead%d" % box, self.cluster.slots)
-        definition = {"name": f"in{box}", "max_deliver": 1, "dead_letter": f"dead{box}", "exist_ok": True}
+        assert slot_of(b"in%d" % box, self.cluster.slots) != slot_of(
+            b"dead%d" % box, self.cluster.slots
+        )
+        definition = {
+            "name": f"in{box}",
+            "max_deliver": 1,
+            "dead_letter": f"dead{box}",
+            "exist_ok": True,
+        }
         await succeed(self.client, "MAILBOX.CREATE", definition)
 
     async def fill(self, box: int) -> None:
         for number in range(MESSAGES):
-            await succeed(self.client, f"MSG.SEND.in{box}", b"%d.%d" % (box, number), **{"mq9-msg-id": str(number)})
+            await succeed(
+                self.client,
+                f"MSG.SEND.in{box}",
+                b"%d.%d" % (box, number),
+                **{"mq9-msg-id": str(number)},
+            )
             self.sent += 1
         self.filled.add(box)
 
@@ -78,7 +96,10 @@ class Exchange:
 
         If a broker is killed, the reply of a FETCH may be lost, and its messages are never delivered again.
         """
-        while box not in self.filled or (await succeed(self.client, f"MAILBOX.INFO.in{box}", {}))["messages"]:
+        while (
+            box not in self.filled
+            or (await succeed(self.client, f"MAILBOX.INFO.in{box}", {}))["messages"]
+        ):
             messages = (await succeed(self.client, f"MSG.FETCH.in{box}", FETCH))["messages"]
             self.delivered.update(message["payload"] for message in messages)
 
@@ -86,7 +107,11 @@ class Exchange:
         """Kill brokers while messages are moved. Returns the messages in the dead-letter mailboxes."""
         for box in range(BOXES):
             await self.create(box)
-        work = [asyncio.ensure_future(each(box)) for box in range(BOXES) for each in (self.fill, self.drain)]
+        work = [
+            asyncio.ensure_future(each(box))
+            for box in range(BOXES)
+            for each in (self.fill, self.drain)
+        ]
         for kill in range(KILLS):
             goal = BOXES * MESSAGES * (kill + 1) // (KILLS + 1)
 
@@ -112,14 +137,18 @@ class Exchange:
         await until("all messages to arrive", all_arrived)
         found: Counter[str] = Counter()
         for box in boxes:
-            letters = await succeed(self.client, f"MSG.QUERY.dead{box}", {"limit": 1000, "encoding": "text"})
+            letters = await succeed(
+                self.client, f"MSG.QUERY.dead{box}", {"limit": 1000, "encoding": "text"}
+            )
             found.update(message["payload"] for message in letters["messages"])
         return found
 
 
 async def connect(cluster: Cluster) -> Client:
     servers = [broker.url for broker in cluster.brokers.values()]
-    return await nats.connect(servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore)
+    return await nats.connect(
+        servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore
+    )
 
 
 async def _ignore(_: Exception) -> None:
@@ -132,14 +161,21 @@ async def test_dead_letters_arrive_once_while_brokers_are_killed(tmp_path: Path)
         found = await exchange.run()
         expected = Counter(f"{box}.{number}" for box in range(BOXES) for number in range(MESSAGES))
         lost, repeated = (expected - found).total(), (found - expected).total()
-        report("transfers", f"sent {exchange.sent}, found {found.total()}, lost {lost}, repeated {repeated}")
+        report(
+            "transfers",
+            f"sent {exchange.sent}, found {found.total()}, lost {lost}, repeated {repeated}",
+        )
         assert (exchange.sent, lost, repeated) == (expected.total(), 0, 0)
         await wait_until_equal(cluster)
 
 
 async def copies_after_a_crash_at_the_arrival(cluster: Cluster) -> int:
     """Only a kill between the arrival of a dead letter and its confirmation can repeat it."""
-    remote = [box for box in range(BOXES) if await cluster.owner(f"in{box}") != await cluster.owner(f"dead{box}")]
+    remote = [
+        box
+        for box in range(BOXES)
+        if await cluster.owner(f"in{box}") != await cluster.owner(f"dead{box}")
+    ]
     box = remote[0]
     async with await connect(cluster) as client:
         exchange = Exchange(cluster, client)

@@ -65,7 +65,9 @@ class Exchange:
                 return
             with mailbox.backend.commit.atomic():
                 for address in addresses:
-                    transfers.stage(mailbox, Transfer(address, b"", b"", payload.encode().ljust(size)))
+                    transfers.stage(
+                        mailbox, Transfer(address, b"", b"", payload.encode().ljust(size))
+                    )
                 mailbox.backend.commit.then(on_committed)
 
         def on_committed(failure: Mq9Error | None) -> None:
@@ -108,7 +110,9 @@ def exchange() -> Iterator[Exchange]:
     made.cluster.close()
 
 
-def run_schedule(seed: int, *, forget: bool = False) -> tuple[Counter[tuple[str, str]], Counter[tuple[str, str]]]:
+def run_schedule(
+    seed: int, *, forget: bool = False
+) -> tuple[Counter[tuple[str, str]], Counter[tuple[str, str]]]:
     """Send messages while shards move or change, and links break. Returns the expected messages, and those that were stored.
 
     `forget`: the receiving slots forget which messages they have stored.
@@ -119,7 +123,9 @@ def run_schedule(seed: int, *, forget: bool = False) -> tuple[Counter[tuple[str,
     for step in range(STEPS):
         event = rng.random()
         if event < 0.7:
-            exchange.send(rng.choice(exchange.boxes), rng.sample(exchange.boxes, rng.randint(1, 4)), str(step))
+            exchange.send(
+                rng.choice(exchange.boxes), rng.sample(exchange.boxes, rng.randint(1, 4)), str(step)
+            )
         elif event < 0.78 and seed % 2:
             reshape_at_random(cluster, rng)
         elif event < 0.85:
@@ -152,13 +158,20 @@ def test_no_schedule_loses_or_repeats_a_message() -> None:
 @pytest.mark.slow
 def test_schedules_find_a_target_that_forgets_the_numbers() -> None:
     """Otherwise the test above proves little."""
-    assert any((found - expected).total() for expected, found in (run_schedule(seed, forget=True) for seed in range(SCHEDULES)))
+    assert any(
+        (found - expected).total()
+        for expected, found in (run_schedule(seed, forget=True) for seed in range(SCHEDULES))
+    )
 
 
 def other_slot(exchange: Exchange, *, same_broker: bool) -> tuple[str, str]:
     """Two mailboxes of different slots."""
     first = exchange.boxes[0]
-    return first, next(box for box in exchange.boxes[1:] if (exchange.leader(box) is exchange.leader(first)) is same_broker)
+    return first, next(
+        box
+        for box in exchange.boxes[1:]
+        if (exchange.leader(box) is exchange.leader(first)) is same_broker
+    )
 
 
 @pytest.mark.slow
@@ -168,8 +181,12 @@ def test_order_stays_across_many_requests(exchange: Exchange, same_broker: bool)
     for number in range(3 * TRANSFER_MESSAGES_MAX):
         exchange.send(source, [target], str(number))
     exchange.cluster.run()
-    found = exchange.client.command(f"MSG.QUERY.{target}", {"encoding": "text", "limit": 1000})["messages"]
-    assert [message["payload"] for message in found] == [str(number) for number in range(3 * TRANSFER_MESSAGES_MAX)]
+    found = exchange.client.command(f"MSG.QUERY.{target}", {"encoding": "text", "limit": 1000})[
+        "messages"
+    ]
+    assert [message["payload"] for message in found] == [
+        str(number) for number in range(3 * TRANSFER_MESSAGES_MAX)
+    ]
     assert exchange.rows() == 0
 
 
@@ -266,7 +283,9 @@ def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, 
     """The merge comes while a row waits, its batch is on its way, or the target has stored it."""
     cluster, apart = exchange.cluster, {range(4): "a", range(4, SLOTS): "a"}
     cluster.reshape(apart)
-    source, target = (next(box for box in exchange.boxes if cluster.slot(box) == slot) for slot in (2, 6))
+    source, target = (
+        next(box for box in exchange.boxes if cluster.slot(box) == slot) for slot in (2, 6)
+    )
     for box in (source, target) if storage == "memory" else ():
         exchange.client.command(f"MAILBOX.REMOVE.{box}")
         exchange.client.command("MAILBOX.CREATE", {"name": box, "storage": storage})
@@ -282,15 +301,22 @@ def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, 
     stage(b"2")
     cluster.advance(RETRY_S)
     stage(b"3")
-    assert exchange.transfers(target)[1].last_id == 3, "inside a shard, the message is a part of the commit"
+    assert exchange.transfers(target)[1].last_id == 3, (
+        "inside a shard, the message is a part of the commit"
+    )
     cluster.reshape(apart)
     stage(b"4")
     cluster.reshape(apart if storage == "memory" else {range(4): "b", range(4, SLOTS): "c"})
     cluster.advance(RETRY_S)
     found = exchange.client.command(f"MSG.QUERY.{target}", {"encoding": "text"})["messages"]
     assert [message["payload"] for message in found] == ["1", "2", "3", "4"]
-    rows = [unpack_transfer_key(key)[:3] for key in cluster.store.keys(Table.TRANSFER, b"", b"\xff" * 20, 9)]
-    assert rows == ([] if storage == "memory" else [(2, Direction.LAST_OUT, 6), (6, Direction.LAST_IN, 2)])
+    rows = [
+        unpack_transfer_key(key)[:3]
+        for key in cluster.store.keys(Table.TRANSFER, b"", b"\xff" * 20, 9)
+    ]
+    assert rows == (
+        [] if storage == "memory" else [(2, Direction.LAST_OUT, 6), (6, Direction.LAST_IN, 2)]
+    )
 
 
 # --- Dead letters, and older brokers --------------------------------------------------------------------------------
@@ -300,7 +326,9 @@ def make_dead_letter(exchange: Exchange) -> tuple[str, str, Callable[[], None]]:
     """A message that may not be delivered again. The function lets a client ask for it."""
     source, dead = other_slot(exchange, same_broker=False)
     exchange.client.command(f"MAILBOX.REMOVE.{source}")
-    exchange.client.command("MAILBOX.CREATE", {"name": source, "max_deliver": 1, "dead_letter": dead})
+    exchange.client.command(
+        "MAILBOX.CREATE", {"name": source, "max_deliver": 1, "dead_letter": dead}
+    )
     exchange.client.send(source, b"poison")
     body = {"group_name": "g", "deliver": "earliest", "config": {"max_wait_ms": 0}}
     fetch = partial(exchange.client.command, f"MSG.FETCH.{source}", body)
@@ -344,7 +372,10 @@ def test_broker_of_the_previous_release_keeps_its_dead_letter(exchange: Exchange
     letter = msgspec.msgpack.encode((target.encode(), 2, b"dead-1-1-1", b"", b"", b"", b"poison"))
     for name in "abc":
         request = InternalRequest(
-            OLD_DEAD_LETTER, letter, lambda failure, _: results.append(failure), exchange.cluster.slot(target)
+            OLD_DEAD_LETTER,
+            letter,
+            lambda failure, _: results.append(failure),
+            exchange.cluster.slot(target),
         )
         exchange.cluster[name].router.forwarder.forward(request)
     exchange.cluster.run()

@@ -33,13 +33,17 @@ class Site(NamedTuple):
 
 
 @pytest.fixture(params=["single", "cluster"])
-async def site(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path: Path) -> AsyncIterator[Site]:
+async def site(
+    request: pytest.FixtureRequest, start_server: MakeServer, tmp_path: Path
+) -> AsyncIterator[Site]:
     """In a cluster, the callers use a broker that does not lead the mailbox."""
     if request.param == "single":
         server = start_server()
         yield Site(server.url, "box", {"broker": server.pid})
         return
-    async with Cluster(tmp_path, metas=1, meta_settings={"lease_s": 10.0, "session_s": 15.0}) as cluster:
+    async with Cluster(
+        tmp_path, metas=1, meta_settings={"lease_s": 10.0, "session_s": 15.0}
+    ) as cluster:
 
         async def is_balanced() -> bool:
             view = await cluster.view()
@@ -50,13 +54,19 @@ async def site(request: pytest.FixtureRequest, start_server: MakeServer, tmp_pat
         leaders = {each.slot: each.primary for each in (await cluster.view()).slots}
         names = (f"box{number}" for number in itertools.count())
         box = next(name for name in names if leaders[slot_of(name.encode(), cluster.slots)] == "b1")
-        yield Site(cluster.brokers["b0"].url, box, {"leader": cluster.brokers["b1"].pid, "other": cluster.brokers["b0"].pid})
+        yield Site(
+            cluster.brokers["b0"].url,
+            box,
+            {"leader": cluster.brokers["b1"].pid, "other": cluster.brokers["b0"].pid},
+        )
 
 
 def usage(pid: int) -> tuple[float, float]:
     """The processor time of a process in seconds, and its memory in MB."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"), int(fields[21]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"), int(
+        fields[21]
+    ) * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
 async def wait(task: mq9.Task, kind: int) -> Any:
@@ -73,11 +83,22 @@ async def wait(task: mq9.Task, kind: int) -> Any:
 async def test_callers_wait(site: Site, count: int, connections: int) -> None:
     """All callers cancel their waits once, and begin again."""
     async with AsyncExitStack() as stack:
-        connect = (mq9.connect(site.url, timeout_s=TIMEOUT_S, silence_s=TIMEOUT_S) for _ in range(connections + 1))
+        connect = (
+            mq9.connect(site.url, timeout_s=TIMEOUT_S, silence_s=TIMEOUT_S)
+            for _ in range(connections + 1)
+        )
         worker, *clients = [await stack.enter_async_context(each) for each in connect]
         await worker.mailbox_create(site.box)
-        ids = [task.id for task in await asyncio.gather(*(worker.submit(site.box, number) for number in range(TASKS)))]
-        tasks = [clients[number % connections].task(ids[number * TASKS // count]) for number in range(count)]
+        ids = [
+            task.id
+            for task in await asyncio.gather(
+                *(worker.submit(site.box, number) for number in range(TASKS))
+            )
+        ]
+        tasks = [
+            clients[number % connections].task(ids[number * TASKS // count])
+            for number in range(count)
+        ]
 
         async def begin() -> asyncio.Future[list[Any]]:
             waiting = asyncio.gather(*map(wait, tasks, itertools.count()))
@@ -90,9 +111,14 @@ async def test_callers_wait(site: Site, count: int, connections: int) -> None:
         processes = {**site.brokers, "client": os.getpid()}
         before, start_s = {name: usage(pid) for name, pid in processes.items()}, time.monotonic()
         waiting = await begin()
-        used = {name: [now - then for now, then in zip(usage(pid), before[name], strict=True)] for name, pid in processes.items()}
+        used = {
+            name: [now - then for now, then in zip(usage(pid), before[name], strict=True)]
+            for name, pid in processes.items()
+        }
         print(f"\n{count} callers wait after {time.monotonic() - start_s:.1f} s;", end="")  # noqa: T201  # the measurement
-        print(*(f" {name}: {cpu_s:.2f} s, {memory:.0f} MB" for name, (cpu_s, memory) in used.items()))  # noqa: T201  # the same
+        print(  # noqa: T201  # the same
+            *(f" {name}: {cpu_s:.2f} s, {memory:.0f} MB" for name, (cpu_s, memory) in used.items())
+        )
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
         waiting = await begin()
@@ -103,5 +129,7 @@ async def test_callers_wait(site: Site, count: int, connections: int) -> None:
         before, start_s = {name: usage(pid) for name, pid in processes.items()}, time.monotonic()
         async with worker.work(site.box, echo, concurrency=50):
             assert await waiting == [number * TASKS // count for number in range(count)]
-        times = [f"{name}: {usage(pid)[0] - before[name][0]:.2f} s" for name, pid in processes.items()]
+        times = [
+            f"{name}: {usage(pid)[0] - before[name][0]:.2f} s" for name, pid in processes.items()
+        ]
         print(f"all tasks are done after {time.monotonic() - start_s:.1f} s;", *times)  # noqa: T201  # the same

@@ -22,8 +22,14 @@ from tests.mailbox.writing.test_large_objects import File
 SLEEP_S = 600
 
 
-def call(client: InProcessClient, verb: str, run: dict[str, Any], header: bytes = b"", **body: Any) -> dict[str, Any]:
-    return good(client.command(f"TASK.{verb}.{run['box']}.{run['task']}", {"fence": run["fence"], **body}, header))
+def call(
+    client: InProcessClient, verb: str, run: dict[str, Any], header: bytes = b"", **body: Any
+) -> dict[str, Any]:
+    return good(
+        client.command(
+            f"TASK.{verb}.{run['box']}.{run['task']}", {"fence": run["fence"], **body}, header
+        )
+    )
 
 
 def take(client: InProcessClient, box: str = "box") -> list[dict[str, Any]]:
@@ -41,7 +47,9 @@ class Waiting:
         self.sleeper, self.listener, parent, continued, deleted = take(client)
         self.file = File(parts=(b"[1]",)).put(client)
         steps = [{"kind": "step", "name": "large", "value": self.file.reference()}]
-        now_ms = call(client, "UPDATE", self.sleeper, header_block(object=self.file.header), steps=steps)["now_ms"]
+        now_ms = call(
+            client, "UPDATE", self.sleeper, header_block(object=self.file.header), steps=steps
+        )["now_ms"]
         call(client, "UPDATE", self.sleeper, wait={"until_ms": now_ms + SLEEP_S * 1000})
         call(client, "SIGNAL", self.listener, header_block(msg_id="once"), name="early")
         call(client, "UPDATE", self.listener, wait={"signals": ["paid"], "signals_after": 1})
@@ -64,7 +72,9 @@ class Waiting:
         assert complete() == ["continued", "new"]
         leap(broker.loop, SLEEP_S / 2, 10)  # the parent probes its child
         assert complete() == []
-        assert call(client, "SIGNAL", self.listener, header_block(msg_id="once"), name="early")["duplicate"]
+        assert call(client, "SIGNAL", self.listener, header_block(msg_id="once"), name="early")[
+            "duplicate"
+        ]
         call(client, "SIGNAL", self.listener, name="paid")
         complete("talk")
         assert complete() == ["signal", "parent"]
@@ -73,7 +83,9 @@ class Waiting:
         assert self.file.exists(client)
         assert complete() == ["sleep"]
         leap(broker.loop, 3 * 3600, 10)
-        assert not any(rows(broker.broker.store, table) for table in (Table.STEP, Table.TASK, Table.OBJECT))
+        assert not any(
+            rows(broker.broker.store, table) for table in (Table.STEP, Table.TASK, Table.OBJECT)
+        )
 
 
 @pytest.fixture
@@ -83,14 +95,20 @@ def cluster() -> Iterator[InProcessCluster]:
 
 
 @pytest.mark.parametrize("shapes", [({ALL: "b"},), ({ALL: "b"}, HALVES), ({ALL: "a"}, SINGLE)])
-def test_waits_continue_after_merges_and_splits(cluster: InProcessCluster, shapes: tuple[dict[range, str], ...]) -> None:
+def test_waits_continue_after_merges_and_splits(
+    cluster: InProcessCluster, shapes: tuple[dict[range, str], ...]
+) -> None:
     waiting = Waiting(cluster["a"].client())
     for shape in shapes:
         cluster.reshape(shape)
     waiting.check(cluster["b"])
 
 
-def test_waits_continue_after_a_restore_with_other_slots(cluster: InProcessCluster, tmp_path: Path) -> None:
+def test_waits_continue_after_a_restore_with_other_slots(
+    cluster: InProcessCluster, tmp_path: Path
+) -> None:
     waiting = Waiting(cluster["a"].client())
-    with closing(InProcessBroker(store=merged(cluster.store, tmp_path), embedding="none")) as single:
+    with closing(
+        InProcessBroker(store=merged(cluster.store, tmp_path), embedding="none")
+    ) as single:
         waiting.check(single)

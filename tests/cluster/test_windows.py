@@ -32,7 +32,9 @@ def open_window(client: InProcessClient, box: str, size: int = 2) -> bytes:
     return client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"window": size}})
 
 
-def repeat(cluster: InProcessCluster, client: InProcessClient, box: str, reply: bytes, size: int) -> None:
+def repeat(
+    cluster: InProcessCluster, client: InProcessClient, box: str, reply: bytes, size: int
+) -> None:
     """Send the request of a window again, with another size."""
     body = b'{"group_name": "g", "config": {"window": %d}}' % size
     cluster["a"].broker.on_command(client, f"$mq9.AI.MSG.FETCH.{box}".encode(), reply, b"", body)
@@ -41,7 +43,9 @@ def repeat(cluster: InProcessCluster, client: InProcessClient, box: str, reply: 
 
 def take(client: InProcessClient, reply: bytes) -> list[int]:
     headers = [header for header, _ in client.replies(reply)]
-    return [int(found[1]) for header in headers if (found := re.search(rb"mq9-msg-id: (\d+)", header))]
+    return [
+        int(found[1]) for header in headers if (found := re.search(rb"mq9-msg-id: (\d+)", header))
+    ]
 
 
 def report(client: InProcessClient, payload: bytes = b"") -> dict[str, Any]:
@@ -89,7 +93,12 @@ def test_messages_on_their_way_to_a_replaced_window(cluster: InProcessCluster, s
     box = cluster.address_at("b")
     client, sender = cluster["a"].client(), cluster["b"].client()
     sender.command("MAILBOX.CREATE", {"name": box})
-    assert client.command(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 0}})["messages"] == []
+    assert (
+        client.command(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"max_wait_ms": 0}})[
+            "messages"
+        ]
+        == []
+    )
     for _ in range(2):
         sender.send(box, b"x")
     reply = open_window(client, box, 0)
@@ -129,7 +138,9 @@ def assert_arrival_in_rounds(cluster: InProcessCluster, leader: str, box: str, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("former", "leader"), [("a", "b"), ("b", "a")])
-def test_many_windows_follow_their_mailbox_in_rounds(cluster: InProcessCluster, former: str, leader: str) -> None:
+def test_many_windows_follow_their_mailbox_in_rounds(
+    cluster: InProcessCluster, former: str, leader: str
+) -> None:
     box = cluster.address_at(former)
     client, gone = cluster["a"].client(), cluster["a"].client()
     client.command("MAILBOX.CREATE", {"name": box})
@@ -147,7 +158,9 @@ def test_many_windows_follow_their_mailbox_in_rounds(cluster: InProcessCluster, 
 
 @pytest.mark.parametrize("leader", ["a", "b"])
 @pytest.mark.parametrize("config", [{"window": 1}, {"max_wait_ms": 9000}])
-def test_fetches_that_waited_for_a_leader_reach_it_in_rounds(cluster: InProcessCluster, leader: str, config: Any) -> None:
+def test_fetches_that_waited_for_a_leader_reach_it_in_rounds(
+    cluster: InProcessCluster, leader: str, config: Any
+) -> None:
     box, client = cluster.address_at("b"), cluster["a"].client()
     client.command("MAILBOX.CREATE", {"name": box})
     cluster.remove_leader(cluster.slot(box))
@@ -166,7 +179,9 @@ def test_a_client_that_has_unsubscribed_loses_no_message(cluster: InProcessClust
     cluster.loop.run()
     other.send(box, b"one")
     body = {"group_name": "g", "config": {"max_wait_ms": 0}}
-    assert [each["deliveries"] for each in other.command(f"MSG.FETCH.{box}", body)["messages"]] == [1]
+    assert [each["deliveries"] for each in other.command(f"MSG.FETCH.{box}", body)["messages"]] == [
+        1
+    ]
 
 
 def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) -> None:
@@ -182,8 +197,12 @@ def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) 
         assert "newest release" in reply["error"]
 
 
-@pytest.mark.parametrize(("level", "size"), [(OPEN_WINDOWS - 1, 1), (OPEN_WINDOWS, 1), (OPEN_WINDOWS, CREDIT_BYTES)])
-def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster, level: int, size: int) -> None:
+@pytest.mark.parametrize(
+    ("level", "size"), [(OPEN_WINDOWS - 1, 1), (OPEN_WINDOWS, 1), (OPEN_WINDOWS, CREDIT_BYTES)]
+)
+def test_tasks_during_a_slow_commit_have_one_attempt(
+    cluster: InProcessCluster, level: int, size: int
+) -> None:
     """The request of the other broker must not end while messages wait for their commit."""
     cluster["b"].feature_level = level
     box = cluster.address_at("b")
@@ -202,7 +221,9 @@ def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster, 
 
 @pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("payload", [b"", b"+ACK", b"-NAK", b"+WPI", b"+TERM"])
-def test_an_outcome_without_a_reply_subject_ends(cluster: InProcessCluster, payload: bytes, level: int) -> None:
+def test_an_outcome_without_a_reply_subject_ends(
+    cluster: InProcessCluster, payload: bytes, level: int
+) -> None:
     box = cluster.address_at("b")
     client, forwarder = cluster["a"].client(), cluster["a"].router.forwarder
     cluster["a"].feature_level = level
@@ -220,8 +241,13 @@ def test_an_outcome_without_a_reply_subject_ends(cluster: InProcessCluster, payl
 def test_leader_of_level_3_is_asked_to_reply_to_outcomes(cluster: InProcessCluster) -> None:
     """It sends none otherwise."""
     rows: list[Forward] = []
-    cluster["b"].links.on_batch = lambda _, batch: rows.extend(row for each in batch.forwards for row in read_forwards(each))
-    client, subject = cluster["a"].client(), f"$mq9.AI.MSG.DONE.{cluster.address_at('b')}.1-1".encode()
+    cluster["b"].links.on_batch = lambda _, batch: rows.extend(
+        row for each in batch.forwards for row in read_forwards(each)
+    )
+    client, subject = (
+        cluster["a"].client(),
+        f"$mq9.AI.MSG.DONE.{cluster.address_at('b')}.1-1".encode(),
+    )
     for cluster["a"].feature_level in (3, 4):
         cluster["a"].broker.on_command(client, subject, b"", b"", b"")
         cluster.run()
@@ -261,12 +287,16 @@ def test_a_window_fails_that_the_leader_drops(cluster: InProcessCluster) -> None
 class Worker:
     """A client of broker `a` with a window at broker `b`."""
 
-    def __init__(self, cluster: InProcessCluster, client: InProcessClient | None = None, **body: object) -> None:
+    def __init__(
+        self, cluster: InProcessCluster, client: InProcessClient | None = None, **body: object
+    ) -> None:
         self.cluster, self.box = cluster, cluster.address_at("b")
         self.client, self.sender = client or cluster["a"].client("worker"), cluster["b"].client()
         self.forwarder = cluster["a"].router.forwarder
         self.sender.command("MAILBOX.CREATE", {"name": self.box})
-        self.reply = self.client.publish(f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"window": 8}, **body})
+        self.reply = self.client.publish(
+            f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"window": 8}, **body}
+        )
         cluster.run()
 
     def gets(self, *payloads: bytes) -> list[int]:
@@ -281,7 +311,9 @@ class Worker:
         self.cluster.run()
 
     def others_get(self) -> list[tuple[int, int]]:
-        reply = self.sender.command(f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"max_wait_ms": 0}})
+        reply = self.sender.command(
+            f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"max_wait_ms": 0}}
+        )
         return [(each["msg_id"], each["deliveries"]) for each in reply["messages"]]
 
 
@@ -290,7 +322,10 @@ def test_window_stays_open_after_the_upgrade(cluster: InProcessCluster) -> None:
     worker = Worker(cluster)
     assert ([worker.gets(b"x") for _ in range(2)], worker.forwarder.forwarded) == ([[1], [2]], 3)
     cluster["b"].feature_level = OPEN_WINDOWS  # the other broker learns it later
-    assert ([worker.gets(b"x") for _ in range(3)], worker.forwarder.forwarded) == ([[3], [4], [5]], 4)
+    assert ([worker.gets(b"x") for _ in range(3)], worker.forwarder.forwarded) == (
+        [[3], [4], [5]],
+        4,
+    )
 
 
 def test_window_gets_no_more_than_its_credit_at_once(cluster: InProcessCluster) -> None:
@@ -333,14 +368,23 @@ def test_audit_log_has_deliveries_and_outcomes() -> None:
     assert worker.gets(b"x") + worker.gets(b"x") == [1, 2]
     worker.acknowledge()
     cluster.advance(2)
-    logged = [each for each in events(cluster["b"], cluster.slot(worker.box)) if each["user"] == "worker"]
-    expected = [("MSG.FETCH", None), ("MSG.FETCH", [[1, 1]]), ("MSG.FETCH", [[2, 2]]), ("MSG.DONE", [[1, 1]])]
+    logged = [
+        each for each in events(cluster["b"], cluster.slot(worker.box)) if each["user"] == "worker"
+    ]
+    expected = [
+        ("MSG.FETCH", None),
+        ("MSG.FETCH", [[1, 1]]),
+        ("MSG.FETCH", [[2, 2]]),
+        ("MSG.DONE", [[1, 1]]),
+    ]
     assert [(each["command"], each.get("msg_ids")) for each in logged] == expected
     cluster.close()
 
 
 @pytest.mark.parametrize("change", ["link", "merge", "leader"])
-def test_open_window_continues_and_does_not_restart_its_group(cluster: InProcessCluster, change: str) -> None:
+def test_open_window_continues_and_does_not_restart_its_group(
+    cluster: InProcessCluster, change: str
+) -> None:
     worker = Worker(cluster, force_deliver=True)
     assert worker.gets(b"x") == [1]
     if change == "link":

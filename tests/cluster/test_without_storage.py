@@ -66,9 +66,16 @@ def test_it_is_not_ready_while_it_waits_for_the_first_broker() -> None:
 def test_it_waits_for_a_cluster_that_knows_weight_0() -> None:
     with pytest.raises(Mq9Error, match="until a broker with storage has joined"):
         check_cluster_level(meta.Delta())
-    brokers = [meta.Broker(id="old", feature_level=WITHOUT_STORAGE - 1), meta.Broker(id="new", feature_level=WITHOUT_STORAGE)]
+    brokers = [
+        meta.Broker(id="old", feature_level=WITHOUT_STORAGE - 1),
+        meta.Broker(id="new", feature_level=WITHOUT_STORAGE),
+    ]
     with pytest.raises(Mq9Error, match="upgrade all meta nodes, then start old with"):
-        check_cluster_level(meta.Delta(config=meta.ClusterConfig(feature_level=WITHOUT_STORAGE - 1), brokers=brokers))
+        check_cluster_level(
+            meta.Delta(
+                config=meta.ClusterConfig(feature_level=WITHOUT_STORAGE - 1), brokers=brokers
+            )
+        )
     check_cluster_level(meta.Delta(config=meta.ClusterConfig(feature_level=WITHOUT_STORAGE)))
 
 
@@ -87,9 +94,20 @@ class Views(list[meta.Delta]):
 
 def view(rev: int, names: str, leaders: str = "ab") -> meta.Delta:
     """The whole state. The brokers x, y and z have no storage."""
-    brokers = [meta.Broker(id=name, state=meta.ALIVE, without_storage=name in "xyz") for name in names]
-    slots = [meta.Slot(slot=number, primary=name, replicas=[name], isr=[name]) for number, name in enumerate(leaders)]
-    return meta.Delta(rev=rev, full=True, config=meta.ClusterConfig(cluster_id=b"id"), brokers=brokers, slots=slots)
+    brokers = [
+        meta.Broker(id=name, state=meta.ALIVE, without_storage=name in "xyz") for name in names
+    ]
+    slots = [
+        meta.Slot(slot=number, primary=name, replicas=[name], isr=[name])
+        for number, name in enumerate(leaders)
+    ]
+    return meta.Delta(
+        rev=rev,
+        full=True,
+        config=meta.ClusterConfig(cluster_id=b"id"),
+        brokers=brokers,
+        slots=slots,
+    )
 
 
 def session_of(name: str, clock: ManualClock, views: Views) -> BrokerSession:
@@ -113,7 +131,9 @@ def test_only_missing_storing_brokers_isolate_a_broker(name: str, is_isolated: b
     session = session_of(name, clock, Views())
     session._apply(view(1, "axyz", leaders="a"))
     session._lease.begin(1, 2.5)
-    detector = IsolationDetector(session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None)
+    detector = IsolationDetector(
+        session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None
+    )
     for _ in range(60):
         clock.advance(0.1)
         detector.update()
@@ -138,7 +158,9 @@ def relay_to_b() -> tuple[InProcessCluster, AuditRelay]:
     cluster = InProcessCluster("ab", audit_retention_s=DAY_S)
     for slot in range(0, SLOTS, 2):
         cluster.move(slot, "b")
-    cluster["b"].router.internal_handlers[ADD] = AuditRelay(cluster["b"], cluster["b"].router, cluster.loop).on_request
+    cluster["b"].router.internal_handlers[ADD] = AuditRelay(
+        cluster["b"], cluster["b"].router, cluster.loop
+    ).on_request
     return cluster, AuditRelay(cluster["a"], cluster["a"].router, cluster.loop)
 
 
@@ -151,7 +173,10 @@ def test_events_are_stored_in_order_before_the_reply() -> None:
     seen: list[tuple[Mq9Error | None, int]] = []
     for number in range(600):
         relay.add(AuditEvent(NO_ACTOR, "CONNECT", detail=str(number)))
-    relay.add(AuditEvent(NO_ACTOR, "ACCESS.SET", detail="600"), lambda failure: seen.append((failure, len(stored(cluster)))))
+    relay.add(
+        AuditEvent(NO_ACTOR, "ACCESS.SET", detail="600"),
+        lambda failure: seen.append((failure, len(stored(cluster)))),
+    )
     cluster.run()
     assert seen == [(None, 601)]
     assert [event["detail"] for event in stored(cluster)] == [str(number) for number in range(601)]

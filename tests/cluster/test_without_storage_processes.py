@@ -66,8 +66,12 @@ async def use_mailboxes(url: str) -> None:
         await client.mailbox_create("orders")
         await client.send("orders", "first")
         assert (await next_message(client, "orders")).text == "first"
-        await client.agent_register({"name": "translator", "mailbox": "translator", "description": "translates texts"})
-        assert [each["name"] for each in await client.agent_discover("translates")] == ["translator"]
+        await client.agent_register(
+            {"name": "translator", "mailbox": "translator", "description": "translates texts"}
+        )
+        assert [each["name"] for each in await client.agent_discover("translates")] == [
+            "translator"
+        ]
         async with client.work("translator", shout):
             assert await (await client.submit("translator", "hello")).result() == "HELLO"
 
@@ -80,7 +84,9 @@ async def use_nats(url: str, other_url: str) -> None:
         for subject, sender, receiver in (("in", there, here), ("out", here, there)):
             subscription = await receiver.subscribe(subject)
 
-            async def arrives(subject: str = subject, sender: Any = sender, subscription: Any = subscription) -> bool:
+            async def arrives(
+                subject: str = subject, sender: Any = sender, subscription: Any = subscription
+            ) -> bool:
                 await sender.publish(subject, b"x")
                 return bool(subscription.pending_msgs)
 
@@ -100,7 +106,11 @@ def use_mqtt(port: int) -> None:
     with truck:
         truck.subscribe("fleet/#")
     with Device("office", port, version="5.0") as office:
-        assert office.publish("fleet/route", "north") == office.publish("depot", "open", retain=True) == 0
+        assert (
+            office.publish("fleet/route", "north")
+            == office.publish("depot", "open", retain=True)
+            == 0
+        )
     with truck:
         assert truck.texts() == ["fleet/route north"]
     with Device("late", port) as late:
@@ -119,7 +129,9 @@ def use_http(broker: ServerProcess) -> None:
 
 
 async def test_it_serves_all_protocols_and_writes_no_file(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, metas=1, brokers=1, meta_settings=ONE_COPY, mqtt_port=0, kafka_port=0, ws_port=0) as cluster:
+    async with Cluster(
+        tmp_path, metas=1, brokers=1, meta_settings=ONE_COPY, mqtt_port=0, kafka_port=0, ws_port=0
+    ) as cluster:
         front = await start(cluster, "front")
         await use_mailboxes(front.url)
         await use_nats(front.url, cluster.brokers["b0"].url)
@@ -129,22 +141,31 @@ async def test_it_serves_all_protocols_and_writes_no_file(tmp_path: Path) -> Non
             reader = ConfluentReader(front.kafka_address)
             assert await asyncio.to_thread(reader.consume, "orders", "readers", 1) == [b"first"]
         async with connect(str(front.ready.websocket)) as socket:
-            await socket.send(b'CONNECT {"verbose":false}\r\nSUB r 1\r\nPUB $mq9.AI.MSG.SEND.orders r 1\r\nx\r\n')
+            await socket.send(
+                b'CONNECT {"verbose":false}\r\nSUB r 1\r\nPUB $mq9.AI.MSG.SEND.orders r 1\r\nx\r\n'
+            )
             while b'"msg_id":2' not in await socket.recv(decode=False):
                 pass
         await asyncio.to_thread(use_http, front)
 
         async def listed() -> bool:
             brokers = page(cluster.brokers["b0"], "/backlogz")[1]["brokers"]
-            return [(each["name"], "without_storage" in each) for each in brokers] == [("b0", False), ("front", True)]
+            return [(each["name"], "without_storage" in each) for each in brokers] == [
+                ("b0", False),
+                ("front", True),
+            ]
 
         await until("the list of the console", listed)
         assert (front.ready.data, front.data_dir.exists()) == ("none", False)
 
 
-async def test_they_come_and_go_and_the_slots_stay(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_they_come_and_go_and_the_slots_stay(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     two = {"slots": SLOTS, "replication_factor": 2}
-    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=two, audit_retention_s=3600, token=TOKEN) as cluster:
+    async with Cluster(
+        tmp_path, metas=1, brokers=2, meta_settings=two, audit_retention_s=3600, token=TOKEN
+    ) as cluster:
         async with cluster.client() as admin:
             await admin.admin(meta.AdminRequest(configure=meta.Configure(rebalance=False)))
         before, b0 = await cluster.view(), cluster.brokers["b0"]
@@ -155,7 +176,10 @@ async def test_they_come_and_go_and_the_slots_stay(tmp_path: Path, capsys: pytes
             as_json=False, with_slots=False, all_groups=False
         )
         shown = capsys.readouterr().out
-        assert "healthy: 2 brokers serve 4 slots with 2 replicas each; brokers without storage: 2" in shown
+        assert (
+            "healthy: 2 brokers serve 4 slots with 2 replicas each; brokers without storage: 2"
+            in shown
+        )
         assert shown.count("no storage") == 2
 
         async with mq9.connect(killed.url, token=TOKEN, timeout_s=30) as client:
@@ -174,9 +198,13 @@ async def test_they_come_and_go_and_the_slots_stay(tmp_path: Path, capsys: pytes
         await until("the end of the session", are_gone)
         await linked(cluster, "b0", ["b1"])
         assert (await cluster.view()).slots == before.slots
-        async with mq9.connect(b0.url, token=operator_key.read_or_create(b0.data_dir), timeout_s=30) as client:
+        async with mq9.connect(
+            b0.url, token=operator_key.read_or_create(b0.data_dir), timeout_s=30
+        ) as client:
             assert [message.text for message in await client.query("orders")] == ["kept"]
-            events = [event["command"] for slot in range(SLOTS) for event in await read_log(client, slot)]
+            events = [
+                event["command"] for slot in range(SLOTS) for event in await read_log(client, slot)
+            ]
         assert (events.count("CONNECT"), events.count("MSG.SEND")) == (1, 1)
 
         b1 = cluster.brokers["b1"]
@@ -212,8 +240,15 @@ async def test_certificate_must_contain_the_registered_name(tmp_path: Path) -> N
 
 async def test_another_cluster_links_to_it(tmp_path: Path, start_server: MakeServer) -> None:
     """It also changes the access document, whose audit event must be durable first."""
-    eu: dict[str, Any] = {"cluster_name": "eu", "peers": "us", "token": TOKEN, "audit_retention_s": 3600}
-    async with Cluster(tmp_path / "eu", metas=1, brokers=1, meta_settings=ONE_COPY, **eu) as cluster:
+    eu: dict[str, Any] = {
+        "cluster_name": "eu",
+        "peers": "us",
+        "token": TOKEN,
+        "audit_retention_s": 3600,
+    }
+    async with Cluster(
+        tmp_path / "eu", metas=1, brokers=1, meta_settings=ONE_COPY, **eu
+    ) as cluster:
         front = await start(cluster, "front")
         async with mq9.connect(front.url, token=TOKEN, timeout_s=30) as there:
             await there.access_set(DOCUMENT, "")
@@ -227,7 +262,10 @@ async def test_another_cluster_links_to_it(tmp_path: Path, start_server: MakeSer
                 assert (await next_message(here, "planner")).text == "out"
             await asyncio.to_thread(us.stop)
             events = [event for slot in range(SLOTS) for event in await read_log(there, slot)]
-            assert [event["result"] for event in events if event["command"] == "ACCESS.SET"] == ["REQUESTED", "ok"]
+            assert [event["result"] for event in events if event["command"] == "ACCESS.SET"] == [
+                "REQUESTED",
+                "ok",
+            ]
 
 
 def holders_of(root: object, name: str) -> list[str]:
@@ -237,10 +275,17 @@ def holders_of(root: object, name: str) -> list[str]:
         if isinstance(value, str):
             return name in value
         if depth and isinstance(value, dict | list | set | tuple | deque):
-            return any(contains(each, depth - 1) for each in (value.items() if isinstance(value, dict) else value))
+            return any(
+                contains(each, depth - 1)
+                for each in (value.items() if isinstance(value, dict) else value)
+            )
         return False
 
-    parts = [part for part in parts_of(root, everywhere=True) if type(part).__module__.startswith("broker_node")]
+    parts = [
+        part
+        for part in parts_of(root, everywhere=True)
+        if type(part).__module__.startswith("broker_node")
+    ]
     return sorted({type(part).__name__ for part in parts if contains(gc.get_referents(part), 6)})
 
 
@@ -261,7 +306,11 @@ async def test_storing_broker_keeps_nothing_of_a_killed_one(tmp_path: Path) -> N
         client = await asyncio.to_thread(front.raw)
         client.sub(b"news")
         client.sub(b"$mq9.AI.MAILBOX.MSG.translator.*")
-        client.pub(b"$mq9.AI.MSG.FETCH.orders", b'{"group_name": "g", "config": {"window": 1}}', reply=b"news")
+        client.pub(
+            b"$mq9.AI.MSG.FETCH.orders",
+            b'{"group_name": "g", "config": {"window": 1}}',
+            reply=b"news",
+        )
         await asyncio.to_thread(client.flush)
         assert "PeerLinks" in holders_of(server, "front-pod")
         cluster.kill("front-pod")

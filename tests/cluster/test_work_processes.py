@@ -50,12 +50,19 @@ async def test_work_survives_killed_leaders(tmp_path: Path) -> None:
 
     async with Cluster(tmp_path) as cluster:
         urls = [broker.url for broker in cluster.brokers.values()]
-        async with mq9.connect(urls, timeout_s=60) as caller, mq9.connect(urls[::-1], timeout_s=60) as worker:
+        async with (
+            mq9.connect(urls, timeout_s=60) as caller,
+            mq9.connect(urls[::-1], timeout_s=60) as worker,
+        ):
             box = await caller.mailbox_create("work", key_limit=1)
             await caller.schedule(box, "@yearly", "never")
             later = await caller.submit(box, {"key": "later", "number": 7}, delay_s=3600)
-            jobs = {key: [{"key": key, "number": number} for number in range(TASKS)] for key in KEYS}
-            groups = [await caller.submit_many(box, jobs[key], fair_key=key, msg_id=key) for key in KEYS]
+            jobs = {
+                key: [{"key": key, "number": number} for number in range(TASKS)] for key in KEYS
+            }
+            groups = [
+                await caller.submit_many(box, jobs[key], fair_key=key, msg_id=key) for key in KEYS
+            ]
             async with worker.work(box, work, concurrency=8):
                 ended = await kill_leaders(cluster, box, groups[0])
                 results = await asyncio.gather(*[group.results() for group in groups])
@@ -64,5 +71,7 @@ async def test_work_survives_killed_leaders(tmp_path: Path) -> None:
             assert results == [[2 * number for number in range(TASKS)]] * len(KEYS)
             assert (ended, highest) == (TASKS, 1)
             assert all(started[key] == sorted(started[key]) for key in KEYS)
-            assert (await caller.submit_many(box, jobs["anna"], fair_key="anna", msg_id="anna")).id == groups[0].id
+            assert (
+                await caller.submit_many(box, jobs["anna"], fair_key="anna", msg_id="anna")
+            ).id == groups[0].id
             assert [schedule.cron for schedule in await caller.schedule_list(box)] == ["@yearly"]

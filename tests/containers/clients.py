@@ -45,25 +45,49 @@ class Clients:
         return replace(self, url=f"nats://{address}:4222")
 
     def run(self, program: str, *arguments: str) -> Any:
-        return json.loads(self.host.run(*self.python, "-c", (PROGRAMS / program).read_text(), *arguments))
+        return json.loads(
+            self.host.run(*self.python, "-c", (PROGRAMS / program).read_text(), *arguments)
+        )
 
     def _target(self, ledger: Ledger, **more: object) -> str:
-        return json.dumps({"url": self.url, "token": self.token, "authority": self.authority, "name": ledger.name, **more})
+        return json.dumps(
+            {
+                "url": self.url,
+                "token": self.token,
+                "authority": self.authority,
+                "name": ledger.name,
+                **more,
+            }
+        )
 
     @contextmanager
-    def sending(self, scenario: str, *, bucket: str = "", meta: Sequence[str] = ()) -> Iterator[Ledger]:
+    def sending(
+        self, scenario: str, *, bucket: str = "", meta: Sequence[str] = ()
+    ) -> Iterator[Ledger]:
         """Both clients send during this block. They also watch `bucket`, and ask the nodes `meta` for the state of the slots."""
         ledger = Ledger()
-        log = self.results.folder / f"load-{'-'.join(scenario.replace(':', '').replace(',', '').split())}.log"
-        arguments = ["-c", (PROGRAMS / "load.py").read_text(), "send", self._target(ledger, bucket=bucket, meta=meta)]
+        log = (
+            self.results.folder
+            / f"load-{'-'.join(scenario.replace(':', '').replace(',', '').split())}.log"
+        )
+        arguments = [
+            "-c",
+            (PROGRAMS / "load.py").read_text(),
+            "send",
+            self._target(ledger, bucket=bucket, meta=meta),
+        ]
         command = [*self.host.prefix, *self.python, *arguments]
         with (
             log.open("a") as errors,
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True) as process,
+            subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
+            ) as process,
         ):
             assert process.stdout
             try:
-                assert process.stdout.readline(), f"the load did not start:\n{log.read_text()[-3000:]}"
+                assert process.stdout.readline(), (
+                    f"the load did not start:\n{log.read_text()[-3000:]}"
+                )
                 yield ledger
                 report, _ = process.communicate(timeout=COMMAND_S)
             except BaseException:
@@ -77,7 +101,9 @@ class Clients:
 
     def count(self, ledger: Ledger) -> dict[str, int]:
         """The numbers of acknowledged messages that are `lost`, and that are stored `twice`."""
-        counts: dict[str, int] = self.run("load.py", "check", self._target(ledger), json.dumps(ledger.report["acknowledged"]))
+        counts: dict[str, int] = self.run(
+            "load.py", "check", self._target(ledger), json.dumps(ledger.report["acknowledged"])
+        )
         return counts
 
     def check(self, scenario: str, ledger: Ledger, goal_s: float | None = None) -> None:
@@ -85,11 +111,15 @@ class Clients:
         counts, report = self.count(ledger), ledger.report
         waits_s = report["waits_s"]
         remarks = {
-            f"a watch waited {waits_s.get('watch', 0):.2f} s, missed {report['unseen']} of {report['puts']} puts": report["puts"],
+            f"a watch waited {waits_s.get('watch', 0):.2f} s, missed {report['unseen']} of {report['puts']} puts": report[
+                "puts"
+            ],
             f"{report['not_writable']} slots accepted no messages": report["not_writable"],
             f"{counts['twice']} stored twice": counts["twice"],
         }
-        goal = verdict(f"{goal_s:.0f} s", is_met=max(waits_s.values()) < goal_s) if goal_s else "none"
+        goal = (
+            verdict(f"{goal_s:.0f} s", is_met=max(waits_s.values()) < goal_s) if goal_s else "none"
+        )
         waits = (f"{waits_s[client]:.2f} s" for client in ("python", "nats-py"))
         remark = "; ".join(text for text, applies in remarks.items() if applies)
         self.results.add(scenario, ledger.acknowledged, counts["lost"], *waits, goal, remark)
@@ -97,7 +127,14 @@ class Clients:
         assert report["unseen"] == 0
 
     @contextmanager
-    def load(self, scenario: str, goal_s: float | None = None, *, bucket: str = "", meta: Sequence[str] = ()) -> Iterator[Ledger]:
+    def load(
+        self,
+        scenario: str,
+        goal_s: float | None = None,
+        *,
+        bucket: str = "",
+        meta: Sequence[str] = (),
+    ) -> Iterator[Ledger]:
         """`sending`, and then `check`. With `meta`, all slots must accept messages all the time."""
         with self.sending(scenario, bucket=bucket, meta=meta) as ledger:
             yield ledger
@@ -113,4 +150,15 @@ def on_host(host: Host, results: Results, image: str, token: str = "") -> Client
 
 def python_in(network: str, image: str) -> list[str]:
     """The command for Python in a new container."""
-    return ["docker", "run", "--rm", "--interactive", "--no-healthcheck", "--network", network, "--entrypoint", "python", image]
+    return [
+        "docker",
+        "run",
+        "--rm",
+        "--interactive",
+        "--no-healthcheck",
+        "--network",
+        network,
+        "--entrypoint",
+        "python",
+        image,
+    ]

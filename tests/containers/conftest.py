@@ -26,10 +26,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.timeout(SCENARIO_S, func_only=True))
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
     if results := config.stash.get(_RESULTS, None):
         terminalreporter.section("scenarios")
-        terminalreporter.write_line(f"{results.table.read_text()}\nThis table and all logs are in {results.folder}")
+        terminalreporter.write_line(
+            f"{results.table.read_text()}\nThis table and all logs are in {results.folder}"
+        )
 
 
 @pytest.fixture(scope="session")
@@ -41,7 +45,9 @@ def host() -> Iterator[Host]:
 
 @pytest.fixture(scope="session")
 def results(host: Host, pytestconfig: pytest.Config) -> Results:
-    pytestconfig.stash[_RESULTS] = Results(host.folder / "results" / time.strftime("%Y-%m-%dT%H-%M-%S"))
+    pytestconfig.stash[_RESULTS] = Results(
+        host.folder / "results" / time.strftime("%Y-%m-%dT%H-%M-%S")
+    )
     return pytestconfig.stash[_RESULTS]
 
 
@@ -63,7 +69,9 @@ def kubernetes(host: Host, image: Image) -> Iterator[Host]:
 
 
 @pytest.fixture
-def new_release(kubernetes: Host, results: Results, image: Image) -> Iterator[Callable[[str], Release]]:
+def new_release(
+    kubernetes: Host, results: Results, image: Image
+) -> Iterator[Callable[[str], Release]]:
     """new_release(name) is a namespace in which nothing is installed yet."""
     made: list[Release] = []
 

@@ -32,13 +32,19 @@ def until(what: str, find: Callable[[], Found | None], timeout_s: float = COMMAN
     return found
 
 
-def execute(command: list[str], text: str = "", timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False)
+def execute(
+    command: list[str], text: str = "", timeout_s: float = COMMAND_S
+) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False
+    )
 
 
 def output_of(done: subprocess.CompletedProcess[str]) -> str:
     command = " ".join(word[:100] for word in done.args)
-    assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-3000:]}"
+    assert done.returncode == 0, (
+        f"{command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-3000:]}"
+    )
     return done.stdout
 
 
@@ -54,7 +60,9 @@ class Host(ABC):
         self.work = folder / "work"
         self.work.mkdir(parents=True, exist_ok=True)
 
-    def attempt(self, *command: str, text: str = "", timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+    def attempt(
+        self, *command: str, text: str = "", timeout_s: float = COMMAND_S
+    ) -> subprocess.CompletedProcess[str]:
         """Run a command that may fail. `text` is its input."""
         return execute([*self.prefix, *command], text, timeout_s)
 
@@ -101,11 +109,21 @@ class Kind(Host):
         super().__init__(folder)
         self.prefix = ["env", f"KUBECONFIG={folder / 'kubeconfig'}"]
         self.beside = []
-        self.containerd = ["docker", "exec", f"{self.NAME}-control-plane", "ctr", "--namespace", "k8s.io"]
+        self.containerd = [
+            "docker",
+            "exec",
+            f"{self.NAME}-control-plane",
+            "ctr",
+            "--namespace",
+            "k8s.io",
+        ]
 
     @staticmethod
     def is_available() -> bool:
-        return all(map(shutil.which, ("docker", "kind", "kubectl", "helm"))) and not execute(["docker", "info"]).returncode
+        return (
+            all(map(shutil.which, ("docker", "kind", "kubectl", "helm")))
+            and not execute(["docker", "info"]).returncode
+        )
 
     @contextmanager
     def docker(self) -> Iterator[None]:
@@ -113,7 +131,9 @@ class Kind(Host):
 
     @contextmanager
     def kubernetes(self) -> Iterator[None]:
-        self.run("kind", "create", "cluster", "--name", self.NAME, "--wait", "5m", timeout_s=BUILD_S)
+        self.run(
+            "kind", "create", "cluster", "--name", self.NAME, "--wait", "5m", timeout_s=BUILD_S
+        )
         try:
             yield
         finally:
@@ -127,7 +147,9 @@ class Kind(Host):
 
     def address(self) -> str:
         gateway = "{{.NetworkSettings.Networks.kind.Gateway}}"
-        return self.run("docker", "inspect", "--format", gateway, f"{self.NAME}-control-plane").strip()
+        return self.run(
+            "docker", "inspect", "--format", gateway, f"{self.NAME}-control-plane"
+        ).strip()
 
     def processor_s(self) -> float:
         user, nice, system = Path("/proc/stat").read_text().split()[1:4]
@@ -141,7 +163,13 @@ class Machine(Host):
         super().__init__(folder)
         self.prefix = self._script("machine.sh", "run")
         self.beside = self._script("machine.sh", "beside")
-        self.containerd = ["ctr", "--address", "/run/lab-containerd/socket", "--namespace", "k8s.io"]
+        self.containerd = [
+            "ctr",
+            "--address",
+            "/run/lab-containerd/socket",
+            "--namespace",
+            "k8s.io",
+        ]
 
     def _script(self, name: str, *arguments: str) -> list[str]:
         return ["env", f"MQ9_TEST_MACHINE={self.folder}", str(SCRIPTS / name), *arguments]
@@ -179,10 +207,17 @@ class Machine(Host):
         yield
 
     def provide_haproxy(self, image: str) -> None:
-        self.build(image, shutil.copytree(SCRIPTS / "haproxy", self.work / "haproxy", dirs_exist_ok=True))
+        self.build(
+            image, shutil.copytree(SCRIPTS / "haproxy", self.work / "haproxy", dirs_exist_ok=True)
+        )
 
     def share(self, image: str) -> None:
-        self.run("sh", "-c", f"docker save {image} | {' '.join(self.containerd)} images import -", timeout_s=BUILD_S)
+        self.run(
+            "sh",
+            "-c",
+            f"docker save {image} | {' '.join(self.containerd)} images import -",
+            timeout_s=BUILD_S,
+        )
 
     def address(self) -> str:
         return "10.77.0.1"
@@ -196,7 +231,11 @@ def select_host() -> Host:
     if Kind.is_available():
         return Kind(folder)
     can_create = (
-        os.geteuid() == 0 and Path("/sys/fs/cgroup/memory").is_dir() and all(map(shutil.which, ("apt-get", "micromamba")))
+        os.geteuid() == 0
+        and Path("/sys/fs/cgroup/memory").is_dir()
+        and all(map(shutil.which, ("apt-get", "micromamba")))
     )
-    assert can_create, "install Docker, kind, kubectl and helm; tests/containers/README.md describes another way"
+    assert can_create, (
+        "install Docker, kind, kubectl and helm; tests/containers/README.md describes another way"
+    )
     return Machine(folder)

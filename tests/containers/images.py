@@ -42,7 +42,9 @@ def _empty(folder: Path) -> Path:
 def build_checkout(host: Host) -> Image:
     """With the changes that are not committed."""
     image = Image("test-checkout", _empty(host.work / "checkout"))
-    for name in _git("ls-files", "-z", "--cached", "--others", "--exclude-standard", ":!tests", ":!sdk").split("\0"):
+    for name in _git(
+        "ls-files", "-z", "--cached", "--others", "--exclude-standard", ":!tests", ":!sdk"
+    ).split("\0"):
         if (ROOT / name).is_file():
             (image.source / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, image.source / name)

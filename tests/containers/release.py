@@ -18,7 +18,9 @@ from tests.containers.host import Host, output_of, until
 from tests.containers.images import Image
 from tests.containers.results import Results
 
-SERVERS: Final = "app.kubernetes.io/part-of=mq9,app.kubernetes.io/component notin (test,backup,rollback-check)"
+SERVERS: Final = (
+    "app.kubernetes.io/part-of=mq9,app.kubernetes.io/component notin (test,backup,rollback-check)"
+)
 BROKERS: Final = [f"mq9-broker-{number}" for number in range(3)]
 META: Final = [f"mq9-meta-{number}" for number in range(3)]
 ROLLOUT_S: Final = 480.0
@@ -35,7 +37,11 @@ Values = Mapping[str, Any]
 
 
 def merged(first: Values, second: Values) -> dict[str, Any]:
-    both = {name: merged(first[name], value) for name, value in second.items() if isinstance(first.get(name), dict)}
+    both = {
+        name: merged(first[name], value)
+        for name, value in second.items()
+        if isinstance(first.get(name), dict)
+    }
     return {**first, **second, **both}
 
 
@@ -66,15 +72,27 @@ class Release:
         self._followers: dict[str, subprocess.Popen[bytes]] = {}
         self._is_closed = False
         host.run("kubectl", "create", "namespace", self.namespace)
-        until("the namespace has a service account", lambda: self.kubectl("get", "serviceaccounts", "--output=name"))
-        self.start_pod("clients", {"command": ["sleep", "infinity"], "workingDir": "/tmp", "resources": SMALL["resources"]})  # noqa: S108  # in the pod
+        until(
+            "the namespace has a service account",
+            lambda: self.kubectl("get", "serviceaccounts", "--output=name"),
+        )
+        self.start_pod(
+            "clients",
+            {
+                "command": ["sleep", "infinity"],
+                "workingDir": "/tmp",  # noqa: S108  # in the pod
+                "resources": SMALL["resources"],
+            },
+        )
 
     def close(self) -> None:
         if self._is_closed:
             return
         self._is_closed = True
         (self.logs / "pods.txt").write_text(self.kubectl("describe", "pods"))
-        (self.logs / "events.txt").write_text(self.kubectl("get", "events", "--sort-by=.lastTimestamp"))
+        (self.logs / "events.txt").write_text(
+            self.kubectl("get", "events", "--sort-by=.lastTimestamp")
+        )
         self.kubectl("delete", "statefulsets,deployments,cronjobs,jobs", "--all", "--wait=false")
         self.kubectl("delete", "pods", "--all", "--grace-period=1", "--wait=false")
         self.kubectl("delete", "namespace", self.namespace, "--wait=false")
@@ -95,24 +113,44 @@ class Release:
 
     def create(self, kind: str, name: str, **fields: object) -> None:
         self.kubectl(
-            "create", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields})
+            "create",
+            "-f",
+            "-",
+            text=json.dumps(
+                {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields}
+            ),
         )
 
     def start_pod(self, name: str, container: Values, **spec: object) -> None:
         containers = [{"name": "main", "image": self.image.name, **container}]
-        self.create("Pod", name, spec={"restartPolicy": "Never", "enableServiceLinks": False, "containers": containers, **spec})
+        self.create(
+            "Pod",
+            name,
+            spec={
+                "restartPolicy": "Never",
+                "enableServiceLinks": False,
+                "containers": containers,
+                **spec,
+            },
+        )
 
     def secret_of_files(self, name: str, files: Mapping[str, Path]) -> None:
-        self.create("Secret", name, stringData={key: path.read_text() for key, path in files.items()})
+        self.create(
+            "Secret", name, stringData={key: path.read_text() for key, path in files.items()}
+        )
 
     def helm(self, *arguments: str, text: str = "") -> subprocess.CompletedProcess[str]:
         return self.host.attempt("helm", "--namespace", self.namespace, *arguments, text=text)
 
-    def try_values(self, values: Values, image: Image | None = None) -> subprocess.CompletedProcess[str]:
+    def try_values(
+        self, values: Values, image: Image | None = None
+    ) -> subprocess.CompletedProcess[str]:
         """Install or upgrade with the earlier values and these."""
         image = image or self.image
         wanted = merged(self.values, {**values, "image": {"tag": image.tag}})
-        done = self.helm("upgrade", "--install", "mq9", image.chart, "--values", "-", text=json.dumps(wanted))
+        done = self.helm(
+            "upgrade", "--install", "mq9", image.chart, "--values", "-", text=json.dumps(wanted)
+        )
         if not done.returncode:
             self.values = wanted
         return done
@@ -142,12 +180,25 @@ class Release:
 
     def cluster(self, *arguments: str) -> Any:
         """The result of `mq9 cluster ...`."""
-        return json.loads(self.kubectl("exec", BROKERS[0], "--", "mq9-entrypoint", "cluster", *arguments, "--json"))
+        return json.loads(
+            self.kubectl(
+                "exec", BROKERS[0], "--", "mq9-entrypoint", "cluster", *arguments, "--json"
+            )
+        )
 
     def clients(self, *, token: str = "", authority: str = "") -> Clients:
         self.kubectl("wait", "--for=condition=Ready", "pod/clients", "--timeout=120s")
         token = token or base64.b64decode(self.get("secret", "mq9-auth")["data"]["token"]).decode()
-        python = ["kubectl", "--namespace", self.namespace, "exec", "--stdin", "clients", "--", "python"]
+        python = [
+            "kubectl",
+            "--namespace",
+            self.namespace,
+            "exec",
+            "--stdin",
+            "clients",
+            "--",
+            "python",
+        ]
         url = f"{'tls' if authority else 'nats'}://{self.service}:4222"
         return Clients(self.host, self.results, python, url, token, authority)
 
@@ -158,14 +209,25 @@ class Release:
             for name in ("paho", "kafka", "pika"):  # the image lacks them
                 spec = find_spec(name)
                 assert spec
-                archive.add(next(iter(spec.submodule_search_locations or ())), name, filter=_without_caches)
+                archive.add(
+                    next(iter(spec.submodule_search_locations or ())), name, filter=_without_caches
+                )
         unpack = ("sh", "-c", "base64 -d | tar -xz -C /tmp")
-        self.kubectl("exec", "--stdin", "clients", "--", *unpack, text=base64.b64encode(libraries.getvalue()).decode())
+        self.kubectl(
+            "exec",
+            "--stdin",
+            "clients",
+            "--",
+            *unpack,
+            text=base64.b64encode(libraries.getvalue()).decode(),
+        )
         count = 200
         read = clients.run("protocols.py", self.service, clients.token, str(count))
         lost = max(len(set(range(count)) - set(payloads)) for payloads in read.values())
         self.results.add(scenario, count, lost, "", "", "none", "")
-        assert {name: sorted(payloads) for name, payloads in read.items()} == {name: list(range(count)) for name in PROTOCOLS}
+        assert {name: sorted(payloads) for name, payloads in read.items()} == {
+            name: list(range(count)) for name in PROTOCOLS
+        }
 
     # --- Pods
 
@@ -173,9 +235,19 @@ class Release:
         name = pod["metadata"]["name"]
         for status in pod["status"].get("containerStatuses", ()):
             if "running" in status["state"] and status["containerID"] not in self._followers:
-                command = [*self.host.prefix, "kubectl", "--namespace", self.namespace, "logs", "--follow", name]
+                command = [
+                    *self.host.prefix,
+                    "kubectl",
+                    "--namespace",
+                    self.namespace,
+                    "logs",
+                    "--follow",
+                    name,
+                ]
                 with (self.logs / f"{name}.log").open("a") as log:
-                    follower = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+                    follower = subprocess.Popen(
+                        command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                    )
                 self._followers[status["containerID"]] = follower
 
     def _objects(self) -> tuple[dict[str, Any], list[Any]]:
@@ -200,7 +272,11 @@ class Release:
             and each["status"].get("updatedReplicas", 0) == each["spec"]["replicas"]
             for each in owners
         )
-        return are_current and len(pods) == sum(each["spec"]["replicas"] for each in owners) and all(map(is_ready, pods.values()))
+        return (
+            are_current
+            and len(pods) == sum(each["spec"]["replicas"] for each in owners)
+            and all(map(is_ready, pods.values()))
+        )
 
     def wait(self) -> None:
         until(f"all pods of {self.namespace} are ready", self.is_complete, ROLLOUT_S)
@@ -217,12 +293,19 @@ class Release:
 
     def evict(self, pod: str) -> None:
         """Ask until the disruption budget permits it, as `kubectl drain` does."""
-        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+        eviction = json.dumps(
+            {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        )
 
         def is_accepted() -> bool:
             self.pods()
             done = self.attempt(
-                "create", "--raw", f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction", "-f", "-", text=eviction
+                "create",
+                "--raw",
+                f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction",
+                "-f",
+                "-",
+                text=eviction,
             )
             assert not done.returncode or "disruption budget" in done.stderr, done.stderr
             return not done.returncode

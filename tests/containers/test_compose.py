@@ -14,7 +14,14 @@ import pytest
 from tests.containers.clients import on_host, python_in
 from tests.containers.host import Host, until
 from tests.containers.images import Image
-from tests.containers.results import IDLE_GOAL_PERCENT, IDLE_S, KILLED_S, PLANNED_S, Results, verdict
+from tests.containers.results import (
+    IDLE_GOAL_PERCENT,
+    IDLE_S,
+    KILLED_S,
+    PLANNED_S,
+    Results,
+    verdict,
+)
 from tests.deploy.composition import services
 
 PROJECT = "mq9-containers"
@@ -28,8 +35,18 @@ class Project:
 
     def compose(self, *arguments: str, version: str = "", profile: str = "") -> str:
         """With --project-name and without --file, `down` would ignore the file and its profiles, unlike that of a user."""
-        command = ("docker", "compose", "--project-name", PROJECT, "--file", str(self.image.source / "docker-compose.yml"))
-        variables = [f"MQ9_VERSION={version or self.image.tag}", *([f"COMPOSE_PROFILES={profile}"] if profile else [])]
+        command = (
+            "docker",
+            "compose",
+            "--project-name",
+            PROJECT,
+            "--file",
+            str(self.image.source / "docker-compose.yml"),
+        )
+        variables = [
+            f"MQ9_VERSION={version or self.image.tag}",
+            *([f"COMPOSE_PROFILES={profile}"] if profile else []),
+        ]
         return self.host.run("env", *variables, *command, *arguments)
 
     def left(self, kind: str, *options: str) -> list[str]:
@@ -40,8 +57,16 @@ class Project:
         """Returns the status of the healthy cluster."""
 
         def healthy() -> Any:
-            status = json.loads(self.compose("exec", "-T", "broker1", "mq9-entrypoint", "cluster", "status", "--json"))
-            is_settled = len(status["brokers"]) == len(BROKERS) and not status["problems"] and not status["cluster"]["moving"]
+            status = json.loads(
+                self.compose(
+                    "exec", "-T", "broker1", "mq9-entrypoint", "cluster", "status", "--json"
+                )
+            )
+            is_settled = (
+                len(status["brokers"]) == len(BROKERS)
+                and not status["problems"]
+                and not status["cluster"]["moving"]
+            )
             return status if is_settled else None
 
         self.compose("up", "--detach", "--wait")
@@ -89,7 +114,11 @@ def test_idle_cluster_stays_healthy(shared: Project, host: Host, results: Result
     _percent(host, IDLE_S / 3)  # the start has ended
     percent = _percent(host, IDLE_S) - without
     goal = verdict(f"{IDLE_GOAL_PERCENT} %", is_met=percent < IDLE_GOAL_PERCENT)
-    results.remark("Compose: seven idle containers", f"{percent:.1f} % of a processor, with health checks and engine", goal)
+    results.remark(
+        "Compose: seven idle containers",
+        f"{percent:.1f} % of a processor, with health checks and engine",
+        goal,
+    )
     assert len(shared.left("container", "--filter", "health=healthy")) == 7
 
 
@@ -109,13 +138,22 @@ def test_killed_broker_loses_nothing(running: Project) -> None:
 def test_application_container_survives_each_broker(running: Project) -> None:
     """Each broker stays away until the agent has finished a task, so all clients must fail over."""
     outside = replace(running.clients, url="nats://127.0.0.1:4220")
-    inside = replace(outside, url="nats://balancer:4222", python=python_in(f"{PROJECT}_cluster", running.image.name))
+    inside = replace(
+        outside,
+        url="nats://balancer:4222",
+        python=python_in(f"{PROJECT}_cluster", running.image.name),
+    )
 
     def shout(text: str) -> str:
-        return running.compose("exec", "-T", "agent", "mq9", "task", "submit", "shout", text, "--wait", profile="agent").strip()
+        return running.compose(
+            "exec", "-T", "agent", "mq9", "task", "submit", "shout", text, "--wait", profile="agent"
+        ).strip()
 
     running.compose("up", "--detach", "--wait", profile="agent")
-    until("the agent has registered", lambda: "shout" in running.compose("exec", "-T", "broker1", "mq9", "agent", "ls"))
+    until(
+        "the agent has registered",
+        lambda: "shout" in running.compose("exec", "-T", "broker1", "mq9", "agent", "ls"),
+    )
     with (
         inside.load("Compose: killed brokers, balancer from a container", KILLED_S),
         outside.load("Compose: killed brokers, balancer from the host", KILLED_S),
@@ -125,8 +163,19 @@ def test_application_container_survives_each_broker(running: Project) -> None:
             assert shout(broker) == broker.upper()
             running.up()
     agent = running.compose("ps", "--quiet", "agent", profile="agent").strip()
-    assert running.host.run("docker", "inspect", "--format", "{{.RestartCount}}", agent).strip() == "0"
-    running.compose("up", "--detach", "--wait", "--no-deps", "--force-recreate", "balancer", "agent", profile="agent")
+    assert (
+        running.host.run("docker", "inspect", "--format", "{{.RestartCount}}", agent).strip() == "0"
+    )
+    running.compose(
+        "up",
+        "--detach",
+        "--wait",
+        "--no-deps",
+        "--force-recreate",
+        "balancer",
+        "agent",
+        profile="agent",
+    )
     assert shout("new containers") == "NEW CONTAINERS"
     running.compose("down", "--volumes", "--timeout", "0", profile="agent")
 
@@ -134,7 +183,12 @@ def test_application_container_survives_each_broker(running: Project) -> None:
 def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
     """Prometheus has the image of mq9 here, because the test machine reaches no registry."""
     override = host.work / "prometheus.json"
-    service = {"image": running.image.name, "entrypoint": ["sleep", "infinity"], "init": True, "healthcheck": {"disable": True}}
+    service = {
+        "image": running.image.name,
+        "entrypoint": ["sleep", "infinity"],
+        "init": True,
+        "healthcheck": {"disable": True},
+    }
     override.write_text(json.dumps({"services": {"prometheus": service}}))
     running.compose("--file", str(override), "up", "--detach", profile="prometheus")
     assert len(running.left("container")) == 8
@@ -151,7 +205,11 @@ def test_version_selects_an_image_and_keeps_it(empty: Project, host: Host, earli
     before = host.run(*identity)
     empty.compose("--profile", "single", "up", "--detach", "--wait", version=earlier.tag)
     (container,) = empty.left("container")
-    assert host.run("docker", "inspect", "--format", "{{.Image}}", container) == host.run(*identity) == before
+    assert (
+        host.run("docker", "inspect", "--format", "{{.Image}}", container)
+        == host.run(*identity)
+        == before
+    )
 
 
 def test_single_becomes_a_cluster(empty: Project) -> None:
@@ -160,4 +218,7 @@ def test_single_becomes_a_cluster(empty: Project) -> None:
         empty.compose("--profile", "single", "down")
         status = empty.up()
     assert status["cluster"]["replication_factor"] == 3
-    assert all(broker["leads"] + broker["follows"] == status["cluster"]["slots"] for broker in status["brokers"])
+    assert all(
+        broker["leads"] + broker["follows"] == status["cluster"]["slots"]
+        for broker in status["brokers"]
+    )

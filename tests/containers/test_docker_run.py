@@ -44,7 +44,9 @@ class Server:
 
     def _replace(self, options: tuple[str, ...], image: Image) -> None:
         self.remove()
-        self.host.run("docker", "run", "--detach", "--name", self.name, *PORTS, *options, image.name)
+        self.host.run(
+            "docker", "run", "--detach", "--name", self.name, *PORTS, *options, image.name
+        )
 
     def start(self, *options: str, image: Image | None = None) -> None:
         """Replace the container, and wait until the new one is healthy."""
@@ -65,7 +67,9 @@ class Server:
         return self.log()
 
     def clients(self, token: str = "") -> Clients:
-        token = token or self.host.run("docker", "exec", self.name, "mq9-entrypoint", "token").strip()
+        token = (
+            token or self.host.run("docker", "exec", self.name, "mq9-entrypoint", "token").strip()
+        )
         return on_host(self.host, self.results, self.image.name, token)
 
     def fill(self, token: str = "") -> Ledger:
@@ -74,7 +78,9 @@ class Server:
 
     def in_folder(self, script: str) -> None:
         mount = ("--volume", f"{self.folder}:/folder", "--user", "0")
-        self.host.run("docker", "run", "--rm", *mount, "--entrypoint", "sh", self.image.name, "-c", script)
+        self.host.run(
+            "docker", "run", "--rm", *mount, "--entrypoint", "sh", self.image.name, "-c", script
+        )
 
 
 @pytest.fixture
@@ -99,7 +105,19 @@ def test_generated_token_is_required_and_not_logged(single: Server) -> None:
     clients = single.clients()
     assert "mq9-entrypoint token" in single.log()
     assert clients.token not in single.log()
-    create = ("docker", "run", "--rm", "--network", "host", "--entrypoint", "mq9", single.image.name, "mailbox", "create", "box")
+    create = (
+        "docker",
+        "run",
+        "--rm",
+        "--network",
+        "host",
+        "--entrypoint",
+        "mq9",
+        single.image.name,
+        "mailbox",
+        "create",
+        "box",
+    )
     assert single.host.attempt(*create).returncode
     single.host.run(*create, "--token", clients.token)
     assert "mq9_build_info" in single.host.run(*clients.python, "-c", METRICS)
@@ -107,7 +125,9 @@ def test_generated_token_is_required_and_not_logged(single: Server) -> None:
 
 def test_workers_publish_their_metrics(single: Server) -> None:
     single.start("-v", f"{single.volume}:/data", "-e", "MQ9_WORKERS=2")
-    assert f'version="{mq9.__version__}"' in single.host.run(*single.clients().python, "-c", METRICS)
+    assert f'version="{mq9.__version__}"' in single.host.run(
+        *single.clients().python, "-c", METRICS
+    )
 
 
 def test_unwritable_folder_names_a_remedy_that_works(single: Server) -> None:
@@ -132,7 +152,9 @@ def test_another_user_keeps_its_data_in_a_folder(single: Server) -> None:
 def test_volume_of_an_earlier_image_keeps_working(single: Server, earlier: Image) -> None:
     options = ("-v", f"{single.old_volume}:/var/lib/mq9", "-e", "MQ9_TOKEN=secret")
     single.start(*options, image=earlier)
-    with single.clients("secret").load(f"docker run: volume of {earlier.tag.removeprefix('test-')}"):
+    with single.clients("secret").load(
+        f"docker run: volume of {earlier.tag.removeprefix('test-')}"
+    ):
         single.start(*options)
 
 

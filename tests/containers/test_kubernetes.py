@@ -11,8 +11,24 @@ import pytest
 
 from tests.containers.host import Host, output_of, until
 from tests.containers.images import Image
-from tests.containers.release import BROKERS, META, PROTOCOLS, SMALL, Release, Values, is_ready, restarts
-from tests.containers.results import IDLE_GOAL_PERCENT, IDLE_S, KILLED_S, PLANNED_S, Results, verdict
+from tests.containers.release import (
+    BROKERS,
+    META,
+    PROTOCOLS,
+    SMALL,
+    Release,
+    Values,
+    is_ready,
+    restarts,
+)
+from tests.containers.results import (
+    IDLE_GOAL_PERCENT,
+    IDLE_S,
+    KILLED_S,
+    PLANNED_S,
+    Results,
+    verdict,
+)
 
 VALUES = {"broker": PROTOCOLS}
 TICKS_PER_S = 100  # in /proc
@@ -28,7 +44,11 @@ def installed() -> Iterator[list[Release]]:
 
 @pytest.fixture
 def release(
-    request: pytest.FixtureRequest, installed: list[Release], kubernetes: Host, results: Results, image: Image
+    request: pytest.FixtureRequest,
+    installed: list[Release],
+    kubernetes: Host,
+    results: Results,
+    image: Image,
 ) -> Iterator[Release]:
     if not installed:
         installed.append(Release(kubernetes, results, image, "shared"))
@@ -51,9 +71,13 @@ def _members(status: Any) -> dict[str, int]:
 
 def _times_s(release: Release, pod: str) -> tuple[float, float]:
     """The processor time of all processes of the pod, and the time since the start of the machine."""
-    *processes, uptime = release.kubectl("exec", pod, "--", "sh", "-c", "cat /proc/[0-9]*/stat /proc/uptime").splitlines()
+    *processes, uptime = release.kubectl(
+        "exec", pod, "--", "sh", "-c", "cat /proc/[0-9]*/stat /proc/uptime"
+    ).splitlines()
     # user and system
-    ticks = [int(number) for status in processes for number in status.rpartition(")")[2].split()[11:13]]
+    ticks = [
+        int(number) for status in processes for number in status.rpartition(")")[2].split()[11:13]
+    ]
     return sum(ticks) / TICKS_PER_S, float(uptime.split()[0])
 
 
@@ -102,7 +126,12 @@ def test_refused_values_change_nothing(release: Release) -> None:
 
 
 def test_drain_without_a_spare_broker_is_refused(release: Release) -> None:
-    assert release.attempt("exec", BROKERS[0], "--", "mq9-entrypoint", "cluster", "drain", BROKERS[2], "--wait").returncode == 1
+    assert (
+        release.attempt(
+            "exec", BROKERS[0], "--", "mq9-entrypoint", "cluster", "drain", BROKERS[2], "--wait"
+        ).returncode
+        == 1
+    )
     assert not any(each["draining"] for each in release.cluster("status")["brokers"])
 
 
@@ -122,7 +151,9 @@ def test_watch_continues_during_hand_overs(release: Release) -> None:
 def test_rolling_upgrade_keeps_all_slots_writable(release: Release) -> None:
     before = release.identities()
     changed = {"podAnnotations": {"upgrade": "1"}}
-    with release.clients().load("Kubernetes: rolling upgrade", PLANNED_S, bucket="upgrade", meta=release.meta):
+    with release.clients().load(
+        "Kubernetes: rolling upgrade", PLANNED_S, bucket="upgrade", meta=release.meta
+    ):
         release.apply({"broker": changed, "meta": changed})
     assert not set(before.values()) & set(release.identities().values())
 
@@ -131,16 +162,22 @@ def test_rollback_replaces_a_pod_that_cannot_start(release: Release) -> None:
     """The chart cannot see that this file is missing."""
     revision, before = release.revision(), release.identities()
     missing = [{"name": name, "value": "/missing"} for name in ("MQ9_TLS_CERT", "MQ9_TLS_KEY")]
-    with release.clients().load("Kubernetes: wrong file, and rollback", PLANNED_S, meta=release.meta):
+    with release.clients().load(
+        "Kubernetes: wrong file, and rollback", PLANNED_S, meta=release.meta
+    ):
         output_of(release.try_values({"broker": {"extraEnv": missing}}))
         until("the new pod fails", lambda: BROKERS[2] in _restarted(release))
         release.roll_back(revision)
-    assert [name for name, identity in release.identities().items() if identity != before[name]] == [BROKERS[2]]
+    assert [
+        name for name, identity in release.identities().items() if identity != before[name]
+    ] == [BROKERS[2]]
 
 
 def test_evictions_keep_all_slots_writable(release: Release) -> None:
     """Each eviction follows as soon as the disruption budget permits it."""
-    leader = next(each["node"] for each in release.cluster("status")["meta"] if each["role"] == "leader")
+    leader = next(
+        each["node"] for each in release.cluster("status")["meta"] if each["role"] == "leader"
+    )
     with release.clients().load("Kubernetes: evictions", PLANNED_S, meta=release.meta):
         for pod in (leader, *BROKERS):
             release.evict(pod)
@@ -156,7 +193,12 @@ def test_eviction_waits_for_the_data_of_a_lost_volume(release: Release) -> None:
         release.kubectl("delete", "pvc", claim, "--wait=false")
         release.evict(BROKERS[1])
         release.evict(BROKERS[2])
-        assert next(each for each in release.cluster("status")["brokers"] if each["id"] == BROKERS[1])["not_in_sync"] == 0
+        assert (
+            next(each for each in release.cluster("status")["brokers"] if each["id"] == BROKERS[1])[
+                "not_in_sync"
+            ]
+            == 0
+        )
         release.wait()
     assert release.get("pvc", claim)["spec"]["volumeName"] != volume
     clients.run("ballast.py", clients.url, clients.token, "remove")
@@ -171,7 +213,9 @@ def test_killed_broker_pods_lose_nothing(release: Release) -> None:
 
 
 def test_killed_meta_leader_loses_nothing(release: Release) -> None:
-    leader = next(each["node"] for each in release.cluster("status")["meta"] if each["role"] == "leader")
+    leader = next(
+        each["node"] for each in release.cluster("status")["meta"] if each["role"] == "leader"
+    )
     with release.clients().load("Kubernetes: meta leader killed", KILLED_S):
         release.kill(leader)
         release.settle()
@@ -189,7 +233,9 @@ def test_scaling_up_and_down_moves_the_slots(release: Release) -> None:
     clients, fourth, revision = release.clients(), "mq9-broker-3", release.revision()
     with clients.load("Kubernetes: 3 to 4 brokers", PLANNED_S, meta=release.meta) as before:
         release.apply({"broker": {"replicas": 4}})
-        until("the new broker has its share", lambda: _members(release.settle()).get(fourth, 0) > 150)
+        until(
+            "the new broker has its share", lambda: _members(release.settle()).get(fourth, 0) > 150
+        )
     assert f"store slots: {fourth}" in release.refused_rollback(revision)
     with clients.load("Kubernetes: 4 to 3 brokers", PLANNED_S, meta=release.meta):
         release.cluster("drain", fourth, "--wait")
@@ -208,9 +254,15 @@ def test_stateless_brokers_come_and_go(release: Release) -> None:
         release.apply({"stateless": {"replicas": 2, **SMALL}})
     pods = {name: pod for name, pod in release.pods().items() if "stateless" in name}
     assert _members(release.settle()) == {**stored, **dict.fromkeys(pods, 0)}
-    assert not any("persistentVolumeClaim" in volume for pod in pods.values() for volume in pod["spec"]["volumes"])
+    assert not any(
+        "persistentVolumeClaim" in volume
+        for pod in pods.values()
+        for volume in pod["spec"]["volumes"]
+    )
     killed, stopped = pods
-    with clients.through(pods[killed]["status"]["podIP"]).load("Kubernetes: broker without storage killed", KILLED_S):
+    with clients.through(pods[killed]["status"]["podIP"]).load(
+        "Kubernetes: broker without storage killed", KILLED_S
+    ):
         release.kill(killed)
         release.wait()
     assert is_ready(release.pods()[killed])
@@ -218,4 +270,8 @@ def test_stateless_brokers_come_and_go(release: Release) -> None:
     with direct.sending("Kubernetes: brokers without storage go") as ledger:
         release.apply({"stateless": {"replicas": 0}})
     clients.check("Kubernetes: brokers without storage go", ledger, PLANNED_S)
-    until("the meta service has forgotten them", lambda: _members(release.cluster("status")) == stored, 60)
+    until(
+        "the meta service has forgotten them",
+        lambda: _members(release.cluster("status")) == stored,
+        60,
+    )

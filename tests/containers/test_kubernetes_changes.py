@@ -27,7 +27,9 @@ NewRelease = Callable[[str], Release]
 def _wait_for_three_copies(release: Release) -> None:
     def has_copies() -> bool:
         status = release.settle()
-        return status["cluster"]["min_in_sync"] == 2 and all(sorted(slot["in_sync"]) == BROKERS for slot in status["slots"])
+        return status["cluster"]["min_in_sync"] == 2 and all(
+            sorted(slot["in_sync"]) == BROKERS for slot in status["slots"]
+        )
 
     until("each slot is on three brokers", has_copies)
 
@@ -45,23 +47,35 @@ def test_clients_outside_survive_killed_pods(new_release: NewRelease, image: Ima
     service = {"type": "NodePort", "nodePort": 30422, "externalTrafficPolicy": "Local"}
     release.apply({"service": service, "broker": {"advertise": "none"}})
     node = release.pods()[BROKERS[0]]["status"]["hostIP"]
-    outside = replace(release.clients(), python=python_in("host", image.name), url=f"nats://{node}:30422")
+    outside = replace(
+        release.clients(), python=python_in("host", image.name), url=f"nats://{node}:30422"
+    )
     with outside.load("Kubernetes: killed brokers, NodePort", KILLED_S):
         for pod in BROKERS:
             release.kill(pod)
             release.settle()
 
 
-def test_upgrade_from_an_earlier_image_and_chart(new_release: NewRelease, kubernetes: Host, earlier: Image) -> None:
+def test_upgrade_from_an_earlier_image_and_chart(
+    new_release: NewRelease, kubernetes: Host, earlier: Image
+) -> None:
     kubernetes.share(earlier.name)
     release = new_release("earlier")
     release.apply({"broker": PROTOCOLS}, earlier)
     release.settle()
-    with release.clients().load(f"Kubernetes: upgrade from {EARLIER}", PLANNED_S, meta=release.meta):
+    with release.clients().load(
+        f"Kubernetes: upgrade from {EARLIER}", PLANNED_S, meta=release.meta
+    ):
         release.apply({})
-    assert {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()} == {release.image.name}
+    assert {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()} == {
+        release.image.name
+    }
     _wait_for_three_copies(release)
-    until("the upgrade is complete", lambda: release.cluster("status")["cluster"]["feature_level"] == FEATURE_LEVEL, 60)
+    until(
+        "the upgrade is complete",
+        lambda: release.cluster("status")["cluster"]["feature_level"] == FEATURE_LEVEL,
+        60,
+    )
     status = release.cluster("status")
     assert {each["release"] for each in (*status["brokers"], *status["meta"])} == {mq9.__version__}
     release.use_protocols(f"Kubernetes: other protocols after the upgrade from {EARLIER}")
@@ -91,8 +105,12 @@ def test_template_can_be_applied_again(new_release: NewRelease) -> None:
     release = new_release("template")
 
     def apply(**more: object) -> object:
-        values = json.dumps({**release.values, "mode": "single", "image": {"tag": release.image.tag}, **more})
-        manifests = release.helm("template", "mq9", release.image.chart, "--skip-tests", "--values", "-", text=values)
+        values = json.dumps(
+            {**release.values, "mode": "single", "image": {"tag": release.image.tag}, **more}
+        )
+        manifests = release.helm(
+            "template", "mq9", release.image.chart, "--skip-tests", "--values", "-", text=values
+        )
         release.kubectl("apply", "-f", "-", text=output_of(manifests))
         release.kubectl("wait", "--for=condition=Complete", "jobs", "--all", "--timeout=240s")
         release.wait()
@@ -126,31 +144,60 @@ def test_mode_single_becomes_a_cluster(new_release: NewRelease) -> None:
 
 def test_certificates_for_clients_and_cluster(new_release: NewRelease, tmp_path: Path) -> None:
     release = new_release("certificates")
-    brokers, meta = (f"*.{name}.{release.namespace}.svc.cluster.local" for name in ("mq9-broker", "mq9-meta"))
+    brokers, meta = (
+        f"*.{name}.{release.namespace}.svc.cluster.local" for name in ("mq9-broker", "mq9-meta")
+    )
     public, internal = Authority(tmp_path, "public"), Authority(tmp_path, "internal")
     pairs = {
         "client": public.issue("client", hosts=[release.service, brokers]),
         "cluster": internal.issue("cluster", hosts=[brokers, meta]),
     }
     for name, pair in pairs.items():
-        release.secret_of_files(name, dict(zip(SECRET_NAMES, (pair.cert, pair.key, pair.ca), strict=True)))
-    release.apply({"tls": {name: {"existingSecret": name} for name in pairs}, "stateless": {"replicas": 1, **SMALL}})
+        release.secret_of_files(
+            name, dict(zip(SECRET_NAMES, (pair.cert, pair.key, pair.ca), strict=True))
+        )
+    release.apply(
+        {
+            "tls": {name: {"existingSecret": name} for name in pairs},
+            "stateless": {"replicas": 1, **SMALL},
+        }
+    )
     assert len(release.settle()["brokers"]) == 4
     clients = release.clients(authority=public.cert.read_text())
     with clients.load("Kubernetes: eviction with certificates", PLANNED_S):
         release.evict(BROKERS[1])
         release.wait()
-    without = ("env", "-u", "MQ9_CLUSTER_TLS_CERT", "-u", "MQ9_CLUSTER_TLS_KEY", "mq9-entrypoint", "cluster", "status")
+    without = (
+        "env",
+        "-u",
+        "MQ9_CLUSTER_TLS_CERT",
+        "-u",
+        "MQ9_CLUSTER_TLS_KEY",
+        "mq9-entrypoint",
+        "cluster",
+        "status",
+    )
     assert release.attempt("exec", BROKERS[0], "--", *without).returncode
 
 
 @pytest.fixture
 def store(kubernetes: Host) -> Iterator[list[dict[str, str]]]:
     """An S3 server. The value is the environment for pods."""
-    command = [*kubernetes.beside, sys.executable, "-m", "tests.containers.programs.store", kubernetes.address()]
-    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    command = [
+        *kubernetes.beside,
+        sys.executable,
+        "-m",
+        "tests.containers.programs.store",
+        kubernetes.address(),
+    ]
+    with subprocess.Popen(
+        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout
-        yield [{"name": name, "value": value} for name, value in json.loads(process.stdout.readline()).items()]
+        yield [
+            {"name": name, "value": value}
+            for name, value in json.loads(process.stdout.readline()).items()
+        ]
 
 
 def _back_up(release: Release) -> str:
@@ -168,7 +215,9 @@ def _back_up(release: Release) -> str:
     return found[0]
 
 
-def test_backup_of_the_job_restores_into_any_size(new_release: NewRelease, store: list[dict[str, str]]) -> None:
+def test_backup_of_the_job_restores_into_any_size(
+    new_release: NewRelease, store: list[dict[str, str]]
+) -> None:
     values = {"broker": {"extraEnv": store}, "meta": {"extraEnv": store}}
     original = new_release("backup")
     original.apply({**values, "backup": {"enabled": True, "target": "s3://backups/mq9"}})
@@ -183,6 +232,14 @@ def test_backup_of_the_job_restores_into_any_size(new_release: NewRelease, store
         if mode == "cluster":
             _wait_for_three_copies(restored)
         counts = restored.clients().count(before)
-        restored.results.add(f"Kubernetes: restore, mode {mode}", before.acknowledged, counts["lost"], "", "", "none", "")
+        restored.results.add(
+            f"Kubernetes: restore, mode {mode}",
+            before.acknowledged,
+            counts["lost"],
+            "",
+            "",
+            "none",
+            "",
+        )
         assert counts == {"lost": 0, "twice": 0}
         restored.close()

@@ -31,13 +31,17 @@ OtherPorts = dict[str, list[int]]
 
 
 def program(name: str) -> str:
-    path = shutil.which(name, path=f"{NEW_NGINX}/sbin:/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
+    path = shutil.which(
+        name, path=f"{NEW_NGINX}/sbin:/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin"
+    )
     if path is None:
         pytest.skip(f"{name} is not installed (Debian: {name})")
     return path
 
 
-def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts) -> Path:
+def _configuration(
+    name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts
+) -> Path:
     """A copy of the file in deploy/ with other brokers: (host, port, monitoring port). It listens only on 127.0.0.1."""
     text = (DEPLOY / name).read_text().replace("bind :", "bind ")
     for protocol, usual in USUAL_PORTS.items():
@@ -46,9 +50,13 @@ def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], 
         for number in (1, 2, 3):
             text = text.replace(f"broker{number}:{usual}", f"127.0.0.1:{ports[number]}")
     for number, (host, client_port, monitor_port) in enumerate(addresses, 1):
-        text = text.replace(f"broker{number}:4222 port 8222", f"{host}:{client_port} port {monitor_port}")
+        text = text.replace(
+            f"broker{number}:4222 port 8222", f"{host}:{client_port} port {monitor_port}"
+        )
         text = text.replace(f"broker{number}:4222", f"{host}:{client_port}")
-    text, binds = re.subn(r"^( +)(bind|listen) 4222", rf"\1\2 127.0.0.1:{port}", text, flags=re.MULTILINE)
+    text, binds = re.subn(
+        r"^( +)(bind|listen) 4222", rf"\1\2 127.0.0.1:{port}", text, flags=re.MULTILINE
+    )
     assert binds == 1
     path = directory / name
     path.write_text(text)
@@ -62,20 +70,31 @@ def _haproxy(path: Path) -> list[str]:
 
 
 def _nginx_resolves() -> bool:
-    version = subprocess.run([program("nginx"), "-v"], check=True, capture_output=True, text=True, timeout=DEADLINE_S).stderr
+    version = subprocess.run(
+        [program("nginx"), "-v"], check=True, capture_output=True, text=True, timeout=DEADLINE_S
+    ).stderr
     return [int(each) for each in re.findall(r"\d+", version)[:3]] >= [1, 27, 3]
 
 
 def _nginx(path: Path) -> list[str]:
     executable = program("nginx")
-    modules = (NEW_NGINX if Path(executable).is_relative_to(NEW_NGINX) else Path("/usr")) / "lib/nginx/modules"
+    modules = (
+        NEW_NGINX if Path(executable).is_relative_to(NEW_NGINX) else Path("/usr")
+    ) / "lib/nginx/modules"
     if not (modules / "ngx_stream_module.so").exists():
         pytest.skip("nginx has no stream module (Debian: libnginx-mod-stream)")
     text = path.read_text().replace("load_module modules", f"load_module {modules}")
     path.write_text(text if _nginx_resolves() else text.replace(" resolve ", " "))
     # the default group of a build may not exist here
     user = "user root;" if os.geteuid() == 0 else ""
-    options = ["-c", str(path), "-e", "stderr", "-g", f"pid {path.parent}/nginx.pid; daemon off; error_log stderr; {user}"]
+    options = [
+        "-c",
+        str(path),
+        "-e",
+        "stderr",
+        "-g",
+        f"pid {path.parent}/nginx.pid; daemon off; error_log stderr; {user}",
+    ]
     subprocess.run([executable, "-q", "-t", *options], check=True, timeout=DEADLINE_S)
     return [executable, *options]
 

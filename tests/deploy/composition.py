@@ -46,7 +46,11 @@ def services(environ: Mapping[str, str], file: Path = COMPOSE) -> dict[str, dict
             return {key: replaced(value) for key, value in node.items()}
         if isinstance(node, list):
             return [replaced(value) for value in node]
-        return re.sub(r"\$\{(?P<name>\w+):-(?P<default>[^}]*)\}", value_of, node) if isinstance(node, str) else node
+        return (
+            re.sub(r"\$\{(?P<name>\w+):-(?P<default>[^}]*)\}", value_of, node)
+            if isinstance(node, str)
+            else node
+        )
 
     result: dict[str, dict[str, Any]] = replaced(yaml.safe_load(file.read_text())["services"])
     assert "${" not in str(result)
@@ -72,8 +76,14 @@ class Composition:
         self.services = services(environ, file)
         # The addresses depend on the process id, so that two test runs on one machine do not conflict.
         first, second = 64 + os.getpid() % 128, os.getpid() // 128 % 256
-        nodes = [name for name, each in self.services.items() if "ports" in each or name.startswith("meta")]
-        self.addresses = {name: f"127.{first}.{second}.{number}" for number, name in enumerate(nodes, 1)}
+        nodes = [
+            name
+            for name, each in self.services.items()
+            if "ports" in each or name.startswith("meta")
+        ]
+        self.addresses = {
+            name: f"127.{first}.{second}.{number}" for number, name in enumerate(nodes, 1)
+        }
         self.processes: dict[str, Process] = {}
         self.keys = directory / "keys"
         self.keys.mkdir()
@@ -92,9 +102,15 @@ class Composition:
                 # A host name is at the start of the value, after `=` or after `,`. It ends before a port,
                 # before `,` or at the end.
                 env[variable] = re.sub(
-                    r"(?<![\w./=-])(\w+)(?=:\d)|(?<==)(\w+)(?=,|$)", lambda match: self.addresses[match[1] or match[2]], value
+                    r"(?<![\w./=-])(\w+)(?=:\d)|(?<==)(\w+)(?=,|$)",
+                    lambda match: self.addresses[match[1] or match[2]],
+                    value,
                 )
-        volumes = {"/run/mq9": str(self.keys), "/run/tls": str(self.certificates), "/var/lib/mq9": str(self.directory / name)}
+        volumes = {
+            "/run/mq9": str(self.keys),
+            "/run/tls": str(self.certificates),
+            "/var/lib/mq9": str(self.directory / name),
+        }
         for mount, directory in volumes.items():
             env = {variable: value.replace(mount, directory) for variable, value in env.items()}
         return {"PATH": program_path(), "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", **env}
@@ -106,7 +122,9 @@ class Composition:
             self.services[name]["environment"] |= service["environment"]
         # the names in containers, and the addresses here
         hosts = [*self.addresses, *self.addresses.values()]
-        SecretVolume(self.certificates, Authority(self.directory / "authority").issue("node", hosts=hosts))
+        SecretVolume(
+            self.certificates, Authority(self.directory / "authority").issue("node", hosts=hosts)
+        )
 
     def use_protocol(self, protocol: str) -> None:
         """Add a file such as compose-mqtt.yml. It adds variables and ports to the services."""
@@ -124,7 +142,9 @@ class Composition:
         """Start a service. The caller reads its ready line."""
         (self.directory / name).mkdir(exist_ok=True)
         command = [str(ENTRYPOINT), *self.services[name]["command"]]
-        self.processes[name] = process = Process(command, self.directory / f"{name}.log", self.environment(name))
+        self.processes[name] = process = Process(
+            command, self.directory / f"{name}.log", self.environment(name)
+        )
         process.spawn()
         return process
 
@@ -133,7 +153,11 @@ class Composition:
         _, program, *arguments = self.services[name]["healthcheck"]["test"]
         assert program == "mq9-healthcheck"
         done = subprocess.run(
-            [str(HEALTHCHECK), *arguments], env=self.environment(name), capture_output=True, timeout=RUN_TIMEOUT_S, check=False
+            [str(HEALTHCHECK), *arguments],
+            env=self.environment(name),
+            capture_output=True,
+            timeout=RUN_TIMEOUT_S,
+            check=False,
         )
         assert done.returncode in (0, 1), done.stderr
         return done.returncode == 0

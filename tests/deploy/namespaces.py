@@ -41,7 +41,14 @@ exec chroot "$root" "$@"
 
 
 def _as_user(user: int) -> list[str]:
-    return ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "env", "--chdir=/var/lib/mq9"]
+    return [
+        "setpriv",
+        f"--reuid={user}",
+        f"--regid={user}",
+        "--clear-groups",
+        "env",
+        "--chdir=/var/lib/mq9",
+    ]
 
 
 def is_supported() -> bool:
@@ -65,19 +72,58 @@ def new_volume(path: Path) -> Path:
 class Container:
     """`docker run`. `volumes` has the folder of each mount point; with `:ro` at its end, the mount is read-only."""
 
-    def __init__(self, folder: Path, volumes: Mapping[str, Path], *arguments: str, user: int = USER, **variables: str) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        volumes: Mapping[str, Path],
+        *arguments: str,
+        user: int = USER,
+        **variables: str,
+    ) -> None:
         (folder / "root").mkdir(parents=True)
         if "/var/lib/mq9" not in volumes:
-            volumes = {"/var/lib/mq9": new_volume(folder / os.urandom(32).hex() / "_data"), **volumes}
-        programs = ("/bin", "/sbin", "/lib", "/lib64", "/usr", "/etc", "/dev", "/sys", sys.base_prefix, sys.prefix, str(ROOT))
+            volumes = {
+                "/var/lib/mq9": new_volume(folder / os.urandom(32).hex() / "_data"),
+                **volumes,
+            }
+        programs = (
+            "/bin",
+            "/sbin",
+            "/lib",
+            "/lib64",
+            "/usr",
+            "/etc",
+            "/dev",
+            "/sys",
+            sys.base_prefix,
+            sys.prefix,
+            str(ROOT),
+        )
         mounts = [word for path in programs if Path(path).exists() for word in (path, path, "rw")]
         for target, source in volumes.items():
-            mounts += [str(source), target.removesuffix(":ro"), "ro" if target.endswith(":ro") else "rw"]
+            mounts += [
+                str(source),
+                target.removesuffix(":ro"),
+                "ro" if target.endswith(":ro") else "rw",
+            ]
         self._user = user
         self._env = {"PATH": f"{program_path()}:/usr/sbin", "PYTHONPATH": str(ROOT), "HOME": "/tmp"}  # noqa: S108  # its own
         self._env |= image_environment() | QUICK | variables
-        start = [*_UNSHARE, "sh", "-euc", _MOUNT, "sh", str(folder / "root"), _LOOPBACK_UP, *mounts, "--", *_as_user(user)]
-        self.process = Process([*start, str(ENTRYPOINT), *(arguments or ["server"])], folder / "log", self._env)
+        start = [
+            *_UNSHARE,
+            "sh",
+            "-euc",
+            _MOUNT,
+            "sh",
+            str(folder / "root"),
+            _LOOPBACK_UP,
+            *mounts,
+            "--",
+            *_as_user(user),
+        ]
+        self.process = Process(
+            [*start, str(ENTRYPOINT), *(arguments or ["server"])], folder / "log", self._env
+        )
         self.process.spawn()
 
     def ready_line(self) -> str:
@@ -92,9 +138,22 @@ class Container:
 
     def execute(self, *command: str | Path) -> subprocess.CompletedProcess[str]:
         """`docker exec`."""
-        enter = ["nsenter", f"--target={self._first()}", "--mount", "--net", "--pid", "--root", *_as_user(self._user)]
+        enter = [
+            "nsenter",
+            f"--target={self._first()}",
+            "--mount",
+            "--net",
+            "--pid",
+            "--root",
+            *_as_user(self._user),
+        ]
         return subprocess.run(
-            [*enter, *command], env=self._env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+            [*enter, *command],
+            env=self._env,
+            capture_output=True,
+            text=True,
+            timeout=RUN_TIMEOUT_S,
+            check=False,
         )
 
     def mq9(self, *arguments: str) -> str:

@@ -56,7 +56,11 @@ def _packaged_helm(version: str) -> Program:
     )
 
 
-HELMS = (_packaged_helm("3.19.0"), _packaged_helm("4.2.0")) if shutil.which("micromamba") else (_COMPILED_HELM,)
+HELMS = (
+    (_packaged_helm("3.19.0"), _packaged_helm("4.2.0"))
+    if shutil.which("micromamba")
+    else (_COMPILED_HELM,)
+)
 CHECK = Program(
     "the checker of manifests and compose files",
     "check",
@@ -82,11 +86,19 @@ class RejectedError(Exception):
     """The error output of a tool that rejected its input."""
 
 
-def run(program: Program, *arguments: str, stdin: str = "", home: Path | None = None, **environ: str) -> str:
+def run(
+    program: Program, *arguments: str, stdin: str = "", home: Path | None = None, **environ: str
+) -> str:
     """Run the tool and return its output. Raises RejectedError with the standard error output."""
     env = {"PATH": os.environ["PATH"], "HOME": str(home or "/nonexistent"), **environ}
     done = subprocess.run(
-        [*prepare(program), *arguments], input=stdin, capture_output=True, text=True, env=env, timeout=RUN_TIMEOUT_S, cwd=ROOT,
+        [*prepare(program), *arguments],
+        input=stdin,
+        capture_output=True,
+        text=True,
+        env=env,
+        timeout=RUN_TIMEOUT_S,
+        cwd=ROOT,
         check=False,
     )
     if done.returncode != 0:
@@ -94,9 +106,21 @@ def run(program: Program, *arguments: str, stdin: str = "", home: Path | None = 
     return done.stdout
 
 
-def rendered(values: Manifest, *arguments: str, release: str = "box", namespace: str = NAMESPACE) -> list[Manifest]:
+def rendered(
+    values: Manifest, *arguments: str, release: str = "box", namespace: str = NAMESPACE
+) -> list[Manifest]:
     """All manifests of the chart with these values. The strict checker must accept them, and all versions of Helm must agree."""
-    command = ("template", release, str(CHART), "--namespace", namespace, "--kube-version", KUBERNETES, "--values", "-")
+    command = (
+        "template",
+        release,
+        str(CHART),
+        "--namespace",
+        namespace,
+        "--kube-version",
+        KUBERNETES,
+        "--values",
+        "-",
+    )
     texts, rejections = [], []
     for helm in HELMS:
         try:
@@ -108,7 +132,10 @@ def rendered(values: Manifest, *arguments: str, release: str = "box", namespace:
         assert len({frozenset(str(each).splitlines()) for each in rejections}) == 1, rejections
         raise rejections[0]
     run(CHECK, "manifests", stdin=texts[0])
-    first, *others = ([document for document in yaml.load_all(text, yaml.CSafeLoader) if document] for text in texts)
+    first, *others = (
+        [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
+        for text in texts
+    )
     for other in others:
         assert _without_secrets(other) == _without_secrets(first)
     return first
@@ -116,7 +143,10 @@ def rendered(values: Manifest, *arguments: str, release: str = "box", namespace:
 
 def _without_secrets(manifests: list[Manifest]) -> list[Manifest]:
     """With access to Kubernetes, each run of Helm generates other values for them."""
-    return [each | {"data": sorted(each.get("data", ()))} if each["kind"] == "Secret" else each for each in manifests]
+    return [
+        each | {"data": sorted(each.get("data", ()))} if each["kind"] == "Secret" else each
+        for each in manifests
+    ]
 
 
 def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> list[Manifest]:
@@ -124,7 +154,8 @@ def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> li
     return [
         each
         for each in manifests
-        if each["kind"] == kind and component in ("", each["metadata"]["labels"]["app.kubernetes.io/component"])
+        if each["kind"] == kind
+        and component in ("", each["metadata"]["labels"]["app.kubernetes.io/component"])
     ]
 
 
@@ -142,7 +173,9 @@ def selects(selector: Manifest, labels: Manifest) -> bool:
     """Whether a label selector of the chart matches these labels."""
     absent = selector.get("matchExpressions", [])
     assert all(each["operator"] == "DoesNotExist" for each in absent)
-    return selector["matchLabels"].items() <= labels.items() and not any(each["key"] in labels for each in absent)
+    return selector["matchLabels"].items() <= labels.items() and not any(
+        each["key"] in labels for each in absent
+    )
 
 
 def environment(container: Manifest, pod_name: str) -> dict[str, str]:
@@ -152,7 +185,13 @@ def environment(container: Manifest, pod_name: str) -> dict[str, str]:
     for entry in container["env"]:
         source = entry.get("valueFrom", {})
         field = POD_IP if source.get("fieldRef") == {"fieldPath": "status.podIP"} else pod_name
-        value = field if "fieldRef" in source else "a secret" if "secretKeyRef" in source else entry["value"]
+        value = (
+            field
+            if "fieldRef" in source
+            else "a secret"
+            if "secretKeyRef" in source
+            else entry["value"]
+        )
         for name, previous in env.items():
             value = value.replace(f"$({name})", previous)
         assert entry["name"] not in env, f"{entry['name']} twice"

@@ -28,8 +28,18 @@ RUN_TIMEOUT_S = 60
 OPTIONS: dict[str, Any] = {
     "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
     "metrics": {"dashboard": {"enabled": True}},
-    "console": {"ingress": {"enabled": True, "host": "mq9.example.com", "className": "nginx", "tlsSecret": "console-tls"}},
-    "tls": {"client": {"existingSecret": "client-tls"}, "cluster": {"existingSecret": "cluster-tls"}},
+    "console": {
+        "ingress": {
+            "enabled": True,
+            "host": "mq9.example.com",
+            "className": "nginx",
+            "tlsSecret": "console-tls",
+        }
+    },
+    "tls": {
+        "client": {"existingSecret": "client-tls"},
+        "cluster": {"existingSecret": "cluster-tls"},
+    },
     "backup": {"enabled": True, "target": "s3://backups/mq9"},
     "broker": {
         "extraVolumes": [{"name": "aws", "secret": {"secretName": "store"}}],
@@ -44,7 +54,10 @@ OPTIONS: dict[str, Any] = {
 pytestmark = [
     *BUILDS_TOOLS,
     pytest.mark.slow,
-    pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)} (conda-forge has kubernetes-server and etcd)"),
+    pytest.mark.skipif(
+        bool(MISSING),
+        reason=f"not installed: {', '.join(MISSING)} (conda-forge has kubernetes-server and etcd)",
+    ),
 ]
 
 
@@ -52,28 +65,48 @@ class ApiServer:
     """Runs kubectl with a server."""
 
     def __init__(self, port: int, folder: Path) -> None:
-        self._connection = [f"--server=https://127.0.0.1:{port}", f"--certificate-authority={folder / 'certs' / 'apiserver.crt'}"]
+        self._connection = [
+            f"--server=https://127.0.0.1:{port}",
+            f"--certificate-authority={folder / 'certs' / 'apiserver.crt'}",
+        ]
         self._env = {"PATH": os.environ["PATH"], "HOME": str(folder)}
 
     def run(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         command = ["kubectl", *self._connection, f"--token={TOKEN}", *arguments]
         return subprocess.run(
-            command, input=stdin, env=self._env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+            command,
+            input=stdin,
+            env=self._env,
+            capture_output=True,
+            text=True,
+            timeout=RUN_TIMEOUT_S,
+            check=False,
         )
 
     def create(self, namespace: str, manifests: list[Manifest]) -> None:
         """Create these objects in a new namespace that permits only pods with minimal privileges."""
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-        first = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace, "labels": labels}}
+        first = {
+            "apiVersion": "v1",
+            "kind": "Namespace",
+            "metadata": {"name": namespace, "labels": labels},
+        }
         for items in ([first], manifests):
             objects = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
             done = self.run("create", "--validate=strict", "-f", "-", stdin=objects)
             assert done.returncode == 0, done.stderr
 
-    def allows(self, account: str, namespace: str, verb: str, resource: str, *arguments: str) -> bool:
+    def allows(
+        self, account: str, namespace: str, verb: str, resource: str, *arguments: str
+    ) -> bool:
         """Whether a service account may do this."""
         user = f"--as=system:serviceaccount:{namespace}:{account}"
-        return self.run("auth", "can-i", verb, resource, *arguments, user, "-n", namespace).stdout.strip() == "yes"
+        return (
+            self.run(
+                "auth", "can-i", verb, resource, *arguments, user, "-n", namespace
+            ).stdout.strip()
+            == "yes"
+        )
 
 
 @pytest.fixture(scope="module")
@@ -82,23 +115,41 @@ def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     client, peer, port = free_ports(3)
     store, members = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
     key = str(folder / "accounts.key")
-    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], capture_output=True, timeout=RUN_TIMEOUT_S, check=True)
+    subprocess.run(
+        ["openssl", "genrsa", "-out", key, "2048"],
+        capture_output=True,
+        timeout=RUN_TIMEOUT_S,
+        check=True,
+    )
     (folder / "tokens.csv").write_text(f'{TOKEN},admin,admin,"system:masters"\n')
     env = {"PATH": os.environ["PATH"], "HOME": str(folder)}
     commands = {
         "etcd": [
-            f"--data-dir={folder / 'etcd'}", f"--listen-client-urls={store}", f"--advertise-client-urls={store}",
-            f"--listen-peer-urls={members}", f"--initial-advertise-peer-urls={members}", f"--initial-cluster=default={members}",
+            f"--data-dir={folder / 'etcd'}",
+            f"--listen-client-urls={store}",
+            f"--advertise-client-urls={store}",
+            f"--listen-peer-urls={members}",
+            f"--initial-advertise-peer-urls={members}",
+            f"--initial-cluster=default={members}",
         ],
         "kube-apiserver": [
-            f"--etcd-servers={store}", "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", f"--secure-port={port}",
-            f"--cert-dir={folder / 'certs'}", f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC",
-            "--service-account-issuer=https://kubernetes.default.svc", f"--service-account-key-file={key}",
-            f"--service-account-signing-key-file={key}", "--service-cluster-ip-range=10.96.0.0/16",
+            f"--etcd-servers={store}",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            f"--secure-port={port}",
+            f"--cert-dir={folder / 'certs'}",
+            f"--token-auth-file={folder / 'tokens.csv'}",
+            "--authorization-mode=RBAC",
+            "--service-account-issuer=https://kubernetes.default.svc",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+            "--service-cluster-ip-range=10.96.0.0/16",
             "--endpoint-reconciler-type=none",
         ],
     }
-    processes = [Process([name, *flags], folder / f"{name}.log", env) for name, flags in commands.items()]
+    processes = [
+        Process([name, *flags], folder / f"{name}.log", env) for name, flags in commands.items()
+    ]
     try:
         for process in processes:
             process.spawn()
@@ -106,7 +157,9 @@ def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
         end_s = time.monotonic() + START_S
         while server.run("get", "--raw", "/readyz").stdout != "ok":
             assert time.monotonic() < end_s, processes[1].log
-            assert all(process.running for process in processes), processes[0].log + processes[1].log
+            assert all(process.running for process in processes), (
+                processes[0].log + processes[1].log
+            )
         yield server
     finally:
         for process in reversed(processes):
@@ -114,8 +167,12 @@ def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
                 process.kill()
 
 
-@pytest.mark.parametrize("values", [{}, OPTIONS, {"mode": "single"}], ids=["defaults", "options", "single"])
-def test_server_accepts_the_manifests(api_server: ApiServer, values: dict[str, Any], request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize(
+    "values", [{}, OPTIONS, {"mode": "single"}], ids=["defaults", "options", "single"]
+)
+def test_server_accepts_the_manifests(
+    api_server: ApiServer, values: dict[str, Any], request: pytest.FixtureRequest
+) -> None:
     namespace = request.node.callspec.id
     manifests = rendered(values, release="mq9", namespace=namespace)
     api_server.create(namespace, [*manifests, *_pods(manifests)])
@@ -127,9 +184,18 @@ def _pods(manifests: list[Manifest]) -> Iterator[Manifest]:
         if each["kind"] not in {"StatefulSet", "CronJob", "Job"}:
             continue
         spec = each["spec"]["jobTemplate"]["spec"] if each["kind"] == "CronJob" else each["spec"]
-        claims = [{"name": claim["metadata"]["name"], "emptyDir": {}} for claim in spec.get("volumeClaimTemplates", ())]
-        pod = {**spec["template"]["spec"], "volumes": [*spec["template"]["spec"].get("volumes", ()), *claims]}
-        metadata = {"name": f"{each['metadata']['name']}-0", "namespace": each["metadata"]["namespace"]}
+        claims = [
+            {"name": claim["metadata"]["name"], "emptyDir": {}}
+            for claim in spec.get("volumeClaimTemplates", ())
+        ]
+        pod = {
+            **spec["template"]["spec"],
+            "volumes": [*spec["template"]["spec"].get("volumes", ()), *claims],
+        }
+        metadata = {
+            "name": f"{each['metadata']['name']}-0",
+            "namespace": each["metadata"]["namespace"],
+        }
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod}
 
 

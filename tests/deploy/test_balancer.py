@@ -58,13 +58,22 @@ class Balancer:
 
 
 @pytest.fixture(params=BALANCERS)
-def balancer(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path: Path) -> Iterator[Balancer]:
+def balancer(
+    request: pytest.FixtureRequest, start_server: MakeServer, tmp_path: Path
+) -> Iterator[Balancer]:
     """A load balancer for three separate brokers. They are not a cluster, so tests see which broker a client
     uses."""
     program(request.param)
-    brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0) for number in (1, 2, 3)]
+    brokers = [
+        start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0)
+        for number in (1, 2, 3)
+    ]
     addresses = [("127.0.0.1", broker.port, broker.ready.monitor_port or 0) for broker in brokers]
-    mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)] if "protocols.mqtt" in FOLDERS else free_ports(4)
+    mqtt = (
+        [*free_ports(1), *(broker.mqtt_port for broker in brokers)]
+        if "protocols.mqtt" in FOLDERS
+        else free_ports(4)
+    )
     with balancing(request.param, addresses, tmp_path, {"mqtt": mqtt}) as (port, process):
         running = Balancer(port, mqtt[0], process, brokers)
         yield running
@@ -164,38 +173,59 @@ def test_frozen_broker_loses_clients_and_draining_one_not(balancer: Balancer) ->
 @pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", BALANCERS)
-async def test_balancer_follows_a_name_to_its_new_address(kind: str, start_server: MakeServer, tmp_path: Path) -> None:
+async def test_balancer_follows_a_name_to_its_new_address(
+    kind: str, start_server: MakeServer, tmp_path: Path
+) -> None:
     """No name exists at its start."""
 
     async def reaches(port: int, host: str) -> bool:
-        with suppress(Closed, ConnectionError), RawClient("127.0.0.1", port, read_info=False) as client:
+        with (
+            suppress(Closed, ConnectionError),
+            RawClient("127.0.0.1", port, read_info=False) as client,
+        ):
             return bool(client.read_info()["host"] == host)
         return False
 
     client_port, monitor_port = free_ports(2)
     addresses = [(name, client_port, monitor_port) for name in BROKERS]
-    with name_server() as dns, balancing(kind, addresses, tmp_path, edit=dns.configure) as (port, _):
+    with (
+        name_server() as dns,
+        balancing(kind, addresses, tmp_path, edit=dns.configure) as (port, _),
+    ):
         for host in ("127.0.1.1", "127.0.1.2"):
             dns.names["broker1"] = host
-            broker = start_server(host=host, port=client_port, monitor_host=host, monitor_port=monitor_port, embedding="none")
+            broker = start_server(
+                host=host,
+                port=client_port,
+                monitor_host=host,
+                monitor_port=monitor_port,
+                embedding="none",
+            )
             await until(f"{kind} to find {host}", partial(reaches, port, host), DEADLINE_S)
             assert broker.stop() == 0
 
 
 @pytest.mark.slow
 @pytest.mark.anyio
-async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, tmp_path: Path) -> None:
+async def test_broker_without_a_lease_gets_no_clients(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     """The broker still runs, but it has lost the rest of its cluster. The two other servers are not
     in a cluster, so they remain healthy."""
     program("haproxy")
     one_replica = {"replication_factor": 1, "min_in_sync": 1}
-    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_replica, server_name="leased") as cluster:
+    async with Cluster(
+        tmp_path, metas=1, brokers=2, meta_settings=one_replica, server_name="leased"
+    ) as cluster:
         others = [
-            await asyncio.to_thread(start_server, server_name=name, embedding="none", monitor_port=0)
+            await asyncio.to_thread(
+                start_server, server_name=name, embedding="none", monitor_port=0
+            )
             for name in ("second", "third")
         ]
         addresses = [
-            ("127.0.0.1", each.ready.port, each.ready.monitor_port or 0) for each in (cluster.brokers["b0"], *others)
+            ("127.0.0.1", each.ready.port, each.ready.monitor_port or 0)
+            for each in (cluster.brokers["b0"], *others)
         ]
         with balancing("haproxy", addresses, tmp_path) as (port, _):
 
@@ -217,7 +247,9 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
             await until("clients connect to all three brokers", all_used, DEADLINE_S)
             cluster.pause("b1")
             cluster.pause("n0")
-            await until("no client connects to the broker without a lease", only_healthy_used, DEADLINE_S)
+            await until(
+                "no client connects to the broker without a lease", only_healthy_used, DEADLINE_S
+            )
             assert await cluster.varz("b0")  # the broker itself still runs
             assert await only_healthy_used()
             cluster.resume("b1")
@@ -228,7 +260,9 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.anyio
-async def test_cluster_behind_one_address_survives_a_killed_broker(composition: Composition, tmp_path: Path) -> None:
+async def test_cluster_behind_one_address_survives_a_killed_broker(
+    composition: Composition, tmp_path: Path
+) -> None:
     """Runs the three meta nodes and three brokers of docker-compose.yml. No acknowledged message is lost."""
     program("haproxy")
     await asyncio.to_thread(composition.up)
@@ -244,6 +278,8 @@ async def test_cluster_behind_one_address_survives_a_killed_broker(composition: 
             for inbox in inboxes:
                 await second.send(inbox, b"after", timeout_s=CLUSTER_S)
             for inbox in inboxes:
-                messages = await third.fetch(inbox, group_name="g", num_msgs=10, timeout_s=CLUSTER_S)
+                messages = await third.fetch(
+                    inbox, group_name="g", num_msgs=10, timeout_s=CLUSTER_S
+                )
                 assert [message.payload for message in messages] == [b"before", b"after"]
                 await third.ack(inbox, "g", messages[-1].msg_id, timeout_s=CLUSTER_S)

@@ -39,12 +39,16 @@ def _documented_names() -> list[str]:
 
 
 async def test_pods_with_one_wildcard_certificate(tmp_path: Path) -> None:
-    volume = SecretVolume(tmp_path / "tls", Authority(tmp_path / "authority").issue("mq9", hosts=_documented_names()))
+    volume = SecretVolume(
+        tmp_path / "tls", Authority(tmp_path / "authority").issue("mq9", hosts=_documented_names())
+    )
     files = volume.files._asdict()
     processes: dict[str, Process] = {}
     with Network(PODS) as network:
         hosts = tmp_path / "hosts"
-        hosts.write_text("".join(f"{network.hosts[name]} {_host(pod)}\n" for name, pod in PODS.items()))
+        hosts.write_text(
+            "".join(f"{network.hosts[name]} {_host(pod)}\n" for name, pod in PODS.items())
+        )
 
         def start(name: str, command: str, **settings: object) -> None:
             # `ip netns exec` gives the command a view of the file system of its own.
@@ -52,22 +56,44 @@ async def test_pods_with_one_wildcard_certificate(tmp_path: Path) -> None:
             prefix = "MQ9_META_" if command == "meta" else "MQ9_"
             env = {f"{prefix}{key.upper()}": str(value) for key, value in settings.items()}
             env |= {"PATH": program_path(), "PYTHONPATH": str(ROOT)}
-            process = Process([*network.wrap(name), *with_names, "mq9", command], tmp_path / f"{name}.log", env)
+            process = Process(
+                [*network.wrap(name), *with_names, "mq9", command], tmp_path / f"{name}.log", env
+            )
             processes[name] = process
             process.spawn()
 
         try:
             start(
-                "m0", "meta", node=PODS["m0"], members=f"{PODS['m0']}={_host(PODS['m0'])}", host=ANYWHERE, raft_host=ANYWHERE,
-                data_dir=tmp_path / "m0", token="token", secret="secret", slots=4, replication_factor=2,
+                "m0",
+                "meta",
+                node=PODS["m0"],
+                members=f"{PODS['m0']}={_host(PODS['m0'])}",
+                host=ANYWHERE,
+                raft_host=ANYWHERE,
+                data_dir=tmp_path / "m0",
+                token="token",
+                secret="secret",
+                slots=4,
+                replication_factor=2,
                 **{f"tls_{kind}": path for kind, path in files.items()},
             )
             for name in ("b0", "b1"):
                 host = _host(PODS[name])
                 start(
-                    name, "broker", node_id=PODS[name], meta=f"{_host(PODS['m0'])}:9323", host=ANYWHERE, peer_host=ANYWHERE,
-                    peer_advertise=f"{host}:9324", client_advertise=f"{host}:4222", data_dir=tmp_path / name, open=True,
-                    embedding="none", cluster_token="token", lame_duck_grace_s=0, lame_duck_close_s=0,
+                    name,
+                    "broker",
+                    node_id=PODS[name],
+                    meta=f"{_host(PODS['m0'])}:9323",
+                    host=ANYWHERE,
+                    peer_host=ANYWHERE,
+                    peer_advertise=f"{host}:9324",
+                    client_advertise=f"{host}:4222",
+                    data_dir=tmp_path / name,
+                    open=True,
+                    embedding="none",
+                    cluster_token="token",
+                    lame_duck_grace_s=0,
+                    lame_duck_close_s=0,
                     **{f"cluster_tls_{kind}": path for kind, path in files.items()},
                 )
             for process in processes.values():

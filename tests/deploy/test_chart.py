@@ -45,8 +45,15 @@ KNOWN = {*FIELDS, "drain_strict"}  # the second one is for the command line
 pytestmark = BUILDS_TOOLS
 
 EXPOSED: dict[str, Any] = {
-    "tls": {"client": {"existingSecret": "client-tls", "verify": True}, "cluster": {"existingSecret": "cluster-tls"}},
-    "service": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "loadBalancerSourceRanges": ["10.0.0.0/8"]},
+    "tls": {
+        "client": {"existingSecret": "client-tls", "verify": True},
+        "cluster": {"existingSecret": "cluster-tls"},
+    },
+    "service": {
+        "type": "LoadBalancer",
+        "externalTrafficPolicy": "Local",
+        "loadBalancerSourceRanges": ["10.0.0.0/8"],
+    },
     "metrics": {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}},
     "broker": {
         "replicas": 5,
@@ -57,15 +64,32 @@ EXPOSED: dict[str, Any] = {
         "mqtt": {"enabled": True, "port": 8883},
         "mqttWebsocket": {"enabled": True},
         "topologySpreadConstraints": [
-            {"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": "ScheduleAnyway"}
+            {
+                "maxSkew": 1,
+                "topologyKey": "topology.kubernetes.io/zone",
+                "whenUnsatisfiable": "ScheduleAnyway",
+            }
         ],
         "settings": {
-            "ack_wait_ms": 60_000, "max_mailbox_bytes": 107_374_182_400, "lame_duck_grace_s": 2.5, "lame_duck_close_s": 4,
-            "sync": False, "naming": "extended",
+            "ack_wait_ms": 60_000,
+            "max_mailbox_bytes": 107_374_182_400,
+            "lame_duck_grace_s": 2.5,
+            "lame_duck_close_s": 4,
+            "sync": False,
+            "naming": "extended",
         },
-        "extraEnv": [{"name": "MQ9_EMBEDDING_KEY", "valueFrom": {"secretKeyRef": {"name": "models", "key": "key"}}}],
+        "extraEnv": [
+            {
+                "name": "MQ9_EMBEDDING_KEY",
+                "valueFrom": {"secretKeyRef": {"name": "models", "key": "key"}},
+            }
+        ],
     },
-    "meta": {"replicas": 5, "antiAffinity": "none", "settings": {"session_s": 6, "barrier_s": 0.25}},
+    "meta": {
+        "replicas": 5,
+        "antiAffinity": "none",
+        "settings": {"session_s": 6, "barrier_s": 0.25},
+    },
     "networkPolicy": {"clientFrom": [{"namespaceSelector": {"matchLabels": {"agents": "yes"}}}]},
 }
 CASES: dict[str, dict[str, Any]] = {
@@ -77,10 +101,18 @@ CASES: dict[str, dict[str, Any]] = {
         "cluster": {"existingSecret": "own-secret"},
         "networkPolicy": {"enabled": False},
         "serviceAccount": {"create": False},
-        "meta": {"replicas": 1, "persistence": {"enabled": False}, "podDisruptionBudget": {"enabled": False}},
+        "meta": {
+            "replicas": 1,
+            "persistence": {"enabled": False},
+            "podDisruptionBudget": {"enabled": False},
+        },
         "broker": {"persistence": {"enabled": False}},
     },
-    "passwords": {"auth": {"mode": "password"}, "networkPolicy": {"restrictEgress": False}, "fullnameOverride": "mail"},
+    "passwords": {
+        "auth": {"mode": "password"},
+        "networkPolicy": {"restrictEgress": False},
+        "fullnameOverride": "mail",
+    },
     "single-secured": {
         "mode": "single",
         "auth": {"mode": "password", "existingSecret": "own-secret"},
@@ -93,7 +125,10 @@ CASES: dict[str, dict[str, Any]] = {
 def charts() -> dict[str, list[Manifest]]:
     """The manifests of all cases in an empty cluster, without the hook for rollbacks. The strict checker has accepted them."""
     found = {name: upgraded([], values) for name, values in CASES.items()}
-    return {name: [each for each in chart if each["metadata"]["labels"][COMPONENT] != ROLLBACK] for name, chart in found.items()}
+    return {
+        name: [each for each in chart if each["metadata"]["labels"][COMPONENT] != ROLLBACK]
+        for name, chart in found.items()
+    }
 
 
 @pytest.fixture(params=CASES)
@@ -114,7 +149,11 @@ def _container(manifests: list[Manifest], component: str) -> Manifest:
 def _broker_settings(manifests: list[Manifest], number: int = 0) -> Settings:
     name = f"{_set(manifests, 'broker')['metadata']['name']}-{number}"
     env = environment(_container(manifests, "broker"), name)
-    assert not [each for each in env if each.startswith("MQ9_") and each.removeprefix("MQ9_").lower() not in KNOWN]
+    assert not [
+        each
+        for each in env
+        if each.startswith("MQ9_") and each.removeprefix("MQ9_").lower() not in KNOWN
+    ]
     return resolve({}, env)
 
 
@@ -124,15 +163,24 @@ def _broker_settings(manifests: list[Manifest], number: int = 0) -> Settings:
 def test_cluster_has_all_resources_for_two_stateful_sets(charts: dict[str, list[Manifest]]) -> None:
     kinds = sorted(each["kind"] for each in charts["defaults"])
     assert kinds == sorted(
-        ["StatefulSet"] * 2 + ["Service"] * 3 + ["PodDisruptionBudget"] * 2 + ["NetworkPolicy"] * 2 + ["Secret"] * 2
+        ["StatefulSet"] * 2
+        + ["Service"] * 3
+        + ["PodDisruptionBudget"] * 2
+        + ["NetworkPolicy"] * 2
+        + ["Secret"] * 2
         + ["ServiceAccount", "Pod", "ConfigMap"]
     )
-    assert [_set(charts["defaults"], role)["spec"]["replicas"] for role in ("meta", "broker")] == [3, 3]
+    assert [_set(charts["defaults"], role)["spec"]["replicas"] for role in ("meta", "broker")] == [
+        3,
+        3,
+    ]
 
 
 def test_single_broker_has_no_meta_service(charts: dict[str, list[Manifest]]) -> None:
     kinds = sorted(each["kind"] for each in charts["single"])
-    assert kinds == sorted(["StatefulSet", "Service", "Service", "NetworkPolicy", "Secret", "ServiceAccount", "Pod"])
+    assert kinds == sorted(
+        ["StatefulSet", "Service", "Service", "NetworkPolicy", "Secret", "ServiceAccount", "Pod"]
+    )
     assert _set(charts["single"], "broker")["spec"]["replicas"] == 1
     assert _container(charts["single"], "broker")["args"] == ["server"]
     assert not _broker_settings(charts["single"]).node_id
@@ -156,7 +204,9 @@ def _selectors(each: Manifest) -> list[dict[str, str]]:
     selectors = [spec[key]["matchLabels"] for key in ("selector", "podSelector") if key in spec]
     for direction, side in (("ingress", "from"), ("egress", "to")):
         peers = [peer for rule in spec.get(direction, []) for peer in rule.get(side, [])]
-        selectors += [peer["podSelector"]["matchLabels"] for peer in peers if peer.get("podSelector")]
+        selectors += [
+            peer["podSelector"]["matchLabels"] for peer in peers if peer.get("podSelector")
+        ]
     return selectors
 
 
@@ -169,7 +219,9 @@ def test_each_selector_matches_the_pods_of_one_role(manifests: list[Manifest]) -
             if selector[COMPONENT] == "drain-check":  # this pod exists only in an upgrade
                 continue
             matches = sum(set(selector.items()) <= set(pod_labels.items()) for pod_labels in labels)
-            assert matches == 1, f"{each['kind']} {each['metadata']['name']} selects {matches} kinds of pods"
+            assert matches == 1, (
+                f"{each['kind']} {each['metadata']['name']} selects {matches} kinds of pods"
+            )
 
 
 def test_service_monitors_select_the_headless_services(charts: dict[str, list[Manifest]]) -> None:
@@ -178,7 +230,9 @@ def test_service_monitors_select_the_headless_services(charts: dict[str, list[Ma
     assert len(monitors) == 2
     for monitor in monitors:
         selector = set(monitor["spec"]["selector"]["matchLabels"].items())
-        (service,) = [each for each in services if selector <= set(each["metadata"]["labels"].items())]
+        (service,) = [
+            each for each in services if selector <= set(each["metadata"]["labels"].items())
+        ]
         (endpoint,) = monitor["spec"]["endpoints"]
         assert endpoint["port"] in {port["name"] for port in service["spec"]["ports"]}
         assert endpoint["path"] == "/metrics"
@@ -195,16 +249,30 @@ def test_headless_services_publish_pods_before_they_are_ready(manifests: list[Ma
 
 def test_ports_match_the_settings_and_have_the_same_names(manifests: list[Manifest]) -> None:
     defaults = {
-        "broker": {"client": FIELDS["port"], "monitor": FIELDS["monitor_port"], "peer": FIELDS["peer_port"]},
-        "meta": {"api": META_FIELDS["port"], "raft": META_FIELDS["raft_port"], "monitor": META_FIELDS["monitor_port"]},
+        "broker": {
+            "client": FIELDS["port"],
+            "monitor": FIELDS["monitor_port"],
+            "peer": FIELDS["peer_port"],
+        },
+        "meta": {
+            "api": META_FIELDS["port"],
+            "raft": META_FIELDS["raft_port"],
+            "monitor": META_FIELDS["monitor_port"],
+        },
         "test": {},
     }
-    named = {port["name"] for _, pod in pods(manifests) for port in pod["containers"][0].get("ports", [])}
+    named = {
+        port["name"] for _, pod in pods(manifests) for port in pod["containers"][0].get("ports", [])
+    }
     for labels, pod in pods(manifests):
-        ports = {port["name"]: port["containerPort"] for port in pod["containers"][0].get("ports", [])}
+        ports = {
+            port["name"]: port["containerPort"] for port in pod["containers"][0].get("ports", [])
+        }
         known = defaults[labels["app.kubernetes.io/component"]]
         others = {"websocket": 8080, "kafka": 9092, "mqtt": 8883, "mqtt-ws": 8083}
-        assert {name: known[name].default for name in ports if name in known} | others == ports | others
+        assert {
+            name: known[name].default for name in ports if name in known
+        } | others == ports | others
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             handler = pod["containers"][0].get(probe, {})
             targets = [handler[how]["port"] for how in ("httpGet", "tcpSocket") if how in handler]
@@ -220,18 +288,32 @@ def test_mounted_volumes_exist(manifests: list[Manifest]) -> None:
     for each in of_kind(manifests, "StatefulSet"):
         spec = each["spec"]["template"]["spec"]
         volumes = {volume["name"] for volume in spec["volumes"]}
-        claims = {claim["metadata"]["name"] for claim in each["spec"].get("volumeClaimTemplates", [])}
+        claims = {
+            claim["metadata"]["name"] for claim in each["spec"].get("volumeClaimTemplates", [])
+        }
         assert not volumes & claims
-        assert {mount["name"] for mount in spec["containers"][0]["volumeMounts"]} == volumes | claims
+        assert {
+            mount["name"] for mount in spec["containers"][0]["volumeMounts"]
+        } == volumes | claims
 
 
 def test_secrets_of_the_pods_are_created_or_configured(manifests: list[Manifest]) -> None:
     created = {each["metadata"]["name"]: set(each["data"]) for each in of_kind(manifests, "Secret")}
     configured = {"own-secret", "client-tls", "cluster-tls", "models"}
     for _, pod in pods(manifests):
-        refs = [entry["valueFrom"]["secretKeyRef"] for entry in pod["containers"][0]["env"] if "secretKeyRef" in str(entry)]
-        assert not [ref for ref in refs if ref["name"] not in configured and ref["key"] not in created.get(ref["name"], ())]
-        volumes = [volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume]
+        refs = [
+            entry["valueFrom"]["secretKeyRef"]
+            for entry in pod["containers"][0]["env"]
+            if "secretKeyRef" in str(entry)
+        ]
+        assert not [
+            ref
+            for ref in refs
+            if ref["name"] not in configured and ref["key"] not in created.get(ref["name"], ())
+        ]
+        volumes = [
+            volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume
+        ]
         assert set(volumes) <= configured
 
 
@@ -244,9 +326,23 @@ def test_environment_of_the_brokers_is_valid(manifests: list[Manifest]) -> None:
     for number in range(stateful["spec"]["replicas"]):
         settings = _broker_settings(manifests, number)
         assert settings.host == settings.monitor_host == ANYWHERE
-        peers.add((settings.server_name, settings.node_id, settings.peer_advertise, settings.client_advertise))
-        for file in (settings.tls_cert, settings.tls_ca, settings.cluster_tls_cert, settings.cluster_tls_ca):
-            mounts = [mount["mountPath"] for mount in _container(manifests, "broker")["volumeMounts"]]
+        peers.add(
+            (
+                settings.server_name,
+                settings.node_id,
+                settings.peer_advertise,
+                settings.client_advertise,
+            )
+        )
+        for file in (
+            settings.tls_cert,
+            settings.tls_ca,
+            settings.cluster_tls_cert,
+            settings.cluster_tls_ca,
+        ):
+            mounts = [
+                mount["mountPath"] for mount in _container(manifests, "broker")["volumeMounts"]
+            ]
             assert not file or str(Path(file).parent) in mounts
     assert len(peers) == stateful["spec"]["replicas"]
 
@@ -259,7 +355,9 @@ def test_environment_of_the_meta_nodes_is_valid(manifests: list[Manifest]) -> No
     for number in range(stateful["spec"]["replicas"] if stateful else 0):
         assert stateful is not None
         env = environment(_container(manifests, "meta"), f"{stateful['metadata']['name']}-{number}")
-        assert not [name for name in env if name.removeprefix("MQ9_META_").lower() not in META_FIELDS]
+        assert not [
+            name for name in env if name.removeprefix("MQ9_META_").lower() not in META_FIELDS
+        ]
         settings = resolve_meta({}, env)
         members = parse_members(settings)
         assert settings.token
@@ -289,7 +387,9 @@ def test_grace_period_is_long_enough_for_a_drain(manifests: list[Manifest]) -> N
     spec = _set(manifests, "broker")["spec"]["template"]["spec"]
     command = spec["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert command[0] == "sleep"
-    assert int(command[1]) >= 1, "Kubernetes must remove the pod from the Services while the broker still accepts clients"
+    assert int(command[1]) >= 1, (
+        "Kubernetes must remove the pod from the Services while the broker still accepts clients"
+    )
     drain_s = int(command[1]) + settings.lame_duck_grace_s + settings.lame_duck_close_s
     stop_s = NOTICE_S + 2 * PEERS_WAIT_S + SETTLE_S + LEAVE_S + FLUSH_S_MAX
     assert spec["terminationGracePeriodSeconds"] >= drain_s + stop_s + DISK_S
@@ -297,18 +397,30 @@ def test_grace_period_is_long_enough_for_a_drain(manifests: list[Manifest]) -> N
 
 def test_secrets_appear_only_as_references(manifests: list[Manifest]) -> None:
     secret = {env for env, field in _secret_names()}
-    values = [base64.b64decode(value).decode() for each in of_kind(manifests, "Secret") for value in each["data"].values()]
+    values = [
+        base64.b64decode(value).decode()
+        for each in of_kind(manifests, "Secret")
+        for value in each["data"].values()
+    ]
     for _, pod in pods(manifests):
         (container,) = pod["containers"]
         for entry in container["env"]:
             assert entry["name"] not in secret or "secretKeyRef" in entry["valueFrom"]
-        visible = json.dumps({**container, "env": [entry for entry in container["env"] if "value" in entry]})
+        visible = json.dumps(
+            {**container, "env": [entry for entry in container["env"] if "value" in entry]}
+        )
         assert not [value for value in values if len(value) > 8 and value in visible]
 
 
 def _secret_names() -> list[tuple[str, str]]:
-    brokers = [(f"MQ9_{name.upper()}", name) for name, field in FIELDS.items() if field.metadata["secret"]]
-    return brokers + [(f"MQ9_META_{name.upper()}", name) for name, field in META_FIELDS.items() if field.metadata["secret"]]
+    brokers = [
+        (f"MQ9_{name.upper()}", name) for name, field in FIELDS.items() if field.metadata["secret"]
+    ]
+    return brokers + [
+        (f"MQ9_META_{name.upper()}", name)
+        for name, field in META_FIELDS.items()
+        if field.metadata["secret"]
+    ]
 
 
 # --- Pods -------------------------------------------------------------------------------------------------------------
@@ -348,7 +460,10 @@ def _selected(manifests: list[Manifest], selector: Manifest) -> set[str]:
 def _anti_affinity(stateful: Manifest) -> list[Manifest]:
     rules = stateful["spec"]["template"]["spec"].get("affinity", {}).get("podAntiAffinity", {})
     preferred = rules.get("preferredDuringSchedulingIgnoredDuringExecution", [])
-    return [*rules.get("requiredDuringSchedulingIgnoredDuringExecution", []), *(each["podAffinityTerm"] for each in preferred)]
+    return [
+        *rules.get("requiredDuringSchedulingIgnoredDuringExecution", []),
+        *(each["podAffinityTerm"] for each in preferred),
+    ]
 
 
 def test_startup_probe_allows_a_slow_start(manifests: list[Manifest]) -> None:
@@ -368,35 +483,60 @@ def test_update_waits_only_for_the_readiness_probe(manifests: list[Manifest]) ->
 def test_volumes_survive_the_release(manifests: list[Manifest]) -> None:
     for each in of_kind(manifests, "StatefulSet"):
         if each["spec"].get("volumeClaimTemplates"):
-            assert each["spec"]["persistentVolumeClaimRetentionPolicy"] == {"whenDeleted": "Retain", "whenScaled": "Retain"}
+            assert each["spec"]["persistentVolumeClaimRetentionPolicy"] == {
+                "whenDeleted": "Retain",
+                "whenScaled": "Retain",
+            }
 
 
-def test_disruption_budgets_and_anti_affinity_follow_the_values(charts: dict[str, list[Manifest]]) -> None:
-    budgets = {role: of_kind(charts["defaults"], "PodDisruptionBudget", role) for role in ("broker", "meta")}
+def test_disruption_budgets_and_anti_affinity_follow_the_values(
+    charts: dict[str, list[Manifest]],
+) -> None:
+    budgets = {
+        role: of_kind(charts["defaults"], "PodDisruptionBudget", role)
+        for role in ("broker", "meta")
+    }
     for role, (budget,) in budgets.items():
         assert budget["spec"]["maxUnavailable"] == 1
         assert _selected(charts["defaults"], budget["spec"]["selector"]) == {role}
     assert len(of_kind(charts["bare"], "PodDisruptionBudget")) == 1
     affinity = {
-        (case, role): _set(charts[case], role)["spec"]["template"]["spec"].get("affinity", {}).get("podAntiAffinity", {}).keys()
+        (case, role): _set(charts[case], role)["spec"]["template"]["spec"]
+        .get("affinity", {})
+        .get("podAntiAffinity", {})
+        .keys()
         for case in ("defaults", "exposed")
         for role in ("meta", "broker")
     }
-    soft, hard = {"preferredDuringSchedulingIgnoredDuringExecution"}, {"requiredDuringSchedulingIgnoredDuringExecution"}
+    soft, hard = (
+        {"preferredDuringSchedulingIgnoredDuringExecution"},
+        {"requiredDuringSchedulingIgnoredDuringExecution"},
+    )
     assert affinity == {
-        ("defaults", "meta"): soft, ("defaults", "broker"): soft, ("exposed", "broker"): hard, ("exposed", "meta"): set(),
+        ("defaults", "meta"): soft,
+        ("defaults", "broker"): soft,
+        ("exposed", "broker"): hard,
+        ("exposed", "meta"): set(),
     }
 
 
-def _allowed(manifests: list[Manifest], role: str, direction: str) -> dict[tuple[str, str | int], object]:
+def _allowed(
+    manifests: list[Manifest], role: str, direction: str
+) -> dict[tuple[str, str | int], object]:
     """(protocol, port) -> the allowed peers: the roles of pods, ANYBODY, or the peers from the values."""
     (policy,) = of_kind(manifests, "NetworkPolicy", role)
     assert _selected(manifests, policy["spec"]["podSelector"]) == {role}
     allowed: dict[tuple[str, str | int], object] = {}
     for rule in policy["spec"][direction]:
         peers = rule.get("from" if direction == "ingress" else "to")
-        is_of_pods = all(peer.keys() == {"podSelector"} and peer["podSelector"] for peer in peers or ())
-        roles = {name for peer in peers or () for name in _selected(manifests, peer["podSelector"])} if is_of_pods else None
+        is_of_pods = all(
+            peer.keys() == {"podSelector"} and peer["podSelector"] for peer in peers or ()
+        )
+        roles = (
+            {name for peer in peers or () for name in _selected(manifests, peer["podSelector"])}
+            if is_of_pods
+            else None
+        )
         for port in rule["ports"]:
             key = (port.get("protocol", "TCP"), port["port"])
             assert key not in allowed, f"{key} twice"
@@ -404,36 +544,71 @@ def _allowed(manifests: list[Manifest], role: str, direction: str) -> dict[tuple
     return allowed
 
 
-def test_network_policies_allow_only_necessary_connections(charts: dict[str, list[Manifest]]) -> None:
+def test_network_policies_allow_only_necessary_connections(
+    charts: dict[str, list[Manifest]],
+) -> None:
     cluster = charts["defaults"]
     namespace: list[Manifest] = [{"podSelector": {}}]
     dns: dict[tuple[str, str | int], object] = {("UDP", 53): ANYBODY, ("TCP", 53): ANYBODY}
     assert _allowed(cluster, "broker", "ingress") == {
-        ("TCP", "client"): ANYBODY, ("TCP", "monitor"): namespace, ("TCP", "peer"): {"broker"},
+        ("TCP", "client"): ANYBODY,
+        ("TCP", "monitor"): namespace,
+        ("TCP", "peer"): {"broker"},
     }
-    assert _allowed(cluster, "broker", "egress") == {**dns, ("TCP", "peer"): {"broker"}, ("TCP", "api"): {"meta"}}
+    assert _allowed(cluster, "broker", "egress") == {
+        **dns,
+        ("TCP", "peer"): {"broker"},
+        ("TCP", "api"): {"meta"},
+    }
     assert _allowed(cluster, "meta", "ingress") == {
-        ("TCP", "api"): {"broker", "meta"}, ("TCP", "raft"): {"meta"}, ("TCP", "monitor"): namespace,
+        ("TCP", "api"): {"broker", "meta"},
+        ("TCP", "raft"): {"meta"},
+        ("TCP", "monitor"): namespace,
     }
-    assert _allowed(cluster, "meta", "egress") == {**dns, ("TCP", "raft"): {"meta"}, ("TCP", "api"): {"meta"}}
-    assert _allowed(charts["single"], "broker", "ingress").keys() == {("TCP", "client"), ("TCP", "monitor")}
+    assert _allowed(cluster, "meta", "egress") == {
+        **dns,
+        ("TCP", "raft"): {"meta"},
+        ("TCP", "api"): {"meta"},
+    }
+    assert _allowed(charts["single"], "broker", "ingress").keys() == {
+        ("TCP", "client"),
+        ("TCP", "monitor"),
+    }
     assert _allowed(charts["single"], "broker", "egress") == dns
     exposed = _allowed(charts["exposed"], "broker", "ingress")
-    assert exposed["TCP", "client"] == exposed["TCP", "websocket"] == EXPOSED["networkPolicy"]["clientFrom"]
-    assert exposed["TCP", "client"] == exposed["TCP", "kafka"] == exposed["TCP", "mqtt"] == exposed["TCP", "mqtt-ws"]
+    assert (
+        exposed["TCP", "client"]
+        == exposed["TCP", "websocket"]
+        == EXPOSED["networkPolicy"]["clientFrom"]
+    )
+    assert (
+        exposed["TCP", "client"]
+        == exposed["TCP", "kafka"]
+        == exposed["TCP", "mqtt"]
+        == exposed["TCP", "mqtt-ws"]
+    )
 
 
 def test_pods_of_one_role_prefer_different_machines(manifests: list[Manifest]) -> None:
     for each in of_kind(manifests, "StatefulSet"):
         for term in _anti_affinity(each):
             assert term["topologyKey"] == "kubernetes.io/hostname"
-            assert _selected(manifests, term["labelSelector"]) == {each["metadata"]["labels"][COMPONENT]}
+            assert _selected(manifests, term["labelSelector"]) == {
+                each["metadata"]["labels"][COMPONENT]
+            }
 
 
-def test_network_policies_exist_unless_the_values_disable_them(charts: dict[str, list[Manifest]]) -> None:
-    kinds = {case: [each["spec"]["policyTypes"] for each in of_kind(charts[case], "NetworkPolicy")] for case in charts}
+def test_network_policies_exist_unless_the_values_disable_them(
+    charts: dict[str, list[Manifest]],
+) -> None:
+    kinds = {
+        case: [each["spec"]["policyTypes"] for each in of_kind(charts[case], "NetworkPolicy")]
+        for case in charts
+    }
     assert kinds == {
-        case: {"bare": [], "passwords": [["Ingress"]] * 2}.get(case, [["Ingress", "Egress"]] * (1 if "single" in case else 2))
+        case: {"bare": [], "passwords": [["Ingress"]] * 2}.get(
+            case, [["Ingress", "Egress"]] * (1 if "single" in case else 2)
+        )
         for case in CASES
     }
 
@@ -473,9 +648,18 @@ def test_helm_lint_reports_no_problem(helm: Program) -> None:
 
 
 def test_checker_rejects_invalid_manifests() -> None:
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
+    pod = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "a"},
+        "spec": {"containers": [{"name": "a", "image": "a"}]},
+    }
     run(CHECK, "manifests", stdin=json.dumps(pod))
-    changes: list[dict[str, Any]] = [{"spec": {"container": []}}, {"kind": "Pot"}, {"spec": {"containers": [{"name": 1}]}}]
+    changes: list[dict[str, Any]] = [
+        {"spec": {"container": []}},
+        {"kind": "Pot"},
+        {"spec": {"containers": [{"name": 1}]}},
+    ]
     for change in changes:
         with pytest.raises(RejectedError, match="document 1"):
             run(CHECK, "manifests", stdin=json.dumps({**pod, **change}))

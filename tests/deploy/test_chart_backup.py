@@ -41,10 +41,15 @@ RUN_TIMEOUT_S = 300
 @builds_tools
 @pytest.mark.parametrize("mode", ["cluster", "single"])
 def test_job_may_run_commands_only_in_the_pods_of_the_release(mode: str) -> None:
-    manifests = rendered({"mode": mode, "backup": {"enabled": True, "target": TARGET}, "broker": {"replicas": 2}})
+    manifests = rendered(
+        {"mode": mode, "backup": {"enabled": True, "target": TARGET}, "broker": {"replicas": 2}}
+    )
     (job,) = of_kind(manifests, "CronJob")
     spec = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    (role,), (account,) = of_kind(manifests, "Role", "backup"), of_kind(manifests, "ServiceAccount", "backup")
+    (role,), (account,) = (
+        of_kind(manifests, "Role", "backup"),
+        of_kind(manifests, "ServiceAccount", "backup"),
+    )
     (rule,) = role["rules"]
     names = {
         f"{each['metadata']['name']}-{number}"
@@ -54,19 +59,25 @@ def test_job_may_run_commands_only_in_the_pods_of_the_release(mode: str) -> None
     assert (rule["resources"], set(rule["resourceNames"])) == (["pods/exec"], names)
     assert spec["serviceAccountName"] == account["metadata"]["name"]
     (container,) = spec["containers"]
-    assert {word.removeprefix("--broker=") for word in container["args"] if word.startswith("--broker=")} == {
-        name for name in names if "-broker-" in name
-    }
+    assert {
+        word.removeprefix("--broker=") for word in container["args"] if word.startswith("--broker=")
+    } == {name for name in names if "-broker-" in name}
     assert ("--cluster" in container["args"]) == (mode == "cluster")
     (program,) = of_kind(manifests, "ConfigMap", "backup")
     assert program["data"]["backup.py"] == PROGRAM.read_text()
-    assert {container["name"] for _, pod in pods(manifests) for container in pod["containers"]} >= {"broker"}
+    assert {container["name"] for _, pod in pods(manifests) for container in pod["containers"]} >= {
+        "broker"
+    }
 
 
 @builds_tools
 def test_servers_can_reach_the_store() -> None:
     env = [{"name": "AWS_ENDPOINT_URL", "value": "http://minio.storage:9000"}]
-    values = {"backup": {"enabled": True, "target": TARGET}, "broker": {"extraEnv": env}, "meta": {"extraEnv": env}}
+    values = {
+        "backup": {"enabled": True, "target": TARGET},
+        "broker": {"extraEnv": env},
+        "meta": {"extraEnv": env},
+    }
     for policy in of_kind(rendered(values), "NetworkPolicy"):
         assert policy["spec"]["egress"][-1] == {"ports": [{"port": 9000}]}
 
@@ -92,7 +103,9 @@ def _pass_input(stream: ServerConnection, stdin: IO[bytes] | None) -> None:
 
 
 @contextmanager
-def _kubernetes(account: Path, environments: Mapping[str, Mapping[str, str]]) -> Iterator[dict[str, str]]:
+def _kubernetes(
+    account: Path, environments: Mapping[str, Mapping[str, str]]
+) -> Iterator[dict[str, str]]:
     """An API that runs commands in these pods. Yields the variables that Kubernetes sets in each container."""
     pair = Authority(account / "authority").issue("kubernetes")
     shutil.copy(pair.ca, account / "ca.crt")
@@ -107,17 +120,30 @@ def _kubernetes(account: Path, environments: Mapping[str, Mapping[str, str]]) ->
         query = parse_qs(url.query)
         assert query["container"] == ["meta" if pod.startswith("meta") else "broker"]
         stdin = subprocess.PIPE if "stdin" in query else subprocess.DEVNULL
-        with subprocess.Popen(
-            query["command"], env={**environments[pod]}, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0
-        ) as done, suppress(ConnectionClosed):
+        with (
+            subprocess.Popen(
+                query["command"],
+                env={**environments[pod]},
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                bufsize=0,
+            ) as done,
+            suppress(ConnectionClosed),
+        ):
             assert done.stdout is not None
             assert done.stderr is not None
             threading.Thread(target=_pass_input, args=(stream, done.stdin), daemon=True).start()
             while data := done.stdout.read(10):  # a line can be in several messages
                 stream.send(b"\x01" + data)
             stream.send(b"\x02" + done.stderr.read())
-            failure = {"status": "Failure", "message": f"command terminated with non-zero exit code {done.wait()}"}
-            stream.send(b"\x03" + json.dumps(failure if done.returncode else {"status": "Success"}).encode())
+            failure = {
+                "status": "Failure",
+                "message": f"command terminated with non-zero exit code {done.wait()}",
+            }
+            stream.send(
+                b"\x03" + json.dumps(failure if done.returncode else {"status": "Success"}).encode()
+            )
 
     failures = [503]  # of the first request
 
@@ -129,22 +155,48 @@ def _kubernetes(account: Path, environments: Mapping[str, Mapping[str, str]]) ->
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.cert, pair.key)
-    with serve(run, "127.0.0.1", 0, ssl=context, process_request=check_pod, subprotocols=["v4.channel.k8s.io"]) as server:  # type: ignore[list-item]
+    with serve(
+        run,
+        "127.0.0.1",
+        0,
+        ssl=context,
+        process_request=check_pod,
+        subprotocols=["v4.channel.k8s.io"],
+    ) as server:  # type: ignore[list-item]
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
-        yield {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(server.socket.getsockname()[1])}
+        yield {
+            "KUBERNETES_SERVICE_HOST": "127.0.0.1",
+            "KUBERNETES_SERVICE_PORT": str(server.socket.getsockname()[1]),
+        }
         server.shutdown()
         thread.join()
 
 
-def _back_up(account: Path, variables: dict[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(PROGRAM), TARGET, "--namespace=agents", f"--account={account}", *arguments]
+def _back_up(
+    account: Path, variables: dict[str, str], *arguments: str
+) -> subprocess.CompletedProcess[str]:
+    command = [
+        sys.executable,
+        str(PROGRAM),
+        TARGET,
+        "--namespace=agents",
+        f"--account={account}",
+        *arguments,
+    ]
     return subprocess.run(
-        command, env={"PATH": os.environ["PATH"], **variables}, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+        command,
+        env={"PATH": os.environ["PATH"], **variables},
+        capture_output=True,
+        text=True,
+        timeout=RUN_TIMEOUT_S,
+        check=False,
     )
 
 
-def _environments(composition: Composition, folder: Path, store: dict[str, str], *names: str) -> dict[str, dict[str, str]]:
+def _environments(
+    composition: Composition, folder: Path, store: dict[str, str], *names: str
+) -> dict[str, dict[str, str]]:
     """The environments of these services, with the credentials of the store and the programs of the image."""
     programs = folder / "bin"
     programs.mkdir()
@@ -158,33 +210,47 @@ def _environments(composition: Composition, folder: Path, store: dict[str, str],
 
 def _run(env: Mapping[str, str], *arguments: str) -> str:
     done = subprocess.run(
-        ["mq9-entrypoint", *arguments], env={**env}, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+        ["mq9-entrypoint", *arguments],
+        env={**env},
+        capture_output=True,
+        text=True,
+        timeout=RUN_TIMEOUT_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 @pytest.mark.slow
-def test_backup_of_a_single_broker_can_be_restored(composition: Composition, tmp_path: Path) -> None:
+def test_backup_of_a_single_broker_can_be_restored(
+    composition: Composition, tmp_path: Path
+) -> None:
     process = composition.spawn("single")
     process.read_line()
     process.drain_output()
     with s3_server() as store:
         environments = _environments(composition, tmp_path, store, "single")
-        client = {**environments["single"], "MQ9_URL": f"nats://{composition.addresses['single']}:4222"}
+        client = {
+            **environments["single"],
+            "MQ9_URL": f"nats://{composition.addresses['single']}:4222",
+        }
         _run(client, "mailbox", "create", "orders")
         _run(client, "send", "orders", "the first order")
         with _kubernetes(tmp_path, environments) as variables:
             done = _back_up(tmp_path, variables, "--broker=single")
             assert done.returncode == 0, done.stderr
-            failed = _back_up(tmp_path, variables, "--broker=single", f"--directory={tmp_path}/nonexistent")
+            failed = _back_up(
+                tmp_path, variables, "--broker=single", f"--directory={tmp_path}/nonexistent"
+            )
             absent = _back_up(tmp_path, variables, "--broker=absent")
         target = done.stdout.splitlines()[-1].removeprefix("complete: ")
         _run(client, "restore", f"{target}/single", str(tmp_path / "restored"))
         _run(client, "verify", str(tmp_path / "restored"))
         assert (failed.returncode, absent.returncode) == (1, 1)
         assert absent.stderr == "absent: server rejected WebSocket connection: HTTP 404\n"
-        assert "/nonexistent is not a writable directory\nsingle: command terminated" in failed.stderr
+        assert (
+            "/nonexistent is not a writable directory\nsingle: command terminated" in failed.stderr
+        )
     assert not list((composition.directory / "single").glob("mq9-backup-*"))
 
 
@@ -195,22 +261,31 @@ def test_backup_of_a_cluster_can_be_restored(composition: Composition, tmp_path:
     composition.up()
     with s3_server() as store:
         environments = _environments(composition, tmp_path, store, *composition.processes)
-        client = {**environments["broker1"], "MQ9_URL": f"nats://{composition.addresses['broker1']}:4222"}
+        client = {
+            **environments["broker1"],
+            "MQ9_URL": f"nats://{composition.addresses['broker1']}:4222",
+        }
         _run(client, "mailbox", "create", "orders")
         _run(client, "send", "orders", "the first order")
         with _kubernetes(tmp_path, environments) as variables:
-            done = _back_up(tmp_path, variables, *(f"--broker={name}" for name in BROKERS), "--cluster")
+            done = _back_up(
+                tmp_path, variables, *(f"--broker={name}" for name in BROKERS), "--cluster"
+            )
         assert done.returncode == 0, done.stdout + done.stderr
         _run(client, "send", "orders", "an order after the backup")
         target = done.stdout.splitlines()[-1].removeprefix("complete: ")
-        assert _objects(store, target) >= {f"{name}/backup.json" for name in (*BROKERS, "meta")} | {"status.json"}
+        assert _objects(store, target) >= {f"{name}/backup.json" for name in (*BROKERS, "meta")} | {
+            "status.json"
+        }
         assert set(composition.close().values()) == {0}
         for name, env in environments.items():
             data = Path(env["MQ9_DATA_DIR" if name in BROKERS else "MQ9_META_DATA_DIR"])
             data.rename(data.with_name("old"))
             _run(env, "restore", f"{target}/{name if name in BROKERS else 'meta'}", str(data))
     composition.up()
-    assert _run(client, "fetch", "orders", "--group", "g", "--deliver", "earliest", "--raw").split("\n") == [
+    assert _run(client, "fetch", "orders", "--group", "g", "--deliver", "earliest", "--raw").split(
+        "\n"
+    ) == [
         "the first order",
         "",
     ]
@@ -218,7 +293,11 @@ def test_backup_of_a_cluster_can_be_restored(composition: Composition, tmp_path:
 
 def _objects(store: dict[str, str], url: str) -> set[str]:
     """The names of the objects with this prefix."""
-    keys = {"aws_access_key_id": "test", "aws_secret_access_key": "test", "region_name": "us-east-1"}
+    keys = {
+        "aws_access_key_id": "test",
+        "aws_secret_access_key": "test",
+        "region_name": "us-east-1",
+    }
     client: Any = boto3.client("s3", endpoint_url=store["AWS_ENDPOINT_URL"], **keys)
     prefix = url.removeprefix(f"s3://{BUCKET}/")
     found = client.list_objects_v2(Bucket=BUCKET, Prefix=prefix)["Contents"]

@@ -35,30 +35,53 @@ def _settings(manifests: list[Manifest], kind: str) -> Settings:
 
 
 def test_brokers_without_storage_have_an_address_and_no_volume() -> None:
-    manifests = rendered({
-        "broker": {"settings": {"ack_wait_ms": 60_000, "weight": 50}}, "tls": {"cluster": {"existingSecret": "tls"}},
-        "stateless": {"replicas": 2, "settings": {"max_connections": 5}},
-    })
+    manifests = rendered(
+        {
+            "broker": {"settings": {"ack_wait_ms": 60_000, "weight": 50}},
+            "tls": {"cluster": {"existingSecret": "tls"}},
+            "stateless": {"replicas": 2, "settings": {"max_connections": 5}},
+        }
+    )
     storing, stateless = (_settings(manifests, kind) for kind in KINDS)
     assert (storing.weight, storing.first_broker) == (50, "box-mq9-broker-0")
     assert storing.max_connections != 5
     assert (stateless.weight, stateless.ack_wait_ms, stateless.max_connections) == (0, 60_000, 5)
     assert stateless.peer_advertise == f"{POD_IP}:9324"
     assert stateless.cluster_tls_name == "pod.box-mq9-broker.agents.svc.cluster.local"
-    assert [each["name"] for each in _template(manifests, "Deployment")["spec"]["volumes"]] == ["tmp", "cluster-tls"]
+    assert [each["name"] for each in _template(manifests, "Deployment")["spec"]["volumes"]] == [
+        "tmp",
+        "cluster-tls",
+    ]
 
 
 def test_both_kinds_share_the_service_but_not_the_budget() -> None:
     manifests = rendered({"stateless": {"autoscaling": {"enabled": True}}})
     labels = [_template(manifests, kind)["metadata"]["labels"] for kind in KINDS]
-    shared = [{"matchLabels": each["spec"]["selector"]} for each in of_kind(manifests, "Service", "broker")]
-    shared += [each["spec"]["podSelector"] for each in of_kind(manifests, "NetworkPolicy", "broker")]
-    assert [[selects(selector, each) for each in labels] for selector in shared] == [[True, True]] * 3
-    budgets = {each["metadata"]["name"]: each["spec"]["selector"] for each in of_kind(manifests, "PodDisruptionBudget", "broker")}
-    matches = {name: [selects(selector, each) for each in labels] for name, selector in budgets.items()}
+    shared = [
+        {"matchLabels": each["spec"]["selector"]}
+        for each in of_kind(manifests, "Service", "broker")
+    ]
+    shared += [
+        each["spec"]["podSelector"] for each in of_kind(manifests, "NetworkPolicy", "broker")
+    ]
+    assert [[selects(selector, each) for each in labels] for selector in shared] == [
+        [True, True]
+    ] * 3
+    budgets = {
+        each["metadata"]["name"]: each["spec"]["selector"]
+        for each in of_kind(manifests, "PodDisruptionBudget", "broker")
+    }
+    matches = {
+        name: [selects(selector, each) for each in labels] for name, selector in budgets.items()
+    }
     assert matches == {"box-mq9-broker": [True, False], "box-mq9-stateless": [False, True]}
-    (deployment,), (scaler,) = of_kind(manifests, "Deployment"), of_kind(manifests, "HorizontalPodAutoscaler")
-    assert "replicas" not in deployment["spec"], "an upgrade would overwrite the number of the autoscaler"
+    (deployment,), (scaler,) = (
+        of_kind(manifests, "Deployment"),
+        of_kind(manifests, "HorizontalPodAutoscaler"),
+    )
+    assert "replicas" not in deployment["spec"], (
+        "an upgrade would overwrite the number of the autoscaler"
+    )
     assert scaler["spec"]["scaleTargetRef"]["name"] == deployment["metadata"]["name"]
 
 
@@ -80,7 +103,12 @@ def test_brokers_advertise_the_address_of_the_values(broker: Manifest, address: 
 @pytest.mark.parametrize("tag", [20261228, 1.5, "1.10"])
 def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
     secrets, tolerations = [{"name": "registry"}], [{"operator": "Exists"}]
-    values = {"enabled": True, "image": {"tag": tag}, "imagePullSecrets": secrets, "broker": {"tolerations": tolerations}}
+    values = {
+        "enabled": True,
+        "image": {"tag": tag},
+        "imagePullSecrets": secrets,
+        "broker": {"tolerations": tolerations},
+    }
     spec = of_kind(rendered(values), "Pod", "test")[0]["spec"]
     assert (spec["imagePullSecrets"], spec["tolerations"]) == (secrets, tolerations)
     assert spec["containers"][0]["image"] == f"mq9:{tag}"
@@ -88,16 +116,34 @@ def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
 
 
 def test_all_brokers_can_advertise_one_kafka_address() -> None:
-    manifests = rendered({"broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}}, "stateless": {"replicas": 1}})
-    assert {_settings(manifests, kind).kafka_advertise for kind in ("StatefulSet", "Deployment")} == {"mq9:9092"}
+    manifests = rendered(
+        {
+            "broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}},
+            "stateless": {"replicas": 1},
+        }
+    )
+    assert {
+        _settings(manifests, kind).kafka_advertise for kind in ("StatefulSet", "Deployment")
+    } == {"mq9:9092"}
 
 
 @pytest.mark.parametrize(
-    ("kind", "advertise", "warns"), [("ClusterIP", "pods", False), ("LoadBalancer", "pods", True), ("NodePort", "none", False)]
+    ("kind", "advertise", "warns"),
+    [("ClusterIP", "pods", False), ("LoadBalancer", "pods", True), ("NodePort", "none", False)],
 )
-def test_notes_warn_of_pods_that_clients_cannot_reach(kind: str, advertise: str, warns: bool) -> None:
+def test_notes_warn_of_pods_that_clients_cannot_reach(
+    kind: str, advertise: str, warns: bool
+) -> None:
     values = f"service.type={kind},broker.advertise={advertise},auth.existingSecret=auth,cluster.existingSecret=cluster"
-    command = ("install", "box", str(CHART), "--dry-run=server", "--disable-openapi-validation", "--set", values)
+    command = (
+        "install",
+        "box",
+        str(CHART),
+        "--dry-run=server",
+        "--disable-openapi-validation",
+        "--set",
+        values,
+    )
     with kubernetes([]) as address:
         output = run(HELMS[0], *command, "--kube-apiserver", address)
     assert ("Set broker.advertise=none" in output) is warns

@@ -11,7 +11,15 @@ import yaml
 
 from mq9.settings import resolve
 from scripts.helm_files import COPIES, ROOT
-from tests.deploy.rendering import BUILDS_TOOLS, Manifest, RejectedError, environment, of_kind, pods, rendered
+from tests.deploy.rendering import (
+    BUILDS_TOOLS,
+    Manifest,
+    RejectedError,
+    environment,
+    of_kind,
+    pods,
+    rendered,
+)
 
 ARCHIVE: dict[str, Any] = {"archive": "s3://audit/mq9"}
 pytestmark = BUILDS_TOOLS
@@ -31,23 +39,33 @@ def _rules(manifests: list[Manifest], direction: str) -> list[Manifest]:
 
 def test_openshift_can_assign_the_ids() -> None:
     """OpenShift rejects pods with ids outside the range of their namespace. The other rules remain."""
-    manifests = rendered({"podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None}})
+    manifests = rendered(
+        {"podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None}}
+    )
     contexts = [pod["securityContext"] for _, pod in pods(manifests)]
     assert len(contexts) == 3
     for context in contexts:
         assert context == {
-            "runAsNonRoot": True, "fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"},
+            "runAsNonRoot": True,
+            "fsGroupChangePolicy": "OnRootMismatch",
+            "seccompProfile": {"type": "RuntimeDefault"},
         }
 
 
 def test_all_pods_use_other_ids() -> None:
     manifests = rendered({"podSecurityContext": {"runAsUser": 2000, "fsGroup": 3000}})
-    ids = [[pod["securityContext"][name] for name in ("runAsUser", "runAsGroup", "fsGroup")] for _, pod in pods(manifests)]
+    ids = [
+        [pod["securityContext"][name] for name in ("runAsUser", "runAsGroup", "fsGroup")]
+        for _, pod in pods(manifests)
+    ]
     assert ids == [[2000, 10001, 3000]] * 3
 
 
 def test_brokers_mount_additional_volumes() -> None:
-    volume, mount = {"name": "aws", "secret": {"secretName": "store"}}, {"name": "aws", "mountPath": "/tmp/.aws"}  # noqa: S108
+    volume, mount = (
+        {"name": "aws", "secret": {"secretName": "store"}},
+        {"name": "aws", "mountPath": "/tmp/.aws"},  # noqa: S108
+    )
     spec = _broker(rendered({"broker": {"extraVolumes": [volume], "extraVolumeMounts": [mount]}}))
     assert volume in spec["volumes"]
     assert mount in spec["containers"][0]["volumeMounts"]
@@ -55,39 +73,74 @@ def test_brokers_mount_additional_volumes() -> None:
 
 @pytest.mark.parametrize(
     ("value", "name", "port"),
-    [("mqtt", "mqtt", 1883), ("mqttWebsocket", "mqtt-ws", 8083), ("amqp", "amqp", 5672), ("http", "http", 8081)],
+    [
+        ("mqtt", "mqtt", 1883),
+        ("mqttWebsocket", "mqtt-ws", 8083),
+        ("amqp", "amqp", 5672),
+        ("http", "http", 8081),
+    ],
 )
 def test_clients_reach_the_port_of_their_protocol(value: str, name: str, port: int) -> None:
     """The connection passes the load balancer and the network policy. Each port works without the others."""
-    manifests = rendered({"broker": {value: {"enabled": True}}, "service": {"type": "LoadBalancer"}})
-    (service,) = [each["spec"] for each in of_kind(manifests, "Service") if each["spec"].get("type") == "LoadBalancer"]
+    manifests = rendered(
+        {"broker": {value: {"enabled": True}}, "service": {"type": "LoadBalancer"}}
+    )
+    (service,) = [
+        each["spec"]
+        for each in of_kind(manifests, "Service")
+        if each["spec"].get("type") == "LoadBalancer"
+    ]
     assert service["ports"][1:] == [{"name": name, "port": port, "targetPort": name}]
     assert _rules(manifests, "ingress")[0] == {"ports": [{"port": "client"}, {"port": name}]}
     container = _broker(manifests)["containers"][0]
     assert {"name": name, "containerPort": port} in container["ports"]
     settings = resolve({}, environment(container, "box-mq9-broker-0"))
     assert getattr(settings, f"{name.removesuffix('-ws')}_host") == settings.host
-    ports = {"mqtt": settings.mqtt_port, "mqtt-ws": settings.mqtt_ws_port, "amqp": settings.amqp_port, "http": settings.http_port}
+    ports = {
+        "mqtt": settings.mqtt_port,
+        "mqtt-ws": settings.mqtt_ws_port,
+        "amqp": settings.amqp_port,
+        "http": settings.http_port,
+    }
     assert ports == dict.fromkeys(ports, -1) | {name: port}
     assert ("box-mq9" in settings.http_allowed_hosts.split(",")) is (name == "http")
 
 
 def test_console_is_available_behind_an_ingress() -> None:
     """The request passes the Ingress, the Service, the network policy and the check of the host name."""
-    ingress = {"enabled": True, "host": "mq9.example.com", "className": "nginx", "tlsSecret": "console-tls"}
+    ingress = {
+        "enabled": True,
+        "host": "mq9.example.com",
+        "className": "nginx",
+        "tlsSecret": "console-tls",
+    }
     broker = {"settings": {"monitor_allowed_hosts": "prometheus.example.com"}}
     manifests = rendered({"console": {"ingress": ingress}, "broker": broker})
     (rule,) = of_kind(manifests, "Ingress")[0]["spec"]["rules"]
     backend = rule["http"]["paths"][0]["backend"]["service"]
-    (service,) = [each for each in of_kind(manifests, "Service") if each["metadata"]["name"] == backend["name"]]
+    (service,) = [
+        each
+        for each in of_kind(manifests, "Service")
+        if each["metadata"]["name"] == backend["name"]
+    ]
     (port,) = service["spec"]["ports"]
-    assert (rule["host"], backend["port"]["name"], port["targetPort"]) == ("mq9.example.com", port["name"], "monitor")
+    assert (rule["host"], backend["port"]["name"], port["targetPort"]) == (
+        "mq9.example.com",
+        port["name"],
+        "monitor",
+    )
     (stateful_set,) = of_kind(manifests, "StatefulSet", "broker")
     assert service["spec"]["selector"] == stateful_set["spec"]["selector"]["matchLabels"]
     settings = resolve({}, environment(_broker(manifests)["containers"][0], "box-mq9-broker-0"))
     assert settings.monitor_allowed_hosts == "mq9.example.com,prometheus.example.com"
-    (allowed,) = [each["from"] for each in _rules(manifests, "ingress") if each["ports"] == [{"port": "monitor"}]]
-    controller = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ingress-nginx"}}}
+    (allowed,) = [
+        each["from"]
+        for each in _rules(manifests, "ingress")
+        if each["ports"] == [{"port": "monitor"}]
+    ]
+    controller = {
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ingress-nginx"}}
+    }
     assert allowed == [{"podSelector": {}}, controller]
 
 
@@ -98,13 +151,18 @@ def test_ingress_needs_a_host_name() -> None:
 
 
 def test_alerts_and_dashboard_are_those_of_deploy() -> None:
-    metrics = {"prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}}, "dashboard": {"enabled": True}}
+    metrics = {
+        "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
+        "dashboard": {"enabled": True},
+    }
     manifests = rendered({"metrics": metrics})
     (rule,) = of_kind(manifests, "PrometheusRule")
     assert rule["spec"] == yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text())
     assert rule["metadata"]["labels"]["release"] == "prometheus"
     (dashboard,) = of_kind(manifests, "ConfigMap", "broker")
-    assert json.loads(dashboard["data"]["mq9.json"]) == json.loads((ROOT / "deploy" / "grafana-dashboard.json").read_text())
+    assert json.loads(dashboard["data"]["mq9.json"]) == json.loads(
+        (ROOT / "deploy" / "grafana-dashboard.json").read_text()
+    )
     assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
 
 
@@ -116,7 +174,12 @@ def test_chart_has_the_current_alerts_and_dashboard() -> None:
 
 @pytest.mark.parametrize(
     ("endpoint", "port"),
-    [("", 443), ("https://s3.example.com", 443), ("http://minio.storage:9000", 9000), ("http://store.example.com/path", 80)],
+    [
+        ("", 443),
+        ("https://s3.example.com", 443),
+        ("http://minio.storage:9000", 9000),
+        ("http://store.example.com/path", 80),
+    ],
 )
 def test_archive_can_reach_its_store(endpoint: str, port: int) -> None:
     env = [{"name": "AWS_ENDPOINT_URL", "value": endpoint}] if endpoint else []
@@ -132,5 +195,9 @@ def test_service_has_only_the_fields_of_its_type() -> None:
         "loadBalancerClass": "a",
         "loadBalancerSourceRanges": ["::/0"],
     }
-    (spec,) = [each["spec"] for each in of_kind(rendered({"service": fields}), "Service") if "type" in each["spec"]]
+    (spec,) = [
+        each["spec"]
+        for each in of_kind(rendered({"service": fields}), "Service")
+        if "type" in each["spec"]
+    ]
     assert not fields.keys() & {*spec, *spec["ports"][0]}

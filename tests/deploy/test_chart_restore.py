@@ -20,9 +20,15 @@ PROGRAM = (CHART / "files" / "restore.py").read_text()
 @builds_tools
 def test_only_brokers_with_storage_get_the_container() -> None:
     store = {"name": "AWS_ENDPOINT_URL", "value": "http://store:9000"}
-    values = {"restore": {"from": "s3://backups/monday"}, "broker": {"extraEnv": [store]}, "stateless": {"replicas": 1}}
+    values = {
+        "restore": {"from": "s3://backups/monday"},
+        "broker": {"extraEnv": [store]},
+        "stateless": {"replicas": 1},
+    }
     manifests = rendered(values)
-    [brokers], [stateless] = (of_kind(manifests, kind, "broker") for kind in ("StatefulSet", "Deployment"))
+    [brokers], [stateless] = (
+        of_kind(manifests, kind, "broker") for kind in ("StatefulSet", "Deployment")
+    )
     [container] = brokers["spec"]["template"]["spec"]["initContainers"]
     assert container["command"] == ["python", "-c", PROGRAM]
     assert container["args"] == [f"{brokers['metadata']['name']}-0", "s3://backups/monday"]
@@ -33,7 +39,9 @@ def test_only_brokers_with_storage_get_the_container() -> None:
 
 
 @pytest.mark.slow
-def test_only_the_first_pod_of_a_new_cluster_restores(server: ServerProcess, tmp_path: Path) -> None:
+def test_only_the_first_pod_of_a_new_cluster_restores(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     Cli(None).ok("backup", str(server.data_dir), str(tmp_path / "backup"))
     up = start(tmp_path / "cluster")
     files = load(up.directory)
@@ -42,7 +50,9 @@ def test_only_the_first_pod_of_a_new_cluster_restores(server: ServerProcess, tmp
         cluster = {"MQ9_META": files.meta_addresses[0], "MQ9_CLUSTER_TOKEN": files.secret("token")}
         env = environment(POD_NAME=pod, MQ9_DATA_DIR=str(tmp_path / volume), **cluster)
         command = [sys.executable, "-c", PROGRAM, "pod-0", str(tmp_path / "backup")]
-        return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=True).stdout
+        return subprocess.run(
+            command, env=env, capture_output=True, text=True, timeout=60, check=True
+        ).stdout
 
     try:
         assert "pod-0 restores" in run("pod-1", "second")
@@ -52,4 +62,8 @@ def test_only_the_first_pod_of_a_new_cluster_restores(server: ServerProcess, tmp
         assert "the cluster has data" in run("pod-0", "lost")
     finally:
         end(up)
-    assert [path.parent.name for path in tmp_path.glob("*/data.mdb") if path.parent.name not in {"backup", "data"}] == ["first"]
+    assert [
+        path.parent.name
+        for path in tmp_path.glob("*/data.mdb")
+        if path.parent.name not in {"backup", "data"}
+    ] == ["first"]

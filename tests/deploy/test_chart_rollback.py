@@ -11,7 +11,17 @@ import pytest
 
 from mq9.features import FEATURE_LEVEL
 from tests.deploy.kube import json_server, kubernetes, upgraded
-from tests.deploy.rendering import BUILDS_TOOLS, CHART, HELMS, NAMESPACE, Manifest, of_kind, rendered, run, selects
+from tests.deploy.rendering import (
+    BUILDS_TOOLS,
+    CHART,
+    HELMS,
+    NAMESPACE,
+    Manifest,
+    of_kind,
+    rendered,
+    run,
+    selects,
+)
 from tests.support.ports import free_ports
 
 pytestmark = BUILDS_TOOLS
@@ -24,12 +34,21 @@ def revisions() -> dict[str, list[Manifest]]:
 
 
 def _member(node: str, slots: int = 256) -> Manifest:
-    return {"cluster": {"node": node, "slots_led": 0, "slots_followed": slots}, "mq9_feature_level": FEATURE_LEVEL}
+    return {
+        "cluster": {"node": node, "slots_led": 0, "slots_followed": slots},
+        "mq9_feature_level": FEATURE_LEVEL,
+    }
 
 
 def _refusal(revision: list[Manifest], port: int) -> str:
     (container,) = of_kind(revision, "Pod", "rollback-check")[0]["spec"]["containers"]
-    command = [sys.executable, *container["command"][1:], *container["args"], "--service=127.0.0.1", f"--port={port}"]
+    command = [
+        sys.executable,
+        *container["command"][1:],
+        *container["args"],
+        "--service=127.0.0.1",
+        f"--port={port}",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == bool(done.stderr)
     return done.stderr
@@ -47,7 +66,9 @@ def _refusal(revision: list[Manifest], port: int) -> str:
         ("single", {"mq9_feature_level": FEATURE_LEVEL + 1}, "A newer release"),
     ],
 )
-def test_hook_refuses_only_harmful_rollbacks(revisions: dict[str, list[Manifest]], mode: str, page: Manifest, text: str) -> None:
+def test_hook_refuses_only_harmful_rollbacks(
+    revisions: dict[str, list[Manifest]], mode: str, page: Manifest, text: str
+) -> None:
     with json_server(lambda *_: (HTTPStatus.OK, page)) as port:
         refusal = _refusal(revisions[mode], port)
     assert text in refusal
@@ -60,11 +81,21 @@ def test_release_that_is_down_can_be_rolled_back(revisions: dict[str, list[Manif
 
 def test_hook_reaches_a_restricted_monitoring_port(revisions: dict[str, list[Manifest]]) -> None:
     (hook,) = of_kind(revisions["cluster"], "Pod", "rollback-check")
-    manifests = rendered({"networkPolicy": {"monitorFrom": [{"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}]}})
+    manifests = rendered(
+        {
+            "networkPolicy": {
+                "monitorFrom": [{"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}]
+            }
+        }
+    )
     assert not of_kind(manifests, "Pod", "rollback-check"), "`kubectl apply` would start it"
     rules = of_kind(manifests, "NetworkPolicy", "broker")[0]["spec"]["ingress"]
     (peers,) = [each["from"] for each in rules if each["ports"] == [{"port": "monitor"}]]
-    assert any(selects(peer["podSelector"], hook["metadata"]["labels"]) for peer in peers if "podSelector" in peer)
+    assert any(
+        selects(peer["podSelector"], hook["metadata"]["labels"])
+        for peer in peers
+        if "podSelector" in peer
+    )
 
 
 @pytest.mark.parametrize(
@@ -76,9 +107,28 @@ def test_hook_reaches_a_restricted_monitoring_port(revisions: dict[str, list[Man
         ("cluster", {"broker": {"replicas": 4}}, "Drain them before a rollback"),
     ],
 )
-def test_notes_name_what_stays(revisions: dict[str, list[Manifest]], mode: str, values: Manifest, text: str) -> None:
-    command = ("install", "box", str(CHART), "-n", NAMESPACE, "--dry-run=server", "--disable-openapi-validation", "-f", "-")
+def test_notes_name_what_stays(
+    revisions: dict[str, list[Manifest]], mode: str, values: Manifest, text: str
+) -> None:
+    command = (
+        "install",
+        "box",
+        str(CHART),
+        "-n",
+        NAMESPACE,
+        "--dry-run=server",
+        "--disable-openapi-validation",
+        "-f",
+        "-",
+    )
     with kubernetes(of_kind(revisions[mode], "StatefulSet")) as address:
-        output = run(HELMS[0], *command, "--take-ownership", "--kube-apiserver", address, stdin=json.dumps(values))
+        output = run(
+            HELMS[0],
+            *command,
+            "--take-ownership",
+            "--kube-apiserver",
+            address,
+            stdin=json.dumps(values),
+        )
     warning = output.partition("\nNOTES:")[2].partition("WARNING: `helm rollback`")[2]
     assert text in warning if text else not warning

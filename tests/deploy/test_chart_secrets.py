@@ -22,12 +22,20 @@ PASSWORD = {"auth": {"mode": "password"}}
 
 def _data(manifests: list[Manifest]) -> dict[str, str]:
     secrets = of_kind(manifests, "Secret")
-    return {f"{each['metadata']['name']}/{key}": value for each in secrets for key, value in each.get("data", {}).items()}
+    return {
+        f"{each['metadata']['name']}/{key}": value
+        for each in secrets
+        for key, value in each.get("data", {}).items()
+    }
 
 
 def test_generated_secrets_are_long_and_unique() -> None:
     first, second = (_data(upgraded([], {})) for _ in range(2))
-    assert first.keys() == second.keys() == {"box-mq9-auth/token", "box-mq9-cluster/cluster-token", "box-mq9-cluster/meta-secret"}
+    assert (
+        first.keys()
+        == second.keys()
+        == {"box-mq9-auth/token", "box-mq9-cluster/cluster-token", "box-mq9-cluster/meta-secret"}
+    )
     values = [*first.values(), *second.values()]
     assert len(set(values)) == 6
     assert all(len(base64.b64decode(value)) >= 40 for value in values)
@@ -38,7 +46,10 @@ def test_upgrade_keeps_the_existing_secrets(values: Manifest) -> None:
     installed = of_kind(upgraded([], values), "Secret")
     manifests = upgraded(installed, values)
     assert _data(manifests) == _data(installed)
-    assert {each["metadata"]["annotations"]["helm.sh/resource-policy"] for each in of_kind(manifests, "Secret")} == {"keep"}
+    assert {
+        each["metadata"]["annotations"]["helm.sh/resource-policy"]
+        for each in of_kind(manifests, "Secret")
+    } == {"keep"}
     assert not of_kind(manifests, "Job")
 
 
@@ -47,7 +58,9 @@ def test_template_is_the_same_each_time_and_has_no_secret() -> None:
     assert first == second
     assert not _data(first)
     (role,) = of_kind(first, "Role")
-    assert [rule["resourceNames"] for rule in role["rules"]] == [["box-mq9-auth", "box-mq9-cluster"]]
+    assert [rule["resourceNames"] for rule in role["rules"]] == [
+        ["box-mq9-auth", "box-mq9-cluster"]
+    ]
 
 
 def test_own_secrets_need_no_job() -> None:
@@ -58,7 +71,8 @@ def test_own_secrets_need_no_job() -> None:
 def _run_job(manifests: list[Manifest], folder: Path) -> None:
     """Run the Job with an API that has the Secrets among these manifests, and changes them in place."""
     secrets = {
-        f"/api/v1/namespaces/{NAMESPACE}/secrets/{each['metadata']['name']}": each for each in of_kind(manifests, "Secret")
+        f"/api/v1/namespaces/{NAMESPACE}/secrets/{each['metadata']['name']}": each
+        for each in of_kind(manifests, "Secret")
     }
 
     def reply(method: str, path: str, body: Manifest) -> tuple[HTTPStatus, Manifest]:
@@ -87,7 +101,11 @@ def test_job_fills_only_the_keys_that_are_missing(tmp_path: Path) -> None:
     _run_job(manifests, tmp_path / "first")
     filled = _data(manifests)
     variables = [entry for _, pod in pods(manifests) for entry in pod["containers"][0]["env"]]
-    sources = [entry["valueFrom"]["secretKeyRef"] for entry in variables if "secretKeyRef" in json.dumps(entry)]
+    sources = [
+        entry["valueFrom"]["secretKeyRef"]
+        for entry in variables
+        if "secretKeyRef" in json.dumps(entry)
+    ]
     assert filled.keys() == {f"{each['name']}/{each['key']}" for each in sources}
     # `old` and the user `mq9`
     assert sorted(len(base64.b64decode(value)) for value in set(filled.values())) == [3, 3, 40, 40]

@@ -22,16 +22,35 @@ from mq9.cli import workers
 from mq9.errors import Mq9Error, error
 from mq9.testing.clock import ManualClock
 from scripts.helm_schema import SCHEMA
-from tests.deploy.rendering import BUILDS_TOOLS, CHART, HELMS, KUBERNETES, Manifest, RejectedError, environment, of_kind, run
+from tests.deploy.rendering import (
+    BUILDS_TOOLS,
+    CHART,
+    HELMS,
+    KUBERNETES,
+    Manifest,
+    RejectedError,
+    environment,
+    of_kind,
+    run,
+)
 
 pytestmark = BUILDS_TOOLS
 # of the variables in the Dockerfile, the chart replaces all others
 IMAGE = {"MQ9_METRICS_PORT": "9090"}
-OAUTH = {"oauth_issuer": "https://issuer.invalid", "oauth_audience": "mq9", "oauth_keys": "https://issuer.invalid/keys"}
+OAUTH = {
+    "oauth_issuer": "https://issuer.invalid",
+    "oauth_audience": "mq9",
+    "oauth_keys": "https://issuer.invalid/keys",
+}
 TEXTS = {
     "archive": ["s3://bucket/prefix", "s3:///prefix"],
     "ws_advertise": ["[::1]:443", "host:70000"],
-    "webhook_networks": ["10.0.0.0/8, LocalHost,fd00::/8 ::1 192.168.0.0/255.255.0.0", "10.0.0.256", "10.0.0.0/33", "a:b"],
+    "webhook_networks": [
+        "10.0.0.0/8, LocalHost,fd00::/8 ::1 192.168.0.0/255.255.0.0",
+        "10.0.0.256",
+        "10.0.0.0/33",
+        "a:b",
+    ],
     "proxy_networks": ["10.0.0.0/8, fd00::1", "balancer"],
     "zone": ["é" * 129],
 }
@@ -48,7 +67,13 @@ class Role(NamedTuple):
     mode: str = "cluster"
 
     def values(self, settings: Manifest) -> Manifest:
-        return {"mode": self.mode, self.key: {"settings": settings, **({"replicas": 1} if self.key == "stateless" else {})}}
+        return {
+            "mode": self.mode,
+            self.key: {
+                "settings": settings,
+                **({"replicas": 1} if self.key == "stateless" else {}),
+            },
+        }
 
 
 ROLES = [Role("broker", "single"), Role("meta"), Role("broker"), Role("stateless")]
@@ -56,7 +81,17 @@ ROLES = [Role("broker", "single"), Role("meta"), Role("broker"), Role("stateless
 
 def _render(values: Manifest) -> list[Manifest]:
     """With one version of Helm. Other tests compare the versions."""
-    text = run(HELMS[-1], "template", "box", str(CHART), "--kube-version", KUBERNETES, "-f", "-", stdin=json.dumps(values))
+    text = run(
+        HELMS[-1],
+        "template",
+        "box",
+        str(CHART),
+        "--kube-version",
+        KUBERNETES,
+        "-f",
+        "-",
+        stdin=json.dumps(values),
+    )
     return [each for each in yaml.load_all(text, yaml.CSafeLoader) if each]
 
 
@@ -80,7 +115,12 @@ def _start(command: str, variables: Mapping[str, str]) -> Any:
         workers._read_access(settings)
     if settings.oauth_issuer:
         TokenVerifier(settings, ManualClock(), lambda: None)
-    ports = [value for name in broker_settings.FIELDS if name.endswith("_port") if (value := getattr(settings, name)) > 0]
+    ports = [
+        value
+        for name in broker_settings.FIELDS
+        if name.endswith("_port")
+        if (value := getattr(settings, name)) > 0
+    ]
     if not settings.node_id:
         ports.remove(settings.peer_port)
     if len({settings.port, *ports}) <= len(ports):
@@ -97,7 +137,10 @@ def _is_valid(role: Role, settings: Manifest) -> bool:
     command, variables = _defaults(role)
     prefix = "MQ9_META_" if command == "meta" else "MQ9_"
     try:
-        _start(command, variables | {prefix + name.upper(): str(value) for name, value in settings.items()})
+        _start(
+            command,
+            variables | {prefix + name.upper(): str(value) for name, value in settings.items()},
+        )
     except Mq9Error:
         return False
     return not USELESS.intersection(settings.items())
@@ -105,19 +148,27 @@ def _is_valid(role: Role, settings: Manifest) -> bool:
 
 def _schema(role: Role) -> Manifest:
     section = "meta" if role.key == "meta" else "broker"
-    properties: Manifest = json.loads(SCHEMA.read_text())["properties"][section]["properties"]["settings"]["properties"]
+    properties: Manifest = json.loads(SCHEMA.read_text())["properties"][section]["properties"][
+        "settings"
+    ]["properties"]
     return properties
 
 
 def _candidates(role: Role) -> Iterator[tuple[str, Any]]:
     """Values that the schema permits, for each setting."""
     # The chart derives these from other values: see test_chart_upgrades.py.
-    derived = {"replication_factor", "min_in_sync", *(["weight"] if role.key == "stateless" else [])}
+    derived = {
+        "replication_factor",
+        "min_in_sync",
+        *(["weight"] if role.key == "stateless" else []),
+    }
     for name, rule in _schema(role).items():
         if "minimum" in rule:
             values = [rule["minimum"], min(rule["maximum"], EXACT_MAX), *NUMBERS.get(name, ())]
         else:
-            values = rule.get("enum") or ([False, True] if rule["type"] == "boolean" else ["", "text", *TEXTS.get(name, ())])
+            values = rule.get("enum") or (
+                [False, True] if rule["type"] == "boolean" else ["", "text", *TEXTS.get(name, ())]
+            )
         if name not in derived:
             yield from ((name, value) for value in values)
 
@@ -126,9 +177,19 @@ def _batches(role: Role) -> list[Manifest]:
     """All valid values, in few sets that are valid as a whole."""
     batches: list[Manifest] = []
     for name, value in _candidates(role):
-        if not _is_valid(role, {name: value}) or (role.key, name) == ("stateless", "catch_up_wait_s"):
+        if not _is_valid(role, {name: value}) or (role.key, name) == (
+            "stateless",
+            "catch_up_wait_s",
+        ):
             continue
-        batch = next((each for each in batches if name not in each and _is_valid(role, each | {name: value})), None)
+        batch = next(
+            (
+                each
+                for each in batches
+                if name not in each and _is_valid(role, each | {name: value})
+            ),
+            None,
+        )
         if batch is None:
             batches.append({name: value})
         else:
@@ -145,9 +206,15 @@ def test_valid_settings_reach_the_process(role: Role) -> None:
         assert settings == replace(settings, **batch)
 
 
-@pytest.mark.parametrize("role", [*ROLES[:2], *(pytest.param(each, marks=pytest.mark.long) for each in ROLES[2:])], ids="-".join)
+@pytest.mark.parametrize(
+    "role",
+    [*ROLES[:2], *(pytest.param(each, marks=pytest.mark.long) for each in ROLES[2:])],
+    ids="-".join,
+)
 def test_settings_that_stop_the_process_are_refused(role: Role) -> None:
-    invalid = [(name, value) for name, value in _candidates(role) if not _is_valid(role, {name: value})]
+    invalid = [
+        (name, value) for name, value in _candidates(role) if not _is_valid(role, {name: value})
+    ]
     assert invalid
     for name, value in invalid:
         if (role.key, name) != ("stateless", "disk_reserve"):  # it has no disk
@@ -157,7 +224,9 @@ def test_settings_that_stop_the_process_are_refused(role: Role) -> None:
 
 @pytest.mark.parametrize("role", ROLES[:2], ids="-".join)
 def test_numbers_outside_their_range_are_refused(role: Role) -> None:
-    rules = {name: rule for name, rule in _schema(role).items() if rule["type"] in {"integer", "number"}}
+    rules = {
+        name: rule for name, rule in _schema(role).items() if rule["type"] in {"integer", "number"}
+    }
     for end, factor, step in (("minimum", 1, -1), ("maximum", 2, 0)):
         settings = {name: factor * rule[end] + step for name, rule in rules.items()}
         assert not [name for name, value in settings.items() if _is_valid(role, {name: value})]
@@ -171,21 +240,45 @@ def _broker(mode: str = "single", **values: Any) -> Manifest:
 
 
 def _variable(name: str, value: str = "") -> list[Manifest]:
-    return [{"name": name, **({"value": value} if value else {"valueFrom": {"secretKeyRef": {"name": "a", "key": "b"}}})}]
+    return [
+        {
+            "name": name,
+            **(
+                {"value": value}
+                if value
+                else {"valueFrom": {"secretKeyRef": {"name": "a", "key": "b"}}}
+            ),
+        }
+    ]
 
 
 @pytest.mark.parametrize(
     "values",
     [
-        _broker(settings={"workers": 4, "access_file": "/var/lib/mq9/access", **OAUTH}, kafka={"enabled": True}),
+        _broker(
+            settings={"workers": 4, "access_file": "/var/lib/mq9/access", **OAUTH},
+            kafka={"enabled": True},
+        ),
         _broker("cluster", settings={"zone": "a", **OAUTH}, zoneFromPodLabel=True),
-        _broker("cluster", settings=OAUTH | {"oauth_audience": ""}, extraEnv=_variable("MQ9_OAUTH_AUDIENCE")),
+        _broker(
+            "cluster",
+            settings=OAUTH | {"oauth_audience": ""},
+            extraEnv=_variable("MQ9_OAUTH_AUDIENCE"),
+        ),
         _broker(settings={"metrics_port": -1}, http={"enabled": True, "port": 9090}),
-        {"federation": {"name": "eu", "peers": {"us": "tls://[::1]", "asia": ""}, "existingSecret": "key"}},
+        {
+            "federation": {
+                "name": "eu",
+                "peers": {"us": "tls://[::1]", "asia": ""},
+                "existingSecret": "key",
+            }
+        },
     ],
 )
 def test_settings_work_together(values: Manifest) -> None:
-    assert _start(*_process(Role("broker"), _render(values))).monitor_host in broker_settings.WILDCARDS
+    assert (
+        _start(*_process(Role("broker"), _render(values))).monitor_host in broker_settings.WILDCARDS
+    )
 
 
 @pytest.mark.parametrize(
@@ -193,18 +286,36 @@ def test_settings_work_together(values: Manifest) -> None:
     [
         (_broker(settings={"workers": 2, "storage": "memory"}), "needs a disk"),
         (_broker(settings=OAUTH), "needs broker.settings.access_file"),
-        (_broker("cluster", settings=OAUTH | {"oauth_keys": "http://issuer.invalid"}), "must begin with https://"),
+        (
+            _broker("cluster", settings=OAUTH | {"oauth_keys": "http://issuer.invalid"}),
+            "must begin with https://",
+        ),
         (_broker("cluster", extraEnv=_variable("MQ9_WORKERS", "2")), "only for mode=single"),
         (_broker("cluster", advertise="host:99999"), "broker.advertise must be"),
         (_broker(http={"enabled": True, "port": 9090}), "are both 9090"),
         (_broker(http={"enabled": True}) | {"service": {"port": 8081}}, "service.port"),
         (_broker(resources={"requests": {"memory": "4Gi"}}), "more than its limit"),
-        (_broker(extraVolumeMounts=[{"name": "keys", "mountPath": "/keys"}]), "not in broker.extraVolumes"),
-        ({"meta": {"extraEnv": _variable("MQ9_META_LEASE_S", "600")}}, "1.5 x lease_s, which is 900"),
+        (
+            _broker(extraVolumeMounts=[{"name": "keys", "mountPath": "/keys"}]),
+            "not in broker.extraVolumes",
+        ),
+        (
+            {"meta": {"extraEnv": _variable("MQ9_META_LEASE_S", "600")}},
+            "1.5 x lease_s, which is 900",
+        ),
         ({"stateless": {"replicas": 1, "settings": {"workers": 2}}}, "stateless.settings.workers"),
         ({"federation": {"name": "user"}}, "Choose another name"),
         ({"federation": {"name": "eu", "peers": {"eu": ""}}}, "which is this cluster"),
-        ({"federation": {"name": "eu", "peers": {"us": "tls://host:port"}, "existingSecret": "key"}}, "federation.peers.us"),
+        (
+            {
+                "federation": {
+                    "name": "eu",
+                    "peers": {"us": "tls://host:port"},
+                    "existingSecret": "key",
+                }
+            },
+            "federation.peers.us",
+        ),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(values: Manifest, text: str) -> None:

@@ -14,7 +14,14 @@ from meta_service.settings import resolve as resolve_meta
 from mq9.v1 import meta_pb2 as meta
 from tests.deploy.composition import program_path
 from tests.deploy.kube import upgraded
-from tests.deploy.rendering import BUILDS_TOOLS, Manifest, RejectedError, environment, of_kind, rendered
+from tests.deploy.rendering import (
+    BUILDS_TOOLS,
+    Manifest,
+    RejectedError,
+    environment,
+    of_kind,
+    rendered,
+)
 from tests.meta.cluster import MetaCluster, bootstrapped
 from tests.meta.test_state import register
 
@@ -28,15 +35,31 @@ def _brokers(replicas: int, **more: Any) -> Manifest:
 
 
 def _object(kind: str, name: str, **more: Any) -> Manifest:
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "namespace": "agents"}, **more}
+    return {
+        "apiVersion": "v1",
+        "kind": kind,
+        "metadata": {"name": name, "namespace": "agents"},
+        **more,
+    }
 
 
 def _installed(values: Manifest, *, not_ready: str = "") -> list[Manifest]:
     """The StatefulSets, Secrets and pods of a release."""
     manifests = upgraded([], values)
     sets = of_kind(manifests, "StatefulSet")
-    names = [f"{each['metadata']['name']}-{number}" for each in sets for number in range(each["spec"]["replicas"])]
-    pods = [_object("Pod", name, status={"conditions": [{"type": "Ready", "status": str(name != not_ready)}]}) for name in names]
+    names = [
+        f"{each['metadata']['name']}-{number}"
+        for each in sets
+        for number in range(each["spec"]["replicas"])
+    ]
+    pods = [
+        _object(
+            "Pod",
+            name,
+            status={"conditions": [{"type": "Ready", "status": str(name != not_ready)}]},
+        )
+        for name in names
+    ]
     return [*sets, *pods, *of_kind(manifests, "Secret")]
 
 
@@ -46,7 +69,9 @@ def default_release() -> list[Manifest]:
 
 
 def _meta_settings(manifests: list[Manifest], **flags: int) -> MetaSettings:
-    (container,) = of_kind(manifests, "StatefulSet", "meta")[0]["spec"]["template"]["spec"]["containers"]
+    (container,) = of_kind(manifests, "StatefulSet", "meta")[0]["spec"]["template"]["spec"][
+        "containers"
+    ]
     (numbers,) = of_kind(manifests, "ConfigMap", "meta")
     assert container["envFrom"] == [{"configMapRef": {"name": numbers["metadata"]["name"]}}]
     return resolve_meta(flags, numbers["data"] | environment(container, "box-mq9-meta-0"))
@@ -59,17 +84,31 @@ def _meta_settings(manifests: list[Manifest], **flags: int) -> MetaSettings:
         (_brokers(2), (2, 1, 1, 1)),
         ({}, (3, 2, 1, 1)),
         (_brokers(9, podDisruptionBudget={"maxUnavailable": "50%"}), (3, 2, 1, 1)),
-        ({"meta": {"settings": {"min_in_sync": 3}, "podDisruptionBudget": {"maxUnavailable": 2}}}, (3, 3, 0, 1)),
         (
-            _brokers(5, podDisruptionBudget={"maxUnavailable": 4}) | {"meta": {"settings": {"replication_factor": 5}}},
+            {
+                "meta": {
+                    "settings": {"min_in_sync": 3},
+                    "podDisruptionBudget": {"maxUnavailable": 2},
+                }
+            },
+            (3, 3, 0, 1),
+        ),
+        (
+            _brokers(5, podDisruptionBudget={"maxUnavailable": 4})
+            | {"meta": {"settings": {"replication_factor": 5}}},
             (5, 2, 3, 1),
         ),
     ],
 )
-def test_replication_and_budgets_follow_the_size(values: Manifest, numbers: tuple[int, ...]) -> None:
+def test_replication_and_budgets_follow_the_size(
+    values: Manifest, numbers: tuple[int, ...]
+) -> None:
     manifests = rendered(values)
     settings = _meta_settings(manifests)
-    budgets = [of_kind(manifests, "PodDisruptionBudget", role)[0]["spec"]["maxUnavailable"] for role in ("broker", "meta")]
+    budgets = [
+        of_kind(manifests, "PodDisruptionBudget", role)[0]["spec"]["maxUnavailable"]
+        for role in ("broker", "meta")
+    ]
     assert (settings.replication_factor, settings.min_in_sync, *budgets) == numbers
     assert settings.raise_replication
 
@@ -80,13 +119,31 @@ def test_replication_and_budgets_follow_the_size(values: Manifest, numbers: tupl
         ({}, (3, 2)),
         ({"settings": {"min_in_sync": 1}}, (3, 1)),
         ({"extraEnv": [{"name": "MQ9_META_REPLICATION_FACTOR", "value": "1"}]}, (1, 1)),
-        ({"extraEnv": [{"name": "MQ9_META_REPLICATION_FACTOR", "valueFrom": {"secretKeyRef": {"key": "a"}}}]}, (0, 0)),
+        (
+            {
+                "extraEnv": [
+                    {
+                        "name": "MQ9_META_REPLICATION_FACTOR",
+                        "valueFrom": {"secretKeyRef": {"key": "a"}},
+                    }
+                ]
+            },
+            (0, 0),
+        ),
     ],
 )
 def test_number_of_brokers_changes_no_pod(values: Manifest, limits: tuple[int, int]) -> None:
-    charts = [rendered(_brokers(count) | {"meta": values, "stateless": {"replicas": 1}}) for count in (1, 2, 5)]
+    charts = [
+        rendered(_brokers(count) | {"meta": values, "stateless": {"replicas": 1}})
+        for count in (1, 2, 5)
+    ]
     one, two, five = (
-        [each["spec"]["template"] for each in chart if each["kind"] in {"StatefulSet", "Deployment"}] for chart in charts
+        [
+            each["spec"]["template"]
+            for each in chart
+            if each["kind"] in {"StatefulSet", "Deployment"}
+        ]
+        for chart in charts
     )
     assert one == two == five
     settings = _meta_settings(charts[0], replication_factor=1)
@@ -105,12 +162,26 @@ def test_checks_know_the_installed_replication(before: Manifest) -> None:
     ("values", "text"),
     [
         (_brokers(1) | {"meta": {"settings": {"replication_factor": 3}}}, "no slot would accept"),
-        (_brokers(1) | {"meta": {"extraEnv": [{"name": "MQ9_META_MIN_IN_SYNC", "value": "2"}]}}, "no slot would accept"),
+        (
+            _brokers(1) | {"meta": {"extraEnv": [{"name": "MQ9_META_MIN_IN_SYNC", "value": "2"}]}},
+            "no slot would accept",
+        ),
         (SINGLE | {"stateless": {"replicas": 1}}, "need a cluster"),
         (_brokers(3, settings={"weight": 0}), "set stateless.replicas"),
-        (_brokers(3, advertise="none", extraEnv=[{"name": "MQ9_CLIENT_ADVERTISE", "value": "a:1"}]), "the same address"),
-        (_brokers(3, websocket={"enabled": True}, http={"enabled": True, "port": 8080}), "are both 8080"),
-        ({"stateless": {"autoscaling": {"enabled": True, "minReplicas": 11}}}, "more than maxReplicas"),
+        (
+            _brokers(
+                3, advertise="none", extraEnv=[{"name": "MQ9_CLIENT_ADVERTISE", "value": "a:1"}]
+            ),
+            "the same address",
+        ),
+        (
+            _brokers(3, websocket={"enabled": True}, http={"enabled": True, "port": 8080}),
+            "are both 8080",
+        ),
+        (
+            {"stateless": {"autoscaling": {"enabled": True, "minReplicas": 11}}},
+            "more than maxReplicas",
+        ),
         ({"stateless": {"autoscaling": {"enabled": True}, "resources": {}}}, "requests.cpu"),
     ],
 )
@@ -126,7 +197,10 @@ def test_contradicting_values_are_refused(values: Manifest, text: str) -> None:
         ({"meta": {"replicas": 5}}, "Keep meta.replicas=3"),
         (_brokers(2), "has 3 replicas"),
         ({"broker": {"persistence": {"size": "30Gi"}}}, "--cascade=orphan"),
-        ({"meta": {"persistence": {"storageClass": "fast"}}}, "meta.persistence.storageClass cannot change"),
+        (
+            {"meta": {"persistence": {"storageClass": "fast"}}},
+            "meta.persistence.storageClass cannot change",
+        ),
         ({"broker": {"persistence": {"enabled": False}}}, "Keep true"),
         ({"fullnameOverride": "other"}, "Keep nameOverride"),
         ({"meta": {"settings": {"slots": 64}}}, "has 256 slots"),
@@ -134,7 +208,9 @@ def test_contradicting_values_are_refused(values: Manifest, text: str) -> None:
         ({"tls": {"cluster": {"existingSecret": "certificate"}}}, "cannot form a cluster"),
     ],
 )
-def test_harmful_upgrades_are_refused(default_release: list[Manifest], values: Manifest, text: str) -> None:
+def test_harmful_upgrades_are_refused(
+    default_release: list[Manifest], values: Manifest, text: str
+) -> None:
     with pytest.raises(RejectedError, match=text):
         upgraded(default_release, values)
     assert upgraded(default_release, values | {"upgradeChecks": False})
@@ -146,18 +222,30 @@ def test_server_becomes_only_a_cluster_with_its_slots() -> None:
 
 
 def test_secret_of_the_cluster_changes_only_its_name(default_release: list[Manifest]) -> None:
-    (data,) = [each["data"] for each in default_release if each["metadata"]["name"] == "box-mq9-cluster"]
+    (data,) = [
+        each["data"] for each in default_release if each["metadata"]["name"] == "box-mq9-cluster"
+    ]
     values = {"cluster": {"existingSecret": "own"}}
     assert upgraded([*default_release, _object("Secret", "own", data=data)], values)
     with pytest.raises(RejectedError, match="meta-secret in own differs"):
-        upgraded([*default_release, _object("Secret", "own", data=data | {"meta-secret": "b3RoZXI="})], values)
+        upgraded(
+            [*default_release, _object("Secret", "own", data=data | {"meta-secret": "b3RoZXI="})],
+            values,
+        )
 
 
 @pytest.mark.parametrize(
     ("before", "after"),
-    [(SINGLE, {}), (SINGLE, SINGLE), (_brokers(1), {}), ({}, _brokers(5, persistence={"size": "20480Mi"}) | CHANGED)],
+    [
+        (SINGLE, {}),
+        (SINGLE, SINGLE),
+        (_brokers(1), {}),
+        ({}, _brokers(5, persistence={"size": "20480Mi"}) | CHANGED),
+    ],
 )
-def test_growing_keeps_the_token_and_the_immutable_fields(before: Manifest, after: Manifest) -> None:
+def test_growing_keeps_the_token_and_the_immutable_fields(
+    before: Manifest, after: Manifest
+) -> None:
     objects = _installed(before)
     manifests = upgraded(objects, after)
     assert of_kind(manifests, "Secret", "broker") == of_kind(
@@ -169,7 +257,9 @@ def test_growing_keeps_the_token_and_the_immutable_fields(before: Manifest, afte
 
 
 def test_volumes_of_an_earlier_installation_count() -> None:
-    claims = [_object("PersistentVolumeClaim", f"data-box-mq9-meta-{number}") for number in range(2)]
+    claims = [
+        _object("PersistentVolumeClaim", f"data-box-mq9-meta-{number}") for number in range(2)
+    ]
     assert upgraded(claims, {})
     assert upgraded([*claims, *_installed(SINGLE)], SINGLE)  # after the rollback of a conversion
     for values in (SINGLE, {"meta": {"replicas": 1}}):
@@ -178,7 +268,10 @@ def test_volumes_of_an_earlier_installation_count() -> None:
 
 
 def test_volumes_of_brokers_count_without_their_pods() -> None:
-    claims = [_object("PersistentVolumeClaim", f"data-box-mq9-{name}") for name in ("meta-1", "broker-0", "broker-1")]
+    claims = [
+        _object("PersistentVolumeClaim", f"data-box-mq9-{name}")
+        for name in ("meta-1", "broker-0", "broker-1")
+    ]
     assert upgraded(claims, _brokers(2))
     with pytest.raises(RejectedError, match="has 2 replicas"):
         upgraded(claims, _brokers(1))
@@ -198,7 +291,10 @@ def test_rolling_update_needs_the_other_pods(role: str) -> None:
 async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path) -> None:
     (hook,) = of_kind(upgraded(_installed(_brokers(4)), {}), "Pod", "drain-check")
     (container,) = hook["spec"]["containers"]
-    async with MetaCluster(tmp_path, size=1, lease_s=60, session_s=120) as cluster, cluster.client() as client:
+    async with (
+        MetaCluster(tmp_path, size=1, lease_s=60, session_s=120) as cluster,
+        cluster.client() as client,
+    ):
         await bootstrapped(cluster, brokers=3)
         (holder, *_) = (await client.view()).slots[0].replicas
         # the new broker gets no slot
@@ -208,7 +304,9 @@ async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path
 
         def check(*more: str) -> subprocess.CompletedProcess[str]:
             command = [*container["command"], *container["args"], *more]
-            return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+            return subprocess.run(
+                command, env=env, capture_output=True, text=True, timeout=60, check=False
+            )
 
         refused = check()
         assert refused.returncode == 1

@@ -53,14 +53,23 @@ def plain() -> dict[str, dict[str, Any]]:
 @builds_tools
 @pytest.mark.parametrize(
     ("profiles", "expected"),
-    [((), CLUSTER), (("agent",), CLUSTER | {"agent"}), (("prometheus",), CLUSTER | {"prometheus"}), (("single",), {"single"})],
+    [
+        ((), CLUSTER),
+        (("agent",), CLUSTER | {"agent"}),
+        (("prometheus",), CLUSTER | {"prometheus"}),
+        (("single",), {"single"}),
+    ],
     ids=["up", "agent", "prometheus", "single"],
 )
-def test_compose_starts_the_services_of_a_profile(profiles: tuple[str, ...], expected: set[str]) -> None:
+def test_compose_starts_the_services_of_a_profile(
+    profiles: tuple[str, ...], expected: set[str]
+) -> None:
     project = json.loads(run(CHECK, "compose", str(COMPOSE), *profiles))
     assert project["services"].keys() == expected
     published = [
-        (port["host_ip"], port["published"]) for service in project["services"].values() for port in service.get("ports", [])
+        (port["host_ip"], port["published"])
+        for service in project["services"].values()
+        for port in service.get("ports", [])
     ]
     assert {host for host, _ in published} == {"127.0.0.1"}
     assert len(published) == len(set(published))
@@ -76,7 +85,10 @@ def test_documented_down_includes_every_service(plain: dict[str, dict[str, Any]]
 @builds_tools
 def test_compose_rejects_an_invalid_file(tmp_path: Path) -> None:
     broken = tmp_path / "docker-compose.yml"
-    for right, wrong in (("    ports: [", "    port: ["), ("meta1: { condition", "meta9: { condition")):
+    for right, wrong in (
+        ("    ports: [", "    port: ["),
+        ("meta1: { condition", "meta9: { condition"),
+    ):
         assert right in COMPOSE.read_text()
         broken.write_text(COMPOSE.read_text().replace(right, wrong, 1))
         with pytest.raises(RejectedError):
@@ -87,17 +99,32 @@ def test_compose_rejects_an_invalid_file(tmp_path: Path) -> None:
 
 
 def test_every_variable_is_a_setting(plain: dict[str, dict[str, Any]]) -> None:
-    settings = {f"MQ9_{name.upper()}" for name in FIELDS} | {f"MQ9_META_{name.upper()}" for name in META_FIELDS}
-    named = {name for service in plain.values() for name in service.get("environment", {})} | image_environment().keys()
+    settings = {f"MQ9_{name.upper()}" for name in FIELDS} | {
+        f"MQ9_META_{name.upper()}" for name in META_FIELDS
+    }
+    named = {
+        name for service in plain.values() for name in service.get("environment", {})
+    } | image_environment().keys()
     # of the agent
-    assert not {name for name in named if name.removesuffix("_FILE") not in settings} - {"MQ9_URL", "HOME"}
+    assert not {name for name in named if name.removesuffix("_FILE") not in settings} - {
+        "MQ9_URL",
+        "HOME",
+    }
 
 
 def test_file_contains_no_secret(plain: dict[str, dict[str, Any]]) -> None:
     secret = {f"MQ9_{name.upper()}" for name, field in FIELDS.items() if field.metadata["secret"]}
-    secret |= {f"MQ9_META_{name.upper()}" for name, field in META_FIELDS.items() if field.metadata["secret"]}
+    secret |= {
+        f"MQ9_META_{name.upper()}"
+        for name, field in META_FIELDS.items()
+        if field.metadata["secret"]
+    }
     for service in plain.values():
-        assert not [name for name, value in service.get("environment", {}).items() if name in secret and value]
+        assert not [
+            name
+            for name, value in service.get("environment", {}).items()
+            if name in secret and value
+        ]
         assert "--" not in str(service.get("command"))
 
 
@@ -111,46 +138,76 @@ def test_containers_have_minimal_privileges(plain: dict[str, dict[str, Any]]) ->
 
 def test_brokers_start_after_the_meta_nodes_are_healthy(plain: dict[str, dict[str, Any]]) -> None:
     for name in METAS:
-        assert plain[name]["depends_on"] == {"keys": {"condition": "service_completed_successfully"}}
+        assert plain[name]["depends_on"] == {
+            "keys": {"condition": "service_completed_successfully"}
+        }
     for name in BROKERS:
-        assert plain[name]["depends_on"] == {meta: {"condition": "service_healthy"} for meta in METAS}
-        settings = resolve({}, {**image_environment(), **plain[name]["environment"], "MQ9_CLUSTER_TOKEN": "token"})
+        assert plain[name]["depends_on"] == {
+            meta: {"condition": "service_healthy"} for meta in METAS
+        }
+        settings = resolve(
+            {}, {**image_environment(), **plain[name]["environment"], "MQ9_CLUSTER_TOKEN": "token"}
+        )
         time_s = settings.lame_duck_grace_s + settings.lame_duck_close_s
         assert int(plain[name]["stop_grace_period"].removesuffix("s")) >= time_s + 15
 
 
-@pytest.mark.parametrize("file", [COMPOSE, ROOT / "deploy" / "compose-federation.yml"], ids=["cluster", "federation"])
+@pytest.mark.parametrize(
+    "file", [COMPOSE, ROOT / "deploy" / "compose-federation.yml"], ids=["cluster", "federation"]
+)
 def test_existing_image_is_neither_built_nor_pulled(file: Path) -> None:
     """With `build`, Compose would overwrite the tag. With the default, it would ask Docker Hub for a missing one."""
-    own = [service for service in services({"MQ9_VERSION": "old"}, file).values() if "build" in service]
+    own = [
+        service for service in services({"MQ9_VERSION": "old"}, file).values() if "build" in service
+    ]
     assert {(service["image"], service["pull_policy"]) for service in own} == {("mq9:old", "never")}
 
 
-def test_members_of_the_cluster_are_healthy_with_their_data(plain: dict[str, dict[str, Any]]) -> None:
+def test_members_of_the_cluster_are_healthy_with_their_data(
+    plain: dict[str, dict[str, Any]],
+) -> None:
     for name in (*METAS, *BROKERS):
         check = plain[name]["healthcheck"]
         assert check["test"][-1] == "--in-sync"
-        assert int(check["interval"].removesuffix("s")) >= 30, "each check costs the engine tens of milliseconds"
+        assert int(check["interval"].removesuffix("s")) >= 30, (
+            "each check costs the engine tens of milliseconds"
+        )
 
 
 def test_each_process_has_its_own_volume(plain: dict[str, dict[str, Any]]) -> None:
-    volumes = [volume for name in (*METAS, *BROKERS, "single") for volume in plain[name]["volumes"] if "keys" not in volume]
+    volumes = [
+        volume
+        for name in (*METAS, *BROKERS, "single")
+        for volume in plain[name]["volumes"]
+        if "keys" not in volume
+    ]
     volumes.remove("single:/var/lib/mq9-single")  # the first broker copies it
     assert len(set(volumes)) == 7
     assert {volume.partition(":")[2] for volume in volumes} == {"/var/lib/mq9"}
-    assert {volume.partition(":")[0] for volume in volumes} < yaml.safe_load(COMPOSE.read_text())["volumes"].keys()
+    assert {volume.partition(":")[0] for volume in volumes} < yaml.safe_load(COMPOSE.read_text())[
+        "volumes"
+    ].keys()
 
 
 def test_all_processes_use_the_same_meta_nodes(plain: dict[str, dict[str, Any]]) -> None:
     addresses = set()
     for name in METAS:
-        env = {**image_environment(), **plain[name]["environment"], "MQ9_META_SECRET": "s", "MQ9_META_TOKEN": "t"}
+        env = {
+            **image_environment(),
+            **plain[name]["environment"],
+            "MQ9_META_SECRET": "s",
+            "MQ9_META_TOKEN": "t",
+        }
         settings = resolve_meta({}, env)
         assert settings.node == name
-        assert {node: member.host for node, member in parse_members(settings).items()} == {node: node for node in METAS}
+        assert {node: member.host for node, member in parse_members(settings).items()} == {
+            node: node for node in METAS
+        }
         addresses.add(tuple(member.api_address for member in parse_members(settings).values()))
     for name in BROKERS:
-        broker = resolve({}, {**image_environment(), **plain[name]["environment"], "MQ9_CLUSTER_TOKEN": "t"})
+        broker = resolve(
+            {}, {**image_environment(), **plain[name]["environment"], "MQ9_CLUSTER_TOKEN": "t"}
+        )
         assert (broker.node_id, broker.peer_advertise) == (name, f"{name}:{broker.peer_port}")
         assert f"{broker.client_advertise}:{broker.port}" in plain[name]["ports"]
         addresses.add(tuple(meta_addresses(broker)))
@@ -160,11 +217,15 @@ def test_all_processes_use_the_same_meta_nodes(plain: dict[str, dict[str, Any]])
 def test_prometheus_reads_all_processes(plain: dict[str, dict[str, Any]]) -> None:
     jobs = yaml.safe_load((ROOT / "deploy" / "prometheus.yml").read_text())["scrape_configs"]
     assert {job["metrics_path"] for job in jobs} == {"/metrics"}
-    targets = [target for job in jobs for group in job["static_configs"] for target in group["targets"]]
+    targets = [
+        target for job in jobs for group in job["static_configs"] for target in group["targets"]
+    ]
     brokers = [f"{name}:{FIELDS['monitor_port'].default}" for name in BROKERS]
     assert targets == brokers + [f"{name}:{META_FIELDS['monitor_port'].default}" for name in METAS]
     for prefix, names in (("MQ9", BROKERS), ("MQ9_META", METAS)):
-        assert [plain[name]["environment"][f"{prefix}_MONITOR_ALLOWED_HOSTS"] for name in names] == list(names)
+        assert [
+            plain[name]["environment"][f"{prefix}_MONITOR_ALLOWED_HOSTS"] for name in names
+        ] == list(names)
 
 
 # --- Processes --------------------------------------------------------------------------------------------------------
@@ -180,12 +241,18 @@ def test_keys_are_generated_once_and_private(composition: Composition) -> None:
     assert {path.name: path.read_text() for path in composition.keys.iterdir()} == keys
 
 
-@pytest.mark.parametrize(("protocol", "first"), [("mqtt", 1883), ("amqp", 5672), ("http", 8080), ("kafka", 9092)])
-def test_each_broker_publishes_its_own_port(composition: Composition, protocol: str, first: int) -> None:
+@pytest.mark.parametrize(
+    ("protocol", "first"), [("mqtt", 1883), ("amqp", 5672), ("http", 8080), ("kafka", 9092)]
+)
+def test_each_broker_publishes_its_own_port(
+    composition: Composition, protocol: str, first: int
+) -> None:
     composition.use_protocol(protocol)
     for port, name in (*enumerate(BROKERS, first), (first, "single")):
         service = composition.services[name]
-        settings = resolve({}, {**image_environment(), **service["environment"], "MQ9_CLUSTER_TOKEN": "t"})
+        settings = resolve(
+            {}, {**image_environment(), **service["environment"], "MQ9_CLUSTER_TOKEN": "t"}
+        )
         assert getattr(settings, f"{protocol}_host") == settings.host
         assert service["ports"][-1] == f"127.0.0.1:{port}:{getattr(settings, f'{protocol}_port')}"
         assert settings.kafka_advertise == (f"127.0.0.1:{port}" if protocol == "kafka" else "")
@@ -228,7 +295,9 @@ def test_single_broker_is_healthy_and_stores_messages(composition: Composition) 
 @pytest.mark.timeout(400)
 def test_three_brokers_behave_like_one_broker(composition: Composition) -> None:
     composition.up()
-    _exchange_message(composition, [f"nats://{composition.addresses[name]}:4222" for name in BROKERS])
+    _exchange_message(
+        composition, [f"nats://{composition.addresses[name]}:4222" for name in BROKERS]
+    )
     # docker compose exec broker1 mq9-entrypoint cluster status
     status = subprocess.run(
         [str(ENTRYPOINT), "cluster", "status", "--json"],
@@ -247,7 +316,9 @@ def test_three_brokers_behave_like_one_broker(composition: Composition) -> None:
 def test_three_brokers_with_certificates(composition: Composition) -> None:
     composition.use_certificates()
     composition.up()
-    _exchange_message(composition, [f"nats://{composition.addresses[name]}:4222" for name in BROKERS])
+    _exchange_message(
+        composition, [f"nats://{composition.addresses[name]}:4222" for name in BROKERS]
+    )
 
 
 @pytest.mark.slow
@@ -260,7 +331,9 @@ def test_cluster_gets_the_data_of_the_single_broker(composition: Composition) ->
     # the second mount of the volume
     (composition.directory / "broker1-single").symlink_to("single")
     composition.up()
-    Cli(f"nats://{composition.addresses['broker2']}:4222").ok("mailbox", "info", "orders", "--timeout", "60")
+    Cli(f"nats://{composition.addresses['broker2']}:4222").ok(
+        "mailbox", "info", "orders", "--timeout", "60"
+    )
     assert composition.spawn("single").wait(HEALTHY_S) == 1
     assert "a cluster has copied the data" in single.log
 
@@ -277,7 +350,12 @@ def _exchange_message(composition: Composition, urls: list[str]) -> None:
     for url, command in zip(urls, commands, strict=True):
         done = subprocess.run(
             ["mq9", *command],
-            env={**os.environ, "PATH": composition.environment("single")["PATH"], "PYTHONPATH": str(ROOT), "MQ9_URL": url},
+            env={
+                **os.environ,
+                "PATH": composition.environment("single")["PATH"],
+                "PYTHONPATH": str(ROOT),
+                "MQ9_URL": url,
+            },
             capture_output=True,
             text=True,
             timeout=HEALTHY_S,

@@ -26,7 +26,14 @@ pytestmark = [pytest.mark.heavy, pytest.mark.timeout(2 * BUILD_S)]
 
 
 def _docker(*arguments: str, timeout_s: float = READY_S) -> str:
-    done = subprocess.run(["docker", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=timeout_s, check=False)
+    done = subprocess.run(
+        ["docker", *arguments],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
     assert done.returncode == 0, f"docker {' '.join(arguments)}: {done.stderr[-3000:]}"
     return done.stdout
 
@@ -35,7 +42,9 @@ def _docker(*arguments: str, timeout_s: float = READY_S) -> str:
 def image() -> str:
     """The image, built by the available container engine."""
     try:
-        done = subprocess.run(["docker", "info"], capture_output=True, text=True, timeout=30, check=False)
+        done = subprocess.run(
+            ["docker", "info"], capture_output=True, text=True, timeout=30, check=False
+        )
     except (OSError, subprocess.TimeoutExpired) as failure:
         pytest.skip(f"no container engine: {failure}")
     if done.returncode:
@@ -46,7 +55,9 @@ def image() -> str:
 
 def _until_healthy(container: str) -> None:
     end_s = time.monotonic() + READY_S
-    while (state := json.loads(_docker("inspect", container))[0]["State"])["Health"]["Status"] != "healthy":
+    while (state := json.loads(_docker("inspect", container))[0]["State"])["Health"][
+        "Status"
+    ] != "healthy":
         assert state["Running"], _docker("logs", container)
         assert time.monotonic() < end_s, state
 
@@ -88,10 +99,18 @@ def composed(image: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     test."""
     from testcontainers.compose import DockerCompose  # noqa: PLC0415  # see above
 
-    if subprocess.run(["docker", "compose", "version"], capture_output=True, timeout=30, check=False).returncode:
+    if subprocess.run(
+        ["docker", "compose", "version"], capture_output=True, timeout=30, check=False
+    ).returncode:
         pytest.skip("docker has no compose plugin")
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", PROJECT)
-    with DockerCompose(str(ROOT), compose_file_name=COMPOSE.name, wait=False, keep_volumes=False, profiles=["cluster"]):
+    with DockerCompose(
+        str(ROOT),
+        compose_file_name=COMPOSE.name,
+        wait=False,
+        keep_volumes=False,
+        profiles=["cluster"],
+    ):
         for number in (1, 2, 3):
             _until_healthy(f"{PROJECT}-broker{number}-1")
         yield

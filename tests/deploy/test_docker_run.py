@@ -18,7 +18,9 @@ Run = Callable[..., Container]
 FETCH = ("fetch", "a.box", "--deliver", "earliest", "--raw")
 
 pytestmark = [
-    pytest.mark.skipif(not namespaces.is_supported(), reason="needs root, and the namespaces of Linux"),
+    pytest.mark.skipif(
+        not namespaces.is_supported(), reason="needs root, and the namespaces of Linux"
+    ),
     pytest.mark.timeout(600),
 ]
 
@@ -27,8 +29,14 @@ pytestmark = [
 def run(tmp_path: Path) -> Iterator[Run]:
     started: list[Container] = []
 
-    def start(volumes: Mapping[str, Path], *arguments: str, user: int = USER, **variables: str) -> Container:
-        started.append(Container(tmp_path / f"container{len(started)}", volumes, *arguments, user=user, **variables))
+    def start(
+        volumes: Mapping[str, Path], *arguments: str, user: int = USER, **variables: str
+    ) -> Container:
+        started.append(
+            Container(
+                tmp_path / f"container{len(started)}", volumes, *arguments, user=user, **variables
+            )
+        )
         return started[-1]
 
     yield start
@@ -44,7 +52,9 @@ def _store_message(container: Container) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("user", "workers"), [(USER, "1"), (54321, "2")])
-def test_new_container_has_the_messages_and_the_token(run: Run, tmp_path: Path, user: int, workers: str) -> None:
+def test_new_container_has_the_messages_and_the_token(
+    run: Run, tmp_path: Path, user: int, workers: str
+) -> None:
     """docker run -p 4222:4222 -p 9090:9090 -v mq9-data:/data IMAGE"""
     volume = new_volume(tmp_path / "volume")
     first = run({"/data": volume}, user=user, MQ9_WORKERS=workers)
@@ -89,7 +99,10 @@ def test_volume_at_the_default_path_keeps_its_data(run: Run, tmp_path: Path) -> 
     second.mq9("restore", "/data/monday", "/data/broker")
     second.stop()
 
-    assert "both /var/lib/mq9/broker and /data/broker contain data" in run({"/var/lib/mq9": old, "/data": new}).failure()
+    assert (
+        "both /var/lib/mq9/broker and /data/broker contain data"
+        in run({"/var/lib/mq9": old, "/data": new}).failure()
+    )
     chosen = run({"/var/lib/mq9": old, "/data": new}, MQ9_DATA_DIR="/var/lib/mq9/broker")
     assert chosen.ready_line().endswith(" data=/var/lib/mq9/broker")
     chosen.stop()

@@ -21,7 +21,9 @@ def _volumes(folder: Path, mounted: str, *files: str) -> Volumes:
     for name in files:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).touch()
-    return Volumes({folder / name: "/" for name in ("default", mounted)}, folder / "data", folder / "default")
+    return Volumes(
+        {folder / name: "/" for name in ("default", mounted)}, folder / "data", folder / "default"
+    )
 
 
 @pytest.mark.parametrize("role", ["broker", "meta"])
@@ -40,12 +42,16 @@ def _volumes(folder: Path, mounted: str, *files: str) -> Volumes:
         ("data", ["data/data.mdb", "data/backup.json", "default/ROLE/data.mdb"], "default/ROLE"),
     ],
 )
-def test_data_directory(tmp_path: Path, role: str, mounted: str, files: list[str], expected: str) -> None:
+def test_data_directory(
+    tmp_path: Path, role: str, mounted: str, files: list[str], expected: str
+) -> None:
     volumes = _volumes(tmp_path, *(name.replace("ROLE", role) for name in (mounted, *files)))
     assert volumes.directory(role) == tmp_path / expected.replace("ROLE", role)
 
 
-@pytest.mark.parametrize("folders", [("default/meta", "data/meta"), ("default/meta", "data"), ("data/meta", "data")])
+@pytest.mark.parametrize(
+    "folders", [("default/meta", "data/meta"), ("default/meta", "data"), ("data/meta", "data")]
+)
 def test_data_in_two_places_is_an_error(tmp_path: Path, folders: tuple[str, str]) -> None:
     with pytest.raises(RequestError, match="Set MQ9_META_DATA_DIR"):
         _volumes(tmp_path, "data", *(f"{folder}/data.mdb" for folder in folders)).directory("meta")
@@ -59,9 +65,21 @@ def _token(folder: Path, *arguments: str, **variables: str) -> str:
     program = folder / "mq9"
     program.write_text('#!/bin/sh\nprintf %s "$MQ9_TOKEN"\n')
     program.chmod(0o755)
-    env = {"PATH": f"{folder}:{program_path()}", "PYTHONPATH": str(ROOT), "HOME": str(folder), **image_environment()}
+    env = {
+        "PATH": f"{folder}:{program_path()}",
+        "PYTHONPATH": str(ROOT),
+        "HOME": str(folder),
+        **image_environment(),
+    }
     env |= {"MQ9_DATA_DIR": str(folder / "data"), **variables}
-    done = subprocess.run([ENTRYPOINT, *arguments], env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
+    done = subprocess.run(
+        [ENTRYPOINT, *arguments],
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=RUN_TIMEOUT_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -98,9 +116,16 @@ def test_no_token_is_generated(tmp_path: Path, line: str) -> None:
 
 @pytest.mark.slow
 def test_wrong_setting_is_reported_and_not_the_credentials(tmp_path: Path) -> None:
-    env = {"PATH": program_path(), "PYTHONPATH": str(ROOT), **image_environment(), "MQ9_DATA_DIR": str(tmp_path / "data")}
+    env = {
+        "PATH": program_path(),
+        "PYTHONPATH": str(ROOT),
+        **image_environment(),
+        "MQ9_DATA_DIR": str(tmp_path / "data"),
+    }
     command = [str(ENTRYPOINT), "server", "--archive", "bucket"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
+    done = subprocess.run(
+        command, env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+    )
     assert (done.returncode, "--archive must be" in done.stderr) == (2, True)
     assert not (tmp_path / "data").exists()
 
@@ -121,7 +146,9 @@ def test_wrong_setting_is_reported_and_not_the_credentials(tmp_path: Path) -> No
         ("top", {"MQ9_TOKEN": "own"}, False),
     ],
 )
-def test_only_the_own_server_gets_the_token(line: str, environ: dict[str, str], expected: bool) -> None:
+def test_only_the_own_server_gets_the_token(
+    line: str, environ: dict[str, str], expected: bool
+) -> None:
     assert is_for_own_server(line.split(), environ) == expected
 
 
@@ -130,5 +157,7 @@ def test_server_of_a_selected_context_gets_no_token(tmp_path: Path) -> None:
     assert _token(tmp_path, "server")
     file = tmp_path / ".config" / "mq9" / "contexts.json"
     file.parent.mkdir(parents=True)
-    file.write_text('{"current": "other", "contexts": {"other": {"server": "nats://other.example"}}}')
+    file.write_text(
+        '{"current": "other", "contexts": {"other": {"server": "nats://other.example"}}}'
+    )
     assert _token(tmp_path, "mailbox", "ls") == ""

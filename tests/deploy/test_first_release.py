@@ -13,7 +13,16 @@ import pytest
 from meta_service.settings import resolve as resolve_meta
 from mq9.errors import RequestError
 from mq9.settings import resolve
-from tests.deploy.composition import BROKERS, ENTRYPOINT, METAS, ROOT, Composition, image_environment, program_path, services
+from tests.deploy.composition import (
+    BROKERS,
+    ENTRYPOINT,
+    METAS,
+    ROOT,
+    Composition,
+    image_environment,
+    program_path,
+    services,
+)
 from tests.support.process import Process
 
 FILE = Path(__file__).with_name("compose-first-release.yml")  # unchanged
@@ -24,7 +33,12 @@ with_old_file = pytest.mark.parametrize("composition", [FILE], indirect=True, id
 @pytest.mark.slow
 def test_docker_run_names_the_missing_variable(tmp_path: Path) -> None:
     """docker run --rm -p 127.0.0.1:4222:4222 -v mq9:/var/lib/mq9 mq9:0.1.0"""
-    env = {**image_environment(), "MQ9_DATA_DIR": str(tmp_path), "PATH": program_path(), "PYTHONPATH": str(ROOT)}
+    env = {
+        **image_environment(),
+        "MQ9_DATA_DIR": str(tmp_path),
+        "PATH": program_path(),
+        "PYTHONPATH": str(ROOT),
+    }
     flags = ["--port", "0", "--monitor-port", "-1", "--metrics-port", "-1", "--embedding", "none"]
     server = Process([str(ENTRYPOINT), "server", *flags], tmp_path / "log", env)
     server.spawn()
@@ -35,8 +49,15 @@ def test_docker_run_names_the_missing_variable(tmp_path: Path) -> None:
 
 
 def test_only_this_variable_is_missing_in_the_compose_file() -> None:
-    secrets = {"MQ9_CLUSTER_TOKEN": "from a file", "MQ9_META_TOKEN": "from a file", "MQ9_META_SECRET": "from a file"}
-    old = {name: image_environment() | service.get("environment", {}) | secrets for name, service in services({}, FILE).items()}
+    secrets = {
+        "MQ9_CLUSTER_TOKEN": "from a file",
+        "MQ9_META_TOKEN": "from a file",
+        "MQ9_META_SECRET": "from a file",
+    }
+    old = {
+        name: image_environment() | service.get("environment", {}) | secrets
+        for name, service in services({}, FILE).items()
+    }
     for name in (*BROKERS, "single"):
         with pytest.raises(RequestError, match="MQ9_OPEN=true"):
             resolve({}, old[name])

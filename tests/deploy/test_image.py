@@ -22,7 +22,14 @@ from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES
 from mq9.errors import RequestError
 from mq9.settings import FIELDS, env, resolve
 from scripts import helm_schema
-from tests.deploy.composition import DOCKERFILE, ENTRYPOINT, HEALTHCHECK, ROOT, image_environment, program_path
+from tests.deploy.composition import (
+    DOCKERFILE,
+    ENTRYPOINT,
+    HEALTHCHECK,
+    ROOT,
+    image_environment,
+    program_path,
+)
 from tests.meta.cluster import MetaCluster, command
 from tests.support.ports import free_ports
 from tests.support.process import Process
@@ -34,7 +41,9 @@ STAGES = DOCKERFILE.read_text().split("\nFROM ")[1:]
 
 def _run(command: list[str], **environ: str) -> subprocess.CompletedProcess[str]:
     env = {"PATH": program_path(), "PYTHONPATH": str(ROOT), **environ}
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
+    return subprocess.run(
+        command, env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+    )
 
 
 # --- The Dockerfile ---------------------------------------------------------------------------------------------------
@@ -66,14 +75,21 @@ def test_user_of_the_image_owns_the_data_directory() -> None:
     final = STAGES[-1]
     assert re.search(r"groupadd --system --gid 10001 mq9\b", final)
     assert re.search(r"useradd --system --uid 10001 --gid mq9 .* mq9\b", final)
-    owned = re.search(r"install --directory --owner mq9 --group mq9 --mode 1777 (.+)$", final, re.MULTILINE)
+    owned = re.search(
+        r"install --directory --owner mq9 --group mq9 --mode 1777 (.+)$", final, re.MULTILINE
+    )
     assert owned is not None
     assert {"/data", "/var/lib/mq9"} <= set(owned[1].split())
     assert re.findall(r"^VOLUME (.*)$", final, re.MULTILINE) == ["/var/lib/mq9"]
     assert final.index(owned[0]) < final.index("\nUSER ")
-    directories = {name: value for name, value in image_environment().items() if name.endswith("DATA_DIR")}
+    directories = {
+        name: value for name, value in image_environment().items() if name.endswith("DATA_DIR")
+    }
     assert directories == {VARIABLES[role]: value for role, value in IMAGE_VALUES.items()}
-    assert [Path(value) for value in directories.values()] == [Path("/var/lib/mq9/broker"), Path("/var/lib/mq9/meta")]
+    assert [Path(value) for value in directories.values()] == [
+        Path("/var/lib/mq9/broker"),
+        Path("/var/lib/mq9/meta"),
+    ]
 
 
 def test_settings_of_the_image_need_credentials() -> None:
@@ -91,7 +107,11 @@ def test_exposed_ports_are_those_of_the_settings() -> None:
 
 
 def test_build_context_contains_only_the_copied_files() -> None:
-    patterns = [line for line in (ROOT / ".dockerignore").read_text().splitlines() if line and not line.startswith("#")]
+    patterns = [
+        line
+        for line in (ROOT / ".dockerignore").read_text().splitlines()
+        if line and not line.startswith("#")
+    ]
     assert patterns[0] == "*"
     allowed = [pattern[1:] for pattern in patterns if pattern.startswith("!")]
     copied = [
@@ -100,14 +120,23 @@ def test_build_context_contains_only_the_copied_files() -> None:
         for source in words.split()[:-1]
     ]
     assert copied
-    assert not [source for source in copied if not any(fnmatch.fnmatch(source, f"{path}*") for path in allowed)]
+    assert not [
+        source
+        for source in copied
+        if not any(fnmatch.fnmatch(source, f"{path}*") for path in allowed)
+    ]
     assert not [path for path in allowed if not (ROOT / path).exists()]
 
 
 def test_image_contains_all_packages_of_the_project() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    packages = [pattern.rstrip("*") for pattern in project["tool"]["setuptools"]["packages"]["find"]["include"]]
-    assert sorted(packages) == sorted(re.findall(r"^COPY (\w+) \1$", DOCKERFILE.read_text(), re.MULTILINE))
+    packages = [
+        pattern.rstrip("*")
+        for pattern in project["tool"]["setuptools"]["packages"]["find"]["include"]
+    ]
+    assert sorted(packages) == sorted(
+        re.findall(r"^COPY (\w+) \1$", DOCKERFILE.read_text(), re.MULTILINE)
+    )
 
 
 def test_schema_of_the_chart_contains_the_current_settings() -> None:
@@ -145,7 +174,9 @@ def test_entrypoint_reads_secrets_from_files(tmp_path: Path) -> None:
     """A variable has precedence over its file. Quotes, dollar signs and spaces in a secret do not change."""
     secret = tmp_path / "with a space"
     secret.write_text("a 'secret' \"of\" $HOME `id`\n")
-    settings = _settings(tmp_path, MQ9_TOKEN_FILE=str(secret), MQ9_USER_FILE=str(secret), MQ9_USER="me")
+    settings = _settings(
+        tmp_path, MQ9_TOKEN_FILE=str(secret), MQ9_USER_FILE=str(secret), MQ9_USER="me"
+    )
     assert settings == ["MQ9_TOKEN=a 'secret' \"of\" $HOME `id`", "MQ9_USER=me"]
 
 
@@ -156,7 +187,9 @@ def test_entrypoint_reads_secrets_that_were_saved_on_windows(tmp_path: Path, enc
     assert _settings(tmp_path, MQ9_TOKEN_FILE=str(secret)) == ["MQ9_TOKEN=geheïm"]
 
 
-@pytest.mark.parametrize("name", [name for name in (*FIELDS, *META_FIELDS) if name.endswith("_file")])
+@pytest.mark.parametrize(
+    "name", [name for name in (*FIELDS, *META_FIELDS) if name.endswith("_file")]
+)
 def test_entrypoint_keeps_settings_that_are_files(tmp_path: Path, name: str) -> None:
     """Without --access-file, a broker might admit everybody."""
     file = tmp_path / "access"
@@ -219,14 +252,22 @@ async def test_meta_node_is_healthy_while_it_knows_a_leader(tmp_path: Path) -> N
 
 def test_lock_file_has_all_packages_of_the_server() -> None:
     """`make lock` updates the file."""
-    lines = (ROOT / "deploy" / "docker" / "requirements.lock").read_text().replace("\\\n", " ").splitlines()
+    lines = (
+        (ROOT / "deploy" / "docker" / "requirements.lock")
+        .read_text()
+        .replace("\\\n", " ")
+        .splitlines()
+    )
     locked: dict[str, list[str]] = {}
     for line in lines:
         name, version = line.split(" ")[0].split("==")
         assert "--hash=sha256:" in line
         locked.setdefault(canonicalize_name(name), []).append(version)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    needed = [Requirement(each) for each in (*project["dependencies"], *project["optional-dependencies"]["server"])]
+    needed = [
+        Requirement(each)
+        for each in (*project["dependencies"], *project["optional-dependencies"]["server"])
+    ]
     assert "hnswlib" in locked
     for requirement in needed:
         versions = locked[canonicalize_name(requirement.name)]

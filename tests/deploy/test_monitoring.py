@@ -26,17 +26,34 @@ ALERTS = ROOT / "deploy" / "alerts.yml"
 DASHBOARD = ROOT / "deploy" / "grafana-dashboard.json"
 DEPLOYMENT = ROOT / "docs" / "run" / "deploy.md"
 FROM_PROMETHEUS = {"up"}
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+needs_promtool = pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="promtool is not installed"
+)
 
 
 def _promtool(*arguments: str, stdin: str = "") -> None:
-    done = subprocess.run(["promtool", *arguments], input=stdin, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        ["promtool", *arguments],
+        input=stdin,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def _expressions() -> list[str]:
-    rules = [rule["expr"] for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
-    panels = [target["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for target in panel.get("targets", ())]
+    rules = [
+        rule["expr"]
+        for group in yaml.safe_load(ALERTS.read_text())["groups"]
+        for rule in group["rules"]
+    ]
+    panels = [
+        target["expr"]
+        for panel in json.loads(DASHBOARD.read_text())["panels"]
+        for target in panel.get("targets", ())
+    ]
     assert len(rules) > 5
     assert len(panels) > 20
     (example,) = re.findall(r"^ +query: (.+)$", DEPLOYMENT.read_text(), re.MULTILINE)
@@ -48,8 +65,19 @@ def metrics_pages(start_server: MakeServer, tmp_path: Path) -> Iterator[list[str
     """The metrics of a broker, from its port for metrics, and those of a meta node."""
     (metrics_port,) = free_ports(1)
     start_server(metrics_port=metrics_port)
-    flags = ["--port", "0", "--raft-port", "0", "--monitor-port", "0", "--data-dir", str(tmp_path / "meta")]
-    meta = Process([sys.executable, "-m", "meta_service", *flags], tmp_path / "meta.log", environment())
+    flags = [
+        "--port",
+        "0",
+        "--raft-port",
+        "0",
+        "--monitor-port",
+        "0",
+        "--data-dir",
+        str(tmp_path / "meta"),
+    ]
+    meta = Process(
+        [sys.executable, "-m", "meta_service", *flags], tmp_path / "meta.log", environment()
+    )
     meta.spawn()
     found = re.search(r"monitor=(\S+)", meta.read_line())
     assert found is not None
@@ -69,7 +97,9 @@ def metrics_pages(start_server: MakeServer, tmp_path: Path) -> Iterator[list[str
 def test_expressions_use_existing_metrics(metrics_pages: list[str]) -> None:
     existing = set(FROM_PROMETHEUS)
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", "".join(metrics_pages), re.MULTILINE):
-        existing |= {f"{name}_bucket", f"{name}_sum", f"{name}_count"} if kind == "histogram" else {name}
+        existing |= (
+            {f"{name}_bucket", f"{name}_sum", f"{name}_count"} if kind == "histogram" else {name}
+        )
     for expression in _expressions():
         used = re.findall(r"\b(?:mq9_\w+|process_\w+|up)\b", expression)
         assert used, expression
@@ -89,7 +119,9 @@ def test_promtool_accepts_every_expression(tmp_path: Path) -> None:
         {"record": f"test:{number}", "expr": expression.replace("$__rate_interval", "1m")}
         for number, expression in enumerate(_expressions())
     ]
-    (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "test", "rules": rules}]}))
+    (tmp_path / "rules.yml").write_text(
+        yaml.safe_dump({"groups": [{"name": "test", "rules": rules}]})
+    )
     _promtool("check", "rules", str(tmp_path / "rules.yml"))
 
 

@@ -18,10 +18,14 @@ from tests.support.process import START_TIMEOUT_S, Process
 NAMESPACE = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
 
 try:
-    IS_SUPPORTED = subprocess.run([*NAMESPACE, "true"], capture_output=True, check=False).returncode == 0
+    IS_SUPPORTED = (
+        subprocess.run([*NAMESPACE, "true"], capture_output=True, check=False).returncode == 0
+    )
 except OSError:
     IS_SUPPORTED = False
-pytestmark = pytest.mark.skipif(not IS_SUPPORTED, reason="needs unshare (Linux), and the permission to use it")
+pytestmark = pytest.mark.skipif(
+    not IS_SUPPORTED, reason="needs unshare (Linux), and the permission to use it"
+)
 
 
 def _children(pid: int) -> list[int]:
@@ -44,7 +48,9 @@ def _until(condition: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("is_reached", [_runs_python, _has_started_the_program])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_ends_a_server_that_starts(tmp_path: Path, is_reached: Callable[[int], bool], number: signal.Signals) -> None:
+def test_signal_ends_a_server_that_starts(
+    tmp_path: Path, is_reached: Callable[[int], bool], number: signal.Signals
+) -> None:
     """The meta service does not exist, so the server would never be ready."""
     flags = [
         "--node-id",
@@ -82,5 +88,10 @@ while Path(f"/proc/{orphan}").exists():
     pass
 sys.exit(7)
 """)
-    done = subprocess.run([*NAMESPACE, sys.executable, str(program)], env={"PYTHONPATH": str(ROOT)}, timeout=60, check=False)
+    done = subprocess.run(
+        [*NAMESPACE, sys.executable, str(program)],
+        env={"PYTHONPATH": str(ROOT)},
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 7

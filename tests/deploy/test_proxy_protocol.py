@@ -23,7 +23,10 @@ from tests.support.certificates import Authority
 from tests.support.extensions import needs
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.slow, *(needs(f"protocols.{name}") for name in ("mqtt", "amqp", "http", "kafka"))]
+pytestmark = [
+    pytest.mark.slow,
+    *(needs(f"protocols.{name}") for name in ("mqtt", "amqp", "http", "kafka")),
+]
 
 BALANCER = "127.0.0.2"
 LETTER = Letter(b"hello", {PRIORITY: "normal"})
@@ -31,14 +34,20 @@ WRITERS = {**SPEAKERS, "kafka": RawKafka, "nats": Nats}
 
 
 @contextmanager
-def _behind(kind: str, lines: str, directory: Path, **settings: Any) -> Iterator[tuple[Hosted, dict[str, int]]]:
+def _behind(
+    kind: str, lines: str, directory: Path, **settings: Any
+) -> Iterator[tuple[Hosted, dict[str, int]]]:
     """A broker, and the ports of its load balancer by protocol. `lines` are added to the common part of its configuration."""
     access = directory / "access"
-    access.write_text(f"anyone may manage, send, receive > from={HOST}\nanyone may receive $audit\n")
+    access.write_text(
+        f"anyone may manage, send, receive > from={HOST}\nanyone may receive $audit\n"
+    )
     settings |= {f"{name}_port": 0 for name in (*SPEAKERS, "monitor")}
     hosted = Hosted(access_file=str(access), audit_retention_s=3600, **settings)
     ports = dict(zip(SPEAKERS, free_ports(len(SPEAKERS)), strict=True))
-    others = {name: [port, *[hosted.server.ports[f"{name}_port"]] * 3] for name, port in ports.items()}
+    others = {
+        name: [port, *[hosted.server.ports[f"{name}_port"]] * 3] for name, port in ports.items()
+    }
     addresses = [(HOST, hosted.port, hosted.server.monitor_port)] * 3
     source = f"source {BALANCER}" if kind == "haproxy" else f"proxy_bind {BALANCER};"
     edit = partial(re.sub, r"(?m)^(defaults|stream \{)$", rf"\1\n{source}\n{lines}")
@@ -69,14 +78,19 @@ def test_grants_and_audit_see_the_client(kind: str, lines: str, tmp_path: Path) 
         direct = partial(direct, tls_ca=str(authority.cert))
         flags = ["--tls-ca", str(authority.cert)]
         del writers["nats"]  # its client does the handshake itself: see test_entrance.py
-    with _behind(kind, lines, tmp_path, **settings) as (hosted, ports), direct(f"nats://{HOST}:{hosted.port}") as client:
+    with (
+        _behind(kind, lines, tmp_path, **settings) as (hosted, ports),
+        direct(f"nats://{HOST}:{hosted.port}") as client,
+    ):
         client.mailbox_create("box")
         for name, writer in writers.items():
             writer(ports[name]).write("box", LETTER)
         assert len(client.fetch("box", deliver="earliest")) == len(writers)
         log = Cli(f"nats://{HOST}:{hosted.port}").ok("audit", "--json", *flags)
     events = map(json.loads, log.out.splitlines())
-    assert [each["address"] for each in events if each["command"] == "MSG.SEND"] == [HOST] * len(writers)
+    assert [each["address"] for each in events if each["command"] == "MSG.SEND"] == [HOST] * len(
+        writers
+    )
 
 
 @pytest.mark.parametrize(

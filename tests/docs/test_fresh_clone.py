@@ -24,7 +24,11 @@ pytestmark = [
 
 
 def _make(clone: Path, *arguments: str) -> Process:
-    env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "MAKEFLAGS", "PYTHONPATH")}
+    env = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("VIRTUAL_ENV", "MAKEFLAGS", "PYTHONPATH")
+    }
     command = ["make", "-C", str(clone), *arguments, f"PYTHON={sys.executable}"]
     return Process(command, clone / "make.log", env, log_to_output=True)
 

@@ -22,7 +22,9 @@ def test_frameworks_and_a2a(part: str, server: ServerProcess, tmp_path: Path) ->
 def test_celery_worker_returns_the_sum(server: ServerProcess, tmp_path: Path) -> None:
     tasks, caller = examples(ROOT / "docs" / "connect" / "celery.md")
     (tmp_path / "tasks.py").write_text(tasks.text.replace(":4222", f":{server.port}"))
-    with subprocess.Popen([sys.executable, "-m", "celery", "-A", "tasks", "worker", "--pool=solo"], cwd=tmp_path) as worker:
+    with subprocess.Popen(
+        [sys.executable, "-m", "celery", "-A", "tasks", "worker", "--pool=solo"], cwd=tmp_path
+    ) as worker:
         try:
             check_output(caller, run(caller, server, tmp_path))
         finally:

@@ -40,7 +40,11 @@ def test_example_and_commands(start_server: MakeServer) -> None:
     assert done.stdout == block("text"), done.stderr
     cli = Cli(server.url)
     printed = [cli.ok(*shlex.split(line)[1:]).out for line in block("sh").splitlines()]
-    assert ("KV_state" in printed[0], "workers" in printed[1], "two apples" in printed[3]) == (True, True, True)
+    assert ("KV_state" in printed[0], "workers" in printed[1], "two apples" in printed[3]) == (
+        True,
+        True,
+        True,
+    )
 
 
 async def fill(url: str) -> None:
@@ -82,6 +86,8 @@ def test_program_copies_from_nats_server(start_server: MakeServer, tmp_path: Pat
         done = run("copy_stream.py", old.url, new.url, "ORDERS", "KV_state", "OBJ_files", "ORDERS")
     finally:
         old.stop()
-    assert done.stdout == "ORDERS: 2 messages\nKV_state: 2 messages\nOBJ_files: 4 messages\n", done.stderr
+    assert done.stdout == "ORDERS: 2 messages\nKV_state: 2 messages\nOBJ_files: 4 messages\n", (
+        done.stderr
+    )
     assert "ORDERS: the new stream has messages already" in done.stderr
     asyncio.run(check(new.url))

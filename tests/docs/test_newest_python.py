@@ -17,13 +17,22 @@ from tests.support.server import ROOT, ServerProcess
 NEWEST: Final = "python3.15"
 STAMP: Final = ".venv/.installed"
 FOLDERS: Final = ("mq9", "broker_node", "meta_service", "scripts")
-FILES: Final = ("Makefile", "pyproject.toml", "README.md", "LICENSE", "tests/client/test_type_hints.py")
+FILES: Final = (
+    "Makefile",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+    "tests/client/test_type_hints.py",
+)
 INHERITED: Final = ("VIRTUAL_ENV", "VENV", "MAKEFLAGS", "PYTHON", "PYTHONPATH")
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which(NEWEST) is None, reason=f"{NEWEST} is not installed: see scripts/system-packages"),
+    pytest.mark.skipif(
+        shutil.which(NEWEST) is None,
+        reason=f"{NEWEST} is not installed: see scripts/system-packages",
+    ),
 ]
 
 
@@ -38,11 +47,15 @@ def run(clone: Path, *command: str, code: int = 0, **variables: str) -> str:
 def clone(tmp_path: Path) -> Path:
     clone = tmp_path / "clone"
     for folder in FOLDERS:
-        shutil.copytree(ROOT / folder, clone / folder, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        shutil.copytree(
+            ROOT / folder, clone / folder, ignore=shutil.ignore_patterns("__pycache__", "*.so")
+        )
     for file in FILES:
         shutil.copy(ROOT / file, clone)
     without_packages = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(clone)}
-    assert "The installation failed" in run(clone, "make", STAMP, f"PYTHON={sys.executable}", code=2, **without_packages)
+    assert "The installation failed" in run(
+        clone, "make", STAMP, f"PYTHON={sys.executable}", code=2, **without_packages
+    )
     run(clone, "make", STAMP, f"PYTHON={NEWEST}")
     assert (clone / ".venv" / "lib" / NEWEST).is_dir()
     return clone
@@ -65,16 +78,35 @@ def test_environment_of_the_user_is_never_removed(tmp_path: Path) -> None:
 
 
 async def check_keyword_search(clone: Path, tmp_path: Path) -> None:
-    variables = {"PYTHONPATH": "", "PYTHONWARNINGS": "error", "HF_HUB_CACHE": str(tmp_path / "models"), "HF_HUB_OFFLINE": "1"}
-    server = ServerProcess(tmp_path, command=[str(clone / ".venv/bin/mq9"), "server"], environment=variables, monitor_port=0)
+    variables = {
+        "PYTHONPATH": "",
+        "PYTHONWARNINGS": "error",
+        "HF_HUB_CACHE": str(tmp_path / "models"),
+        "HF_HUB_OFFLINE": "1",
+    }
+    server = ServerProcess(
+        tmp_path,
+        command=[str(clone / ".venv/bin/mq9"), "server"],
+        environment=variables,
+        monitor_port=0,
+    )
     server.start()
     try:
         assert "keyword search replaces the built-in model" in server.log
-        async with mq9.connect(server.url) as client, client.agent("rain", "Forecasts the weather") as agent:
+        async with (
+            mq9.connect(server.url) as client,
+            client.agent("rain", "Forecasts the weather") as agent,
+        ):
             found = await client.command("AGENT.DISCOVER", fields={"semantic": "weather"})
-            assert (found["mode"], [each["name"] for each in found["agents"]]) == ("keyword", ["rain"])
+            assert (found["mode"], [each["name"] for each in found["agents"]]) == (
+                "keyword",
+                ["rain"],
+            )
             async with agent.work(lambda city: f"rain in {city}"):
-                assert await (await client.submit("rain", "Oslo")).result(timeout_s=30) == "rain in Oslo"
+                assert (
+                    await (await client.submit("rain", "Oslo")).result(timeout_s=30)
+                    == "rain in Oslo"
+                )
     finally:
         assert server.stop() == 0
     server.check_log()
@@ -84,8 +116,19 @@ async def check_keyword_search(clone: Path, tmp_path: Path) -> None:
 def check_lazy_annotations(clone: Path) -> None:
     """pytest is pure Python, so that of this environment saves an installation."""
     program = f"import sys; sys.path.append({str(Path(pytest.__file__).parents[1])!r}); import pytest; sys.exit(pytest.main())"
-    options = ("--disable-plugin-autoload", "--config-file", os.devnull, "--rootdir", str(clone), "-W", "error", "--verbose")
-    assert "[lazy-plain] PASSED" in run(clone, ".venv/bin/python", "-c", program, *options, "test_type_hints.py")
+    options = (
+        "--disable-plugin-autoload",
+        "--config-file",
+        os.devnull,
+        "--rootdir",
+        str(clone),
+        "-W",
+        "error",
+        "--verbose",
+    )
+    assert "[lazy-plain] PASSED" in run(
+        clone, ".venv/bin/python", "-c", program, *options, "test_type_hints.py"
+    )
 
 
 def check_only_an_unusable_environment_is_replaced(clone: Path) -> None:

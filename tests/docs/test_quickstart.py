@@ -26,14 +26,20 @@ from tests.support.server import ServerProcess
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^```(?P<kind>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
 RUN_TIMEOUT_S = 60
-CARGO_RUN = "cargo run --quiet --locked --offline --features=sealed --target-dir ../target --example"
+CARGO_RUN = (
+    "cargo run --quiet --locked --offline --features=sealed --target-dir ../target --example"
+)
 INTERPRETERS = {
     "sh": ["bash", "-e", "-o", "pipefail", "-c"],
     "python": [sys.executable, "-W", "error", "-c"],
     # The next ones are only for sdk/conformance/test_documents.py.
     "js": ["node", "--input-type=module", "-e"],
     # Tests that run at the same time need folders of their own ($$ is the number of the process).
-    "go": ["sh", "-c", 'trap "rm -r example$$" EXIT; mkdir example$$; printf %s "$0" >example$$/main.go; go run ./example$$'],
+    "go": [
+        "sh",
+        "-c",
+        'trap "rm -r example$$" EXIT; mkdir example$$; printf %s "$0" >example$$/main.go; go run ./example$$',
+    ],
     "java": [
         "sh",
         "-c",
@@ -66,7 +72,9 @@ def examples(page: Path) -> list[Example]:
     text = page.read_text()
     for match in BLOCK.finditer(text):
         if match["kind"] in ("sh", "python"):
-            blocks.append(Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1))
+            blocks.append(
+                Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1)
+            )
         elif match["kind"] == "text":
             assert blocks, f"{page.name}: an output without a program"
             blocks[-1].output = match["text"]
@@ -79,7 +87,14 @@ def run(example: Example, server: ServerProcess, directory: Path) -> str:
     text = text.replace("http://127.0.0.1:8222", server.monitor_url)
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", "")))
     token = str(server.values.get("token", ""))
-    env = {**os.environ, "PATH": path, "MQ9_URL": server.url, "MQ9_TOKEN": token, "NO_COLOR": "1", "COLUMNS": "120"}
+    env = {
+        **os.environ,
+        "PATH": path,
+        "MQ9_URL": server.url,
+        "MQ9_TOKEN": token,
+        "NO_COLOR": "1",
+        "COLUMNS": "120",
+    }
     # the compilers of other languages need their files in the home directory
     if example.kind in ("sh", "python"):
         # the programs of the reader share an agent key, also those that an MCP client starts
@@ -96,7 +111,9 @@ def run(example: Example, server: ServerProcess, directory: Path) -> str:
         timeout=RUN_TIMEOUT_S,
         check=False,
     )
-    assert done.returncode == 0, f"line {example.line} exited {done.returncode}:\n{text}\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, (
+        f"line {example.line} exited {done.returncode}:\n{text}\n{done.stdout}{done.stderr}"
+    )
     return done.stdout
 
 
@@ -107,7 +124,9 @@ def check_output(example: Example, printed: str) -> None:
     expected = "\n".join(line.rstrip() for line in example.output.strip().splitlines())
     actual = "\n".join(line.rstrip() for line in printed.strip().splitlines())
     pattern = ".*?".join(re.escape(part) for part in expected.split("..."))
-    assert re.fullmatch(pattern, actual, re.DOTALL), f"line {example.line}\nexpected:\n{expected}\nprinted:\n{actual}"
+    assert re.fullmatch(pattern, actual, re.DOTALL), (
+        f"line {example.line}\nexpected:\n{expected}\nprinted:\n{actual}"
+    )
 
 
 @pytest.mark.slow
@@ -135,14 +154,18 @@ def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path
         "reference/protocol",
     ],
 )
-def test_code_blocks_print_the_documented_output(page: str, server: ServerProcess, tmp_path: Path) -> None:
+def test_code_blocks_print_the_documented_output(
+    page: str, server: ServerProcess, tmp_path: Path
+) -> None:
     run_page(ROOT / "docs" / f"{page}.md", server, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", ["run/access", "run/security"])
 def test_code_blocks_about_access(page: str, start_server: MakeServer, tmp_path: Path) -> None:
-    server = start_server(access_file=str(tmp_path / "access.txt"), token="the token of the operator", monitor_port=0)
+    server = start_server(
+        access_file=str(tmp_path / "access.txt"), token="the token of the operator", monitor_port=0
+    )
     run_page(ROOT / "docs" / f"{page}.md", server, tmp_path)
 
 

@@ -24,7 +24,12 @@ from tests.support.process import Process
 from tests.support.server import environment
 
 TIMEOUT_S = 180  # only a failing test waits this long
-FORM = {'"customer"': "dora", '"subject"': "my bill", '"ref"': "1", '"attachment"; filename="bill.txt"': "12345"}
+FORM = {
+    '"customer"': "dora",
+    '"subject"': "my bill",
+    '"ref"': "1",
+    '"attachment"; filename="bill.txt"': "12345",
+}
 
 
 def first_of_three_ports() -> int:
@@ -45,15 +50,23 @@ def press_ctrl_c(process: Process) -> None:
 
 def wait_until_ready(process: Process, step: Example) -> None:
     assert step.output is not None
-    while not re.fullmatch(".*".join(map(re.escape, step.output.strip().split("..."))), process.read_line(TIMEOUT_S).strip()):
+    while not re.fullmatch(
+        ".*".join(map(re.escape, step.output.strip().split("..."))),
+        process.read_line(TIMEOUT_S).strip(),
+    ):
         pass
 
 
 def send_form(port: int) -> str:
     """Send a ticket as the web page does, and return its events."""
-    body = "".join(f"--b\r\nContent-Disposition: form-data; name={name}\r\n\r\n{value}\r\n" for name, value in FORM.items())
+    body = "".join(
+        f"--b\r\nContent-Disposition: form-data; name={name}\r\n\r\n{value}\r\n"
+        for name, value in FORM.items()
+    )
     with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as web:
-        web.request("POST", "/", f"{body}--b--\r\n", {"Content-Type": "multipart/form-data; boundary=b"})
+        web.request(
+            "POST", "/", f"{body}--b--\r\n", {"Content-Type": "multipart/form-data; boundary=b"}
+        )
         reply = web.getresponse()
         reply.read()
         web.request("GET", reply.headers["Location"].replace("/?", "/live?"))
@@ -65,12 +78,25 @@ def send_form(port: int) -> str:
 def test_tutorial(tmp_path: Path) -> None:
     port, (monitor, web) = first_of_three_ports(), free_ports(2)
     ports = {"4222": port, "4223": port + 1, "8222": monitor, "8000": web}
-    text = re.sub("|".join(ports), lambda found: str(ports[found[0]]), (ROOT / "docs/start/tutorial.md").read_text())
-    (tmp_path / "page.md").write_text(text.replace("mq9 cluster up", f"mq9 cluster up --port {port}"))
+    text = re.sub(
+        "|".join(ports),
+        lambda found: str(ports[found[0]]),
+        (ROOT / "docs/start/tutorial.md").read_text(),
+    )
+    (tmp_path / "page.md").write_text(
+        text.replace("mq9 cluster up", f"mq9 cluster up --port {port}")
+    )
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "docs").symlink_to(ROOT / "docs")
-    env = environment({"port": port, "monitor_port": monitor, "embedding": "none", "disk_reserve": 0})
-    env |= {"HOME": str(tmp_path), "MQ9_URL": f"nats://127.0.0.1:{port}", "PORT": str(web), "PIP_NO_INDEX": "1"}
+    env = environment(
+        {"port": port, "monitor_port": monitor, "embedding": "none", "disk_reserve": 0}
+    )
+    env |= {
+        "HOME": str(tmp_path),
+        "MQ9_URL": f"nats://127.0.0.1:{port}",
+        "PORT": str(web),
+        "PIP_NO_INDEX": "1",
+    }
     prepare, *steps = examples(tmp_path / "page.md")
     terminals: dict[str, Process] = {}
     with ExitStack() as stack:
@@ -82,7 +108,9 @@ def test_tutorial(tmp_path: Path) -> None:
             if title in terminals:
                 press_ctrl_c(terminals[title])
             stays = title.startswith("Terminal")
-            script = f"cd {tmp_path}\n{'' if stays else 'exec > printed'}\n{prepare.text}{step.text}"
+            script = (
+                f"cd {tmp_path}\n{'' if stays else 'exec > printed'}\n{prepare.text}{step.text}"
+            )
             process = Process([*INTERPRETERS["sh"], script], tmp_path / f"line{step.line}.log", env)
             process.spawn()
             stack.callback(press_ctrl_c, process)

@@ -33,10 +33,17 @@ def user_environment(url: str) -> dict[str, str]:
 def mq9_lines(url: str, *arguments: str) -> list[str]:
     """Run one `mq9` command, which must succeed, and return the lines of its output."""
     done = subprocess.run(
-        [*MQ9, *arguments], env=user_environment(url), stdin=subprocess.DEVNULL, capture_output=True, text=True,
-        timeout=TIMEOUT_S, check=False,
+        [*MQ9, *arguments],
+        env=user_environment(url),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
     )
-    assert done.returncode == 0, f"mq9 {' '.join(arguments)} exited {done.returncode}:\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, (
+        f"mq9 {' '.join(arguments)} exited {done.returncode}:\n{done.stdout}{done.stderr}"
+    )
     return done.stdout.splitlines()
 
 
@@ -96,8 +103,11 @@ class Terminal:
         self._keyboard, other_side = os.openpty()
         self._popen = subprocess.Popen(
             [sys.executable, "-c", AT_TERMINAL, *self._command],
-            stdin=other_side, stdout=other_side, stderr=other_side,
-            env={**user_environment(self._url), "TERM": "xterm"}, start_new_session=True,
+            stdin=other_side,
+            stdout=other_side,
+            stderr=other_side,
+            env={**user_environment(self._url), "TERM": "xterm"},
+            start_new_session=True,
         )
         os.close(other_side)
         return self
@@ -129,7 +139,9 @@ class Terminal:
             data = os.read(self._keyboard, 4096)
         except OSError:  # on Linux: the other side of the terminal is closed
             data = b""
-        assert data, f"the command exited with {self._popen.wait(TIMEOUT_S)}; the screen:\n{self.screen}"
+        assert data, (
+            f"the command exited with {self._popen.wait(TIMEOUT_S)}; the screen:\n{self.screen}"
+        )
         return data
 
     def type(self, keys: bytes) -> None:

@@ -23,7 +23,9 @@ async def main(fatal_call="0"):
 
     example.ask_model = dying_model
     async with mq9.connect() as client:
-        await asyncio.gather(client.work("reader", example.read), client.work("researcher", example.research))
+        await asyncio.gather(
+            client.work("reader", example.read), client.work("researcher", example.research)
+        )
 
 
 if __name__ == "__main__":

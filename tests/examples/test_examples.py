@@ -18,7 +18,8 @@ from tests.support.server import ServerProcess
 
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 ROW = re.compile(
-    r"^\|[^|]+\| \[(\w+)\.py\]\(\1\.py\) \|[^|]+\| `python docs/examples/\1\.py` \| `(result: .+)` \|$", re.MULTILINE
+    r"^\|[^|]+\| \[(\w+)\.py\]\(\1\.py\) \|[^|]+\| `python docs/examples/\1\.py` \| `(result: .+)` \|$",
+    re.MULTILINE,
 )
 RESULTS = dict(ROW.findall((EXAMPLES / "README.md").read_text()))
 
@@ -34,7 +35,10 @@ def run(session_server: ServerProcess, tmp_path_factory: pytest.TempPathFactory)
     def finished(name: str) -> tuple[Example, Example]:
         with ExitStack() as running:
             one, other = (
-                running.enter_context(Example(name, session_server.url, tmp_path_factory.mktemp(name))) for _ in range(2)
+                running.enter_context(
+                    Example(name, session_server.url, tmp_path_factory.mktemp(name))
+                )
+                for _ in range(2)
             )
             one.finish()
             other.finish()
@@ -62,19 +66,28 @@ def test_example_prints_the_documented_result(name: str, run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_url_argument_overrides_the_environment(shared_server: ServerProcess, tmp_path: Path) -> None:
+def test_url_argument_overrides_the_environment(
+    shared_server: ServerProcess, tmp_path: Path
+) -> None:
     with Example("task_result", "nats://127.0.0.1:1", tmp_path, shared_server.url) as example:
         assert example.finish() == RESULTS["task_result"]
 
 
 # offline_edge retries for half a minute, because its device is often offline. In coding_agents, a tool returns the error.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("offline_edge", "coding_agents")])
+@pytest.mark.parametrize(
+    "name", [name for name in NAMES if name not in ("offline_edge", "coding_agents")]
+)
 def test_example_without_a_broker_fails_with_one_error(name: str) -> None:
     url = "nats://127.0.0.1:1"
     done = subprocess.run(
-        [sys.executable, "-W", "error", EXAMPLES / f"{name}.py"], env=user_environment(url), stdin=subprocess.DEVNULL,
-        capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+        [sys.executable, "-W", "error", EXAMPLES / f"{name}.py"],
+        env=user_environment(url),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
     )
     assert (done.returncode, done.stdout) == (1, "")
     *before, last = done.stderr.splitlines()
@@ -85,7 +98,11 @@ def test_example_without_a_broker_fails_with_one_error(name: str) -> None:
 @pytest.mark.slow
 def test_result_is_stored_while_the_planner_is_offline(run: Run) -> None:
     for example in run("task_result"):
-        steps = ("planner: the task is submitted; going offline", "analyst: the result is stored", RESULTS["task_result"])
+        steps = (
+            "planner: the task is submitted; going offline",
+            "analyst: the result is stored",
+            RESULTS["task_result"],
+        )
         assert [line for line in example.lines if line in steps] == list(steps)
 
 
@@ -94,7 +111,9 @@ def test_registration_expires_but_the_last_status_remains(run: Run) -> None:
     for example in run("status_awareness"):
         before, after, _ = example.lines
         assert before == "dashboard: both are painting; registered: ada, bob"
-        painted = re.fullmatch(r"new dashboard: ada is at fence (\d+), the last status of bob is fence (\d+)", after)
+        painted = re.fullmatch(
+            r"new dashboard: ada is at fence (\d+), the last status of bob is fence (\d+)", after
+        )
         assert painted is not None
         ada, bob = map(int, painted.groups())
         assert ada > bob >= 3
@@ -106,7 +125,9 @@ def test_another_worker_does_the_task_of_a_killed_worker(run: Run) -> None:
         assert example.lines[0].startswith("ada: hangs in task 1 ")
         killed = example.lines.index("boss: only one task is missing; killing ada")
         assert re.fullmatch(r"(bob|cyd): finished task 1", example.lines[killed + 1])
-        finished = [int(line.rpartition(" ")[2]) for line in example.lines if ": finished task " in line]
+        finished = [
+            int(line.rpartition(" ")[2]) for line in example.lines if ": finished task " in line
+        ]
         assert sorted(finished) == list(range(1, 21))
 
 
@@ -115,7 +136,10 @@ def test_each_subscriber_receives_the_alerts_of_its_priority(run: Run) -> None:
     """The analyst subscribes after the last alert, and receives the stored alerts in order of priority."""
     for example in run("alert_broadcast"):
         lines = [line.split(": ") for line in example.lines]
-        alerts = {agent: [line[1] for line in lines if line[0] == agent] for agent in ("pager", "logbook", "analyst")}
+        alerts = {
+            agent: [line[1] for line in lines if line[0] == agent]
+            for agent in ("pager", "logbook", "analyst")
+        }
         assert alerts["pager"] == ["critical"]
         assert sorted(alerts["logbook"]) == ["critical", "low", "normal", "urgent"]
         assert alerts["analyst"] == ["critical", "urgent", "normal", "low"]
@@ -141,7 +165,9 @@ def test_edge_commands_run_in_order_without_outdated_ones(run: Run) -> None:
 def test_an_agent_that_left_is_not_found(run: Run) -> None:
     for example in run("capability_discovery"):
         # The score of monet is close to the minimum, and depends on the words of all agents on this broker.
-        assert [line.replace(", monet", "") for line in example.lines if line.startswith("customer: ")] == [
+        assert [
+            line.replace(", monet", "") for line in example.lines if line.startswith("customer: ")
+        ] == [
             "customer: found lex, poly, best first",
             "customer: lex has finished page 1",
             "customer: found poly, best first",
@@ -153,5 +179,7 @@ def test_an_agent_that_left_is_not_found(run: Run) -> None:
 def test_person_receives_the_request_before_the_agent_acts(run: Run) -> None:
     for example in run("human_approval"):
         request, result = example.lines
-        assert request.startswith("person: received (urgent): May I delete 1204 log files of last year? To reply: mq9 send ")
+        assert request.startswith(
+            "person: received (urgent): May I delete 1204 log files of last year? To reply: mq9 send "
+        )
         assert result == RESULTS["human_approval"]

@@ -23,7 +23,11 @@ def crash(server: ServerProcess) -> None:
 
 
 def finished_tasks(example: Example) -> list[int]:
-    return [int(match[1]) for line in example.lines if (match := re.search(r": finished task (\d+)$", line))]
+    return [
+        int(match[1])
+        for line in example.lines
+        if (match := re.search(r": finished task (\d+)$", line))
+    ]
 
 
 @pytest.mark.slow
@@ -50,7 +54,9 @@ def test_tasks_survive_repeatedly_killed_brokers(server: ServerProcess, tmp_path
 
 
 @pytest.mark.slow
-def test_task_of_a_killed_worker_is_delivered_again(shared_server: ServerProcess, tmp_path: Path) -> None:
+def test_task_of_a_killed_worker_is_delivered_again(
+    shared_server: ServerProcess, tmp_path: Path
+) -> None:
     """Its lease ends, because nobody renews it."""
     with Example("task_broadcast", shared_server.url, tmp_path) as example:
         process = re.search(r"process (\d+)", example.read_to("ada: hangs"))
@@ -62,7 +68,9 @@ def test_task_of_a_killed_worker_is_delivered_again(shared_server: ServerProcess
 
 
 @pytest.mark.slow
-def test_edge_commands_survive_a_crash_while_the_device_works(server: ServerProcess, tmp_path: Path) -> None:
+def test_edge_commands_survive_a_crash_while_the_device_works(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     """The broker delivers an executed and unacknowledged command again; the device recognizes it and executes
     it once."""
     with Example("offline_edge", server.url, tmp_path) as example:
@@ -73,12 +81,17 @@ def test_edge_commands_survive_a_crash_while_the_device_works(server: ServerProc
         assert example.finish() == RESULTS["offline_edge"]
     executed = [line for line in example.lines if line.startswith("pump: executed: ")]
     assert [line.removeprefix("pump: executed: ") for line in executed] == [
-        "close the valve (critical)", "restart the camera (urgent)", "set pressure to 2.4 bar (normal)", "upload the logs (low)",
+        "close the valve (critical)",
+        "restart the camera (urgent)",
+        "set pressure to 2.4 bar (normal)",
+        "upload the logs (low)",
     ]
 
 
 @pytest.mark.slow
-def test_edge_commands_survive_a_crash_while_the_device_is_off(server: ServerProcess, tmp_path: Path) -> None:
+def test_edge_commands_survive_a_crash_while_the_device_is_off(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     with Example("offline_edge", server.url, tmp_path) as example:
         example.read_to("controller: 6 commands sent")
         crash(server)
@@ -86,7 +99,9 @@ def test_edge_commands_survive_a_crash_while_the_device_is_off(server: ServerPro
 
 
 @pytest.mark.slow
-def test_result_survives_a_crash_while_the_planner_is_offline(server: ServerProcess, tmp_path: Path) -> None:
+def test_result_survives_a_crash_while_the_planner_is_offline(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     with Example("task_result", server.url, tmp_path) as example:
         example.read_to("analyst: working")
         crash(server)
@@ -94,7 +109,9 @@ def test_result_survives_a_crash_while_the_planner_is_offline(server: ServerProc
 
 
 @pytest.mark.slow
-def test_requests_survive_a_crash_before_their_replies(server: ServerProcess, tmp_path: Path) -> None:
+def test_requests_survive_a_crash_before_their_replies(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     with Example("request_reply", server.url, tmp_path) as example:
         example.read_to("client: chat is cat")
         crash(server)
@@ -103,7 +120,9 @@ def test_requests_survive_a_crash_before_their_replies(server: ServerProcess, tm
 
 
 @pytest.mark.slow
-def test_research_continues_after_a_crash_of_agent_and_broker(server: ServerProcess, tmp_path: Path) -> None:
+def test_research_continues_after_a_crash_of_agent_and_broker(
+    server: ServerProcess, tmp_path: Path
+) -> None:
     """One program dies at the question, and then the broker. Another program continues behind the stored steps."""
     with Example("research", server.url, tmp_path) as first:
         task = first.read_to("^task: ").partition(" ")[2]
@@ -111,4 +130,8 @@ def test_research_continues_after_a_crash_of_agent_and_broker(server: ServerProc
     crash(server)
     with Example("research", server.url, tmp_path, server.url, task) as second:
         assert second.finish().startswith("result: tea answer ")
-    assert not [line for line in second.lines if line.startswith(("reader:", "model: investigate", "e-mail: tea notify"))]
+    assert not [
+        line
+        for line in second.lines
+        if line.startswith(("reader:", "model: investigate", "e-mail: tea notify"))
+    ]

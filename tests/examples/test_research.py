@@ -31,7 +31,10 @@ def counts(output):
 @contextmanager
 def worker(url, output, *arguments):
     command = [sys.executable, "-m", "tests.examples.research_worker", *arguments]
-    with output.open("a") as file, subprocess.Popen(command, env=user_environment(url), stdout=file) as process:
+    with (
+        output.open("a") as file,
+        subprocess.Popen(command, env=user_environment(url), stdout=file) as process,
+    ):
         try:
             yield process
         finally:
@@ -44,15 +47,24 @@ def test_agent_is_short():
 
 @pytest.mark.parametrize("is_approved", [True, False])
 def test_report_is_sent_only_with_approval(capsys, is_approved):
-    outcome = simulate_sync(EXAMPLE["research"], ORDER, answers={"approval": is_approved}, subtasks={"reader": EXAMPLE["read"]})
+    outcome = simulate_sync(
+        EXAMPLE["research"],
+        ORDER,
+        answers={"approval": is_approved},
+        subtasks={"reader": EXAMPLE["read"]},
+    )
     output = capsys.readouterr().out
     assert (counts(output), outcome.elapsed_s) == ((8, 20, 1 + is_approved), 86_400)
-    assert (f"e-mail: {outcome.questions[0].value.removeprefix('Send ').rstrip('?')}\n" in output) == is_approved
+    assert (
+        f"e-mail: {outcome.questions[0].value.removeprefix('Send ').rstrip('?')}\n" in output
+    ) == is_approved
 
 
 @pytest.mark.slow
 def test_crash_after_any_step_repeats_nothing():
-    report = simulate_crashes_sync(EXAMPLE["research"], ORDER, answers={"approval": True}, subtasks={"reader": "notes"})
+    report = simulate_crashes_sync(
+        EXAMPLE["research"], ORDER, answers={"approval": True}, subtasks={"reader": "notes"}
+    )
     assert (report.repeats, report.calls) == ([], [])
     assert len(report.crashes) > 50
 
@@ -64,7 +76,9 @@ def test_killed_worker_repeats_one_model_call(tmp_path):
         client.mailbox_create("reader")
         task = client.submit(client.mailbox_create("researcher"), ORDER)
         with worker(server.url, output, "6") as dying:
-            question = next(part.value for part in task.stream(questions=True) if part.kind == "question")
+            question = next(
+                part.value for part in task.stream(questions=True) if part.kind == "question"
+            )
             assert task.answer(True, question=question)
             server.elapse_sync(task, timedelta(hours=23))
             assert counts(output.read_text()) == (5, 20, 2)
@@ -78,7 +92,9 @@ def test_killed_worker_repeats_one_model_call(tmp_path):
 
 @pytest.mark.anyio
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("count", [pytest.param(10, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "count", [pytest.param(10, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.long)]
+)
 async def test_many_agents_wait_at_once(server, tmp_path, count):
     """One worker with default settings takes all of them to their approval, and then to their sleep."""
     output = tmp_path / "output"
@@ -92,7 +108,10 @@ async def test_many_agents_wait_at_once(server, tmp_path, count):
     async with mq9.connect(server.url, timeout_s=TIMEOUT_S) as client:
         await client.mailbox_create("reader")
         await client.mailbox_create("researcher")
-        tasks = [await client.submit("researcher", {"topic": f"topic{number}"}) for number in range(count)]
+        tasks = [
+            await client.submit("researcher", {"topic": f"topic{number}"})
+            for number in range(count)
+        ]
         with worker(server.url, output):
             questions = await asyncio.gather(*map(reach_question, tasks))
             assert counts(output.read_text()) == (4 * count, 20 * count, count)

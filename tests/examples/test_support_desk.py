@@ -52,15 +52,31 @@ class Desk:
     """A copy of the example, and a person who uses its page and the console."""
 
     def __init__(self, tab: Browser, server: ServerProcess, folder: Path) -> None:
-        shutil.copytree(EXAMPLES / "support-desk", folder, ignore=shutil.ignore_patterns("node_modules", "mq9-data"))
+        shutil.copytree(
+            EXAMPLES / "support-desk",
+            folder,
+            ignore=shutil.ignore_patterns("node_modules", "mq9-data"),
+        )
         (folder / "node_modules").mkdir()
         (folder / "node_modules" / "mq9").symlink_to(source("js"))
         (port,) = free_ports(1)
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        variables = {"PORT": str(port), "PATH": path, "MQ9_USER": "desk", "MQ9_PASSWORD": "d secret"}
+        variables = {
+            "PORT": str(port),
+            "PATH": path,
+            "MQ9_USER": "desk",
+            "MQ9_PASSWORD": "d secret",
+        }
         login: dict[str, Any] = {"user": "boss", "pass": "b secret"}
-        self.tab, self.server, self.boss, self.url = tab, server, server.raw(**login), f"http://127.0.0.1:{port}"
-        self.process = Process([str(folder / "start")], folder / "log", user_environment(server.url) | variables)
+        self.tab, self.server, self.boss, self.url = (
+            tab,
+            server,
+            server.raw(**login),
+            f"http://127.0.0.1:{port}",
+        )
+        self.process = Process(
+            [str(folder / "start")], folder / "log", user_environment(server.url) | variables
+        )
 
     def start(self) -> None:
         self.process.spawn()
@@ -73,7 +89,9 @@ class Desk:
         """End one of the processes that `start` has started."""
         pid = self.process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        (child,) = (each for each in children if program in Path(f"/proc/{each}/cmdline").read_text())
+        (child,) = (
+            each for each in children if program in Path(f"/proc/{each}/cmdline").read_text()
+        )
         os.kill(int(child), signal.SIGKILL)
 
     def send(self, customer: str, subject: str, expected: str) -> None:
@@ -86,7 +104,9 @@ class Desk:
             [form.customer.value, form.subject.value, form.attachment.files] = ["{customer}", "{subject}", chosen.files];
             form.requestSubmit();
         }}""")
-        self.tab.wait_for(f"location.search && document.body.innerText.includes({json.dumps(expected)})")
+        self.tab.wait_for(
+            f"location.search && document.body.innerText.includes({json.dumps(expected)})"
+        )
 
     def wait_on(self, page: str, condition: str) -> None:
         """Open a page of the console, and load it again until the condition is true."""
@@ -102,9 +122,16 @@ class Desk:
 
     def explains(self, problem: str, cause: str, link: str, *details: str) -> None:
         """The first page names the `problem`. One click shows the `cause`, and a click on `link` in its row the `details`."""
-        for rows, text, target in ((".todo li", problem, "See why"), (f"main tbody tr:has({TASK_LINK})", cause, link)):
+        for rows, text, target in (
+            (".todo li", problem, "See why"),
+            (f"main tbody tr:has({TASK_LINK})", cause, link),
+        ):
             row = f"[...document.querySelectorAll('{rows}')].find(each => each.innerText.includes({json.dumps(text)}))"
-            is_target = f"each.matches('{target}')" if target == TASK_LINK else f"each.innerText.includes('{target}')"
+            is_target = (
+                f"each.matches('{target}')"
+                if target == TASK_LINK
+                else f"each.innerText.includes('{target}')"
+            )
             click = f"![...{row}.querySelectorAll('a')].find(each => {is_target}).click()"
             if text is problem:
                 self.wait_on("", row)
@@ -139,9 +166,14 @@ def test_tickets_are_answered_and_the_digest_wakes(desk: Desk) -> None:
 
     whole = events("")
     assert events(whole[2].splitlines()[0].removeprefix("id: ")) == whole[3:]
-    assert desk.tab.run("fetch('/wake', {method: 'POST', body: '{}'}).then(reply => reply.status)") == 401
+    assert (
+        desk.tab.run("fetch('/wake', {method: 'POST', body: '{}'}).then(reply => reply.status)")
+        == 401
+    )
     desk.wait_on("tasks/digest", _text_has("completed"))
-    desk.wait_on("flows", r"/triage\s+→ specialist\s+\S+\s+2\s+2\s+0/.test(document.body.innerText)")
+    desk.wait_on(
+        "flows", r"/triage\s+→ specialist\s+\S+\s+2\s+2\s+0/.test(document.body.innerText)"
+    )
 
 
 def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
@@ -154,18 +186,49 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
     desk.run_schedule()
 
     desk.explains(
-        "failed in triage", "the billing system is down", TASK_LINK, "Why it failed", "↳ specialist", "Download bill.pdf"
+        "failed in triage",
+        "the billing system is down",
+        TASK_LINK,
+        "Why it failed",
+        "↳ specialist",
+        "Download bill.pdf",
     )
-    desk.explains("failed in specialist", "the billing system is down", TASK_LINK, "Attempt 2", "specialist.js:12")
-    desk.explains("triage: another task holds the same fair key", "is in use", "See that task", "specialist asks", "a refund")
-    desk.explains("specialist: no worker", "no worker", TASK_LINK, "Why it is waiting", "a question")
-    desk.explains("digest: its webhook is failing", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")
-    desk.wait_on("mailbox/triage", " && ".join(map(_text_has, ("1 at a time", "5 per second", "acme\t1\t1"))))
+    desk.explains(
+        "failed in specialist",
+        "the billing system is down",
+        TASK_LINK,
+        "Attempt 2",
+        "specialist.js:12",
+    )
+    desk.explains(
+        "triage: another task holds the same fair key",
+        "is in use",
+        "See that task",
+        "specialist asks",
+        "a refund",
+    )
+    desk.explains(
+        "specialist: no worker", "no worker", TASK_LINK, "Why it is waiting", "a question"
+    )
+    desk.explains(
+        "digest: its webhook is failing",
+        "cannot connect",
+        "See the mailbox",
+        f"{desk.url}/wake",
+        "0 2 * * *",
+    )
+    desk.wait_on(
+        "mailbox/triage", " && ".join(map(_text_has, ("1 at a time", "5 per second", "acme\t1\t1")))
+    )
 
     access = _command(desk.boss, "ACCESS.GET")["document"]
     _command(desk.boss, "ACCESS.SET", {"previous": access, "document": access.replace(GRANT, "")})
-    desk.wait_on("tasks/triage/failed", f"!document.querySelector('main tbody {TASK_LINK}').click()")
+    desk.wait_on(
+        "tasks/triage/failed", f"!document.querySelector('main tbody {TASK_LINK}').click()"
+    )
     desk.tab.wait_for(f"{_text_has('Why it failed')} && {_click('Retry')}")
     desk.tab.run(_confirm())
-    desk.tab.wait_for("/^Why it failed.*may not/s.test(document.querySelector('.verdict').innerText)")
+    desk.tab.wait_for(
+        "/^Why it failed.*may not/s.test(document.querySelector('.verdict').innerText)"
+    )
     desk.explains("failed in triage", "desk may not send", TASK_LINK, "Why it failed", "agents.py")

@@ -32,7 +32,11 @@ def watch(tmp_path: Path) -> Iterator[Watch]:
     started: list[Process] = []
 
     def start(server: ServerProcess, *arguments: str) -> Process:
-        process = Process([*MQ9, "watch", "--raw", *arguments], tmp_path / "watch.log", user_environment(server.url))
+        process = Process(
+            [*MQ9, "watch", "--raw", *arguments],
+            tmp_path / "watch.log",
+            user_environment(server.url),
+        )
         started.append(process)
         process.spawn()
         return process
@@ -49,7 +53,12 @@ def create(server: ServerProcess, box: str) -> None:
 def send(server: ServerProcess, box: str, text: str, **headers: str) -> None:
     """Send a message. The names of the headers are without `mq9-`."""
     named = {f"mq9-{name}": value for name, value in headers.items()}
-    assert server.raw().call(b"$mq9.AI.MSG.SEND." + box.encode(), text.encode(), headers=named)["error"] == ""
+    assert (
+        server.raw().call(b"$mq9.AI.MSG.SEND." + box.encode(), text.encode(), headers=named)[
+            "error"
+        ]
+        == ""
+    )
 
 
 def message_lines(screen: str) -> list[str]:
@@ -58,8 +67,12 @@ def message_lines(screen: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--group", "ada"), ("--tag", "work")], ids=["all", "group", "tag"])
-def test_watch_shows_stored_messages_and_then_new_ones(shared_server: ServerProcess, box: str, options: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    "options", [(), ("--group", "ada"), ("--tag", "work")], ids=["all", "group", "tag"]
+)
+def test_watch_shows_stored_messages_and_then_new_ones(
+    shared_server: ServerProcess, box: str, options: tuple[str, ...]
+) -> None:
     send(shared_server, box, "stored mail", tags="work")
     send(shared_server, box, "urgent mail", tags="work", priority="critical")
     with Terminal(shared_server.url, *MQ9, "watch", box, *options) as terminal:
@@ -69,13 +82,22 @@ def test_watch_shows_stored_messages_and_then_new_ones(shared_server: ServerProc
         terminal.read_to("new mail")
         terminal.type(CTRL_C)
         assert terminal.wait() == 0
-    expected = ["#2  critical", "urgent mail", "#1  normal", "stored mail", "#3  normal", "new mail"]
+    expected = [
+        "#2  critical",
+        "urgent mail",
+        "#1  normal",
+        "stored mail",
+        "#3  normal",
+        "new mail",
+    ]
     assert message_lines(terminal.screen) == expected
     assert "Traceback" not in terminal.screen
 
 
 @pytest.mark.slow
-def test_message_cannot_send_control_codes_to_the_terminal(shared_server: ServerProcess, box: str) -> None:
+def test_message_cannot_send_control_codes_to_the_terminal(
+    shared_server: ServerProcess, box: str
+) -> None:
     send(shared_server, box, "\x1b[2Jwiped mail")
     with Terminal(shared_server.url, *MQ9, "watch", box, "--count", "1") as terminal:
         screen = terminal.read_to("wiped mail")
@@ -97,7 +119,9 @@ def test_interrupt_ends_watch_with_exit_code_0(
 
 
 @pytest.mark.slow
-def test_watch_with_a_group_acknowledges_printed_messages(shared_server: ServerProcess, box: str, watch: Watch) -> None:
+def test_watch_with_a_group_acknowledges_printed_messages(
+    shared_server: ServerProcess, box: str, watch: Watch
+) -> None:
     for text in ("one", "two", "three", "four"):
         send(shared_server, box, text)
     two = mq9_lines(shared_server.url, "watch", box, "--group", "ada", "--count", "2", "--json")
@@ -107,12 +131,22 @@ def test_watch_with_a_group_acknowledges_printed_messages(shared_server: ServerP
     watching.signal(signal.SIGINT)
     watching.wait()
     send(shared_server, box, "five")
-    assert mq9_lines(shared_server.url, "watch", box, "--group", "ada", "--count", "1", "--raw") == ["five"]
-    assert mq9_lines(shared_server.url, "watch", box, "--count", "5", "--raw") == ["one", "two", "three", "four", "five"]
+    assert mq9_lines(
+        shared_server.url, "watch", box, "--group", "ada", "--count", "1", "--raw"
+    ) == ["five"]
+    assert mq9_lines(shared_server.url, "watch", box, "--count", "5", "--raw") == [
+        "one",
+        "two",
+        "three",
+        "four",
+        "five",
+    ]
 
 
 @pytest.mark.slow
-def test_watch_with_latest_shows_only_new_messages(shared_server: ServerProcess, box: str, watch: Watch) -> None:
+def test_watch_with_latest_shows_only_new_messages(
+    shared_server: ServerProcess, box: str, watch: Watch
+) -> None:
     send(shared_server, box, "old")
     watching = watch(shared_server, box, "--deliver", "latest", "--count", "1")
     sender = shared_server.raw()
@@ -125,11 +159,15 @@ def test_watch_with_latest_shows_only_new_messages(shared_server: ServerProcess,
 def test_watch_can_start_at_an_id(shared_server: ServerProcess, box: str) -> None:
     for text in ("one", "two", "three"):
         send(shared_server, box, text)
-    assert mq9_lines(shared_server.url, "watch", box, "--from-id", "2", "--count", "2", "--raw") == ["two", "three"]
+    assert mq9_lines(
+        shared_server.url, "watch", box, "--from-id", "2", "--count", "2", "--raw"
+    ) == ["two", "three"]
 
 
 @pytest.mark.slow
-def test_watch_survives_a_killed_broker_without_duplicates(server: ServerProcess, watch: Watch) -> None:
+def test_watch_survives_a_killed_broker_without_duplicates(
+    server: ServerProcess, watch: Watch
+) -> None:
     create(server, "watched")
     send(server, "watched", "one")
     send(server, "watched", "two", priority="urgent")
@@ -142,7 +180,9 @@ def test_watch_survives_a_killed_broker_without_duplicates(server: ServerProcess
 
 
 @pytest.mark.slow
-def test_watch_shows_a_recreated_mailbox_from_its_start(server: ServerProcess, watch: Watch) -> None:
+def test_watch_shows_a_recreated_mailbox_from_its_start(
+    server: ServerProcess, watch: Watch
+) -> None:
     """The ids of the new mailbox start at 1 again, so they are equal to ids that the command has already
     printed."""
     create(server, "watched")
@@ -159,18 +199,29 @@ def test_watch_shows_a_recreated_mailbox_from_its_start(server: ServerProcess, w
 def test_watch_of_an_unknown_mailbox_fails_at_once(shared_server: ServerProcess) -> None:
     for options in ((), ("--group", "ada")):
         done = subprocess.run(
-            [*MQ9, "watch", "watch.nobody", *options], env=user_environment(shared_server.url), capture_output=True, text=True,
-            timeout=TIMEOUT_S, check=False,
+            [*MQ9, "watch", "watch.nobody", *options],
+            env=user_environment(shared_server.url),
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
         )
-        assert (done.returncode, done.stderr) == (5, "error: mailbox watch.nobody does not exist (MAILBOX_NOT_FOUND)\n")
+        assert (done.returncode, done.stderr) == (
+            5,
+            "error: mailbox watch.nobody does not exist (MAILBOX_NOT_FOUND)\n",
+        )
 
 
 # --- The person of docs/examples/human_approval.py ----------------------------------------------------------------
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("reply", "outcome"), [("yes", "the files are deleted"), ("no", "nothing is deleted")])
-def test_reply_of_the_person_decides(reply: str, outcome: str, shared_server: ServerProcess, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("reply", "outcome"), [("yes", "the files are deleted"), ("no", "nothing is deleted")]
+)
+def test_reply_of_the_person_decides(
+    reply: str, outcome: str, shared_server: ServerProcess, tmp_path: Path
+) -> None:
     with Example("human_approval", shared_server.url, tmp_path, "--person") as example:
         command = re.search(r"mq9 (watch \S+ --server \S+)", example.read_to("you are the person"))
         assert command is not None
@@ -187,7 +238,9 @@ def test_reply_of_the_person_decides(reply: str, outcome: str, shared_server: Se
 
 @pytest.mark.slow
 def test_request_expires_without_a_reply(shared_server: ServerProcess, tmp_path: Path) -> None:
-    with Example("human_approval", shared_server.url, tmp_path, "--person", "--deadline", "0.5") as example:
+    with Example(
+        "human_approval", shared_server.url, tmp_path, "--person", "--deadline", "0.5"
+    ) as example:
         command = re.search(r"mq9 watch (\S+)", example.read_to("you are the person"))
         assert command is not None
         example.read_to("agent: no reply within 0.5 s")

@@ -18,7 +18,9 @@ NO_LINE_ENDS = ["\u2028", "\u2029", "\x85", "\x0b", "\x0c", "\x1c", "\x1d", "\x1
 
 def may_send(policy: Policy | None, where: bytes) -> bool:
     assert policy is not None
-    return policy.grants.decide(ANNA, "send", where, address="127.0.0.1", now_ms=0, is_owner=False).is_permitted
+    return policy.grants.decide(
+        ANNA, "send", where, address="127.0.0.1", now_ms=0, is_owner=False
+    ).is_permitted
 
 
 @pytest.mark.parametrize("character", NO_LINE_ENDS)
@@ -39,7 +41,11 @@ def test_two_grants_in_one_line_are_an_error(character: str) -> None:
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_broker_reads_each_form_of_the_file(tmp_path: Path, encoding: str, end: str) -> None:
     path = tmp_path / "access.txt"
-    path.write_bytes(end.join(("user anna certificate=anna", "# Büro", "anna may send orders.>", "", "")).encode(encoding))
+    path.write_bytes(
+        end.join(("user anna certificate=anna", "# Büro", "anna may send orders.>", "", "")).encode(
+            encoding
+        )
+    )
     broker = InProcessBroker(access_file=str(path), embedding="none")
     policy = broker.broker.access.policy
     assert [may_send(policy, where) for where in (b"hr.in", b"orders.eu")] == [False, True]
@@ -63,7 +69,10 @@ def test_a_changed_document_can_be_read_again(tmp_path: Path) -> None:
     """A program may send the content of a file with its byte-order mark."""
     path = tmp_path / "access.txt"
     broker = InProcessBroker(access_file=str(path), embedding="none")
-    control, nothing = broker.broker.access, bytes.fromhex("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855")
+    control, nothing = (
+        broker.broker.access,
+        bytes.fromhex("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"),
+    )
     with pytest.raises(RequestError, match="line 1 has a NUL character"):
         control.change_file("# \0", nothing)
     control.change_file("\ufeffanna may send a", nothing)

@@ -12,7 +12,9 @@ from mq9.text_files import decode_text, lines_of, read_text
 TEXT = "Grüße, 翻译\n"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+)
 def test_the_text_is_the_same_in_each_encoding(encoding: str) -> None:
     assert decode_text(TEXT.encode(encoding)) == TEXT
 

@@ -18,7 +18,13 @@ import atheris
 
 from tests.fuzz.mutations import mutated
 
-FLAGS = ("-max_total_time=600", "-rss_limit_mb=1024", "-timeout=60", "-max_len=4096", "-print_final_stats=1")
+FLAGS = (
+    "-max_total_time=600",
+    "-rss_limit_mb=1024",
+    "-timeout=60",
+    "-max_len=4096",
+    "-print_final_stats=1",
+)
 INPUT_S_MAX = 5  # of processor time. `-timeout` ends the whole run, and is only for loops in C
 
 
@@ -35,13 +41,19 @@ def _check(target: ModuleType, findings: Path, data: bytes) -> None:
         path = findings / f"{type(failure).__name__}-{Path(place.filename).stem}-{place.lineno}"
         if not path.exists() or len(data) < path.stat().st_size:
             path.write_bytes(data)
-            path.with_suffix(".txt").write_text(f"{data!r}\n{traceback.format_exc()}", errors="replace")
+            path.with_suffix(".txt").write_text(
+                f"{data!r}\n{traceback.format_exc()}", errors="replace"
+            )
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
 def _mutate(target: ModuleType, data: bytes, size_max: int, seed: int) -> bytes:
-    return bytes(atheris.Mutate(data, size_max)) if seed % 3 == 0 else mutated(data, target.SEEDS, Random(seed))[:size_max]
+    return (
+        bytes(atheris.Mutate(data, size_max))
+        if seed % 3 == 0
+        else mutated(data, target.SEEDS, Random(seed))[:size_max]
+    )
 
 
 def main(name: str, folder: str, *flags: str) -> None:
@@ -56,7 +68,9 @@ def main(name: str, folder: str, *flags: str) -> None:
         (corpus / f"seed-{number}").write_bytes(seed)
     signal.signal(signal.SIGVTALRM, _on_timeout)
     arguments = [name, *FLAGS, f"-artifact_prefix={findings}/", *flags, str(corpus)]
-    atheris.Setup(arguments, partial(_check, target, findings), custom_mutator=partial(_mutate, target))
+    atheris.Setup(
+        arguments, partial(_check, target, findings), custom_mutator=partial(_mutate, target)
+    )
     atheris.Fuzz()
 
 

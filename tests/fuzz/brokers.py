@@ -19,7 +19,9 @@ def watched_rig() -> Iterator[Rig]:
     log.addHandler(logged)
     try:
         rig.broker.start()
-        rig.feed(b'CONNECT {"headers":true,"no_responders":true,"verbose":false}\r\nSUB out.> 1\r\nSUB out.push 2\r\n')
+        rig.feed(
+            b'CONNECT {"headers":true,"no_responders":true,"verbose":false}\r\nSUB out.> 1\r\nSUB out.push 2\r\n'
+        )
         yield rig
         leap(rig.loop, 70, steps=2)
         rig.connection.connection_lost(None)

@@ -33,7 +33,9 @@ def one_input(data: bytes) -> None:
     tail = TAILS[data[1] % len(TAILS)]
     lines, _, body = data[2:].partition(b"\0")
     header = b"NATS/1.0\r\n" + lines.replace(b"\n", b"\r\n") + b"\r\n\r\n" if lines else b""
-    broker.broker.on_command(client, b"$mq9.AI." + command + (b"." + tail if tail else b""), b"_INBOX.1.x", header, body)
+    broker.broker.on_command(
+        client, b"$mq9.AI." + command + (b"." + tail if tail else b""), b"_INBOX.1.x", header, body
+    )
     broker.advance(61)
     for _, _, payload in client.received:
         assert b'"INTERNAL"' not in payload, payload

@@ -6,10 +6,44 @@ import re
 from collections.abc import Sequence
 from random import Random
 
-_NUMBERS = [b"%d" % each for each in (-1, 0, 1, 2, 60, 10**9, 2**31, 2**32, 2**63 - 1, 2**63, -(2**63), 2**64 - 1, 2**64, 10**30)]
+_NUMBERS = [
+    b"%d" % each
+    for each in (
+        -1,
+        0,
+        1,
+        2,
+        60,
+        10**9,
+        2**31,
+        2**32,
+        2**63 - 1,
+        2**63,
+        -(2**63),
+        2**64 - 1,
+        2**64,
+        10**30,
+    )
+]
 _VALUES = [
-    b"null", b"true", b"[]", b"{}", b"[null]", b"[{}]", b'[""]', b'""', b"1e308", b'"\\u0000"', b'"\\ud800"', b'"a\\r\\nb"',
-    b'">"', b'"%b"' % (b"x" * 600), b'"0001-01-01T00:00:00+23:00"', b'"9999-12-31T23:59:59-23:00"', b"0.5", *_NUMBERS,
+    b"null",
+    b"true",
+    b"[]",
+    b"{}",
+    b"[null]",
+    b"[{}]",
+    b'[""]',
+    b'""',
+    b"1e308",
+    b'"\\u0000"',
+    b'"\\ud800"',
+    b'"a\\r\\nb"',
+    b'">"',
+    b'"%b"' % (b"x" * 600),
+    b'"0001-01-01T00:00:00+23:00"',
+    b'"9999-12-31T23:59:59-23:00"',
+    b"0.5",
+    *_NUMBERS,
 ]
 _VALUE = rb'(?:"[^"]*"|[-\w.]+|\[[^][]*\]|\{[^{}]*\})'
 # What is replaced, and by what besides the matches in the seeds. A lookahead also finds values inside others.

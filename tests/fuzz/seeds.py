@@ -15,7 +15,10 @@ FEW_EXAMPLES = settings(max_examples=int(os.environ.get("MQ9_TEST_EXAMPLES", "40
 
 def seeds(fast: int, *, slow: int = 0, long: int = 0) -> list[object]:
     """Values for `parametrize`, from 0. Each number is the end of the seeds of that run."""
-    marks = [() if seed < fast else pytest.mark.slow if seed < slow else pytest.mark.long for seed in range(max(slow, long))]
+    marks = [
+        () if seed < fast else pytest.mark.slow if seed < slow else pytest.mark.long
+        for seed in range(max(slow, long))
+    ]
     return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
 
 
@@ -23,9 +26,12 @@ def machine_test(machine: type[RuleBasedStateMachine], steps: int) -> Callable[[
     """The test of a state machine. MQ9_TEST_EXAMPLES sets the number of examples in `make long`."""
 
     @pytest.mark.parametrize(
-        "examples", [20, pytest.param(int(os.environ.get("MQ9_TEST_EXAMPLES", "200")), marks=pytest.mark.long)]
+        "examples",
+        [20, pytest.param(int(os.environ.get("MQ9_TEST_EXAMPLES", "200")), marks=pytest.mark.long)],
     )
     def test(examples: int) -> None:
-        run_state_machine_as_test(machine, settings=settings(stateful_step_count=steps, max_examples=examples))
+        run_state_machine_as_test(
+            machine, settings=settings(stateful_step_count=steps, max_examples=examples)
+        )
 
     return test

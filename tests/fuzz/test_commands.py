@@ -18,7 +18,12 @@ from tests.mailbox.leaps import leap
 
 REPLY_TIMEOUT_S = 10.0
 RANDOM = settings(
-    FEW_EXAMPLES, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large]
+    FEW_EXAMPLES,
+    suppress_health_check=[
+        HealthCheck.function_scoped_fixture,
+        HealthCheck.too_slow,
+        HealthCheck.data_too_large,
+    ],
 )
 
 
@@ -38,15 +43,22 @@ def publish(node: InProcessBroker, client: InProcessClient, request: Request) ->
     """Publish a request and run the event loop. Returns the subject for the reply."""
     client._requests += 1
     reply_to = b"_INBOX.%d.%d" % (client.id, client._requests)
-    node.broker.on_command(client, b"$mq9.AI." + request.command, reply_to, request.header, request.body)
+    node.broker.on_command(
+        client, b"$mq9.AI." + request.command, reply_to, request.header, request.body
+    )
     node.loop.run()
     return reply_to
 
 
-def replies_on(node: InProcessBroker, client: InProcessClient, subjects: set[bytes]) -> dict[bytes, list[tuple[bytes, bytes]]]:
+def replies_on(
+    node: InProcessBroker, client: InProcessClient, subjects: set[bytes]
+) -> dict[bytes, list[tuple[bytes, bytes]]]:
     """The replies by subject. Waits for the registry, which replies from its own thread."""
     deadline_s = time.monotonic() + REPLY_TIMEOUT_S
-    while not subjects <= {subject for subject, _, _ in client.received} and time.monotonic() < deadline_s:
+    while (
+        not subjects <= {subject for subject, _, _ in client.received}
+        and time.monotonic() < deadline_s
+    ):
         node.loop.run()
     replies: dict[bytes, list[tuple[bytes, bytes]]] = {}
     for subject, header, payload in client.received:
@@ -95,10 +107,14 @@ def test_each_request_gets_one_reply(
 @given(CONVERSATIONS)
 @RANDOM
 @pytest.mark.slow
-def test_request_without_reply_subject_gets_no_reply(node: InProcessBroker, conversation: list[Request]) -> None:
+def test_request_without_reply_subject_gets_no_reply(
+    node: InProcessBroker, conversation: list[Request]
+) -> None:
     client = node.client()
     for request in conversation:
-        node.broker.on_command(client, b"$mq9.AI." + request.command, b"", request.header, request.body)
+        node.broker.on_command(
+            client, b"$mq9.AI." + request.command, b"", request.header, request.body
+        )
     leap(node.loop, 70, steps=10)
     assert client.received == []
     client.close()

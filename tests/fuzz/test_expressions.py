@@ -24,7 +24,29 @@ ROUNDS = 5  # the best of them counts, because other processes slow down single 
 
 # An input is a start that some expressions require, one of these pieces many times, and an end that matches nothing.
 STARTS = ("", "a", "aB", "\r\n", "\r\na", "\r\nmq9-key", "CONNECT", "HPUB a ", "mq9 1 pid=1 host=")
-PIECES = (" ", "\t", "\n", "\r\n", ".", ",", ":", "-", "_", "*", ">", "0", "a", "A", "a ", "a.", "aB", "é", "。", "天", " and")
+PIECES = (
+    " ",
+    "\t",
+    "\n",
+    "\r\n",
+    ".",
+    ",",
+    ":",
+    "-",
+    "_",
+    "*",
+    ">",
+    "0",
+    "a",
+    "A",
+    "a ",
+    "a.",
+    "aB",
+    "é",
+    "。",
+    "天",
+    " and",
+)
 END = "\0"
 
 NO_CONSTANTS = {
@@ -54,7 +76,9 @@ def _expressions(module: str, text: str) -> Iterator[tuple[str, Apply, bool]]:
         # not an imported one
         if isinstance(pattern, re.Pattern) and re.search(rf"(?m)^{name}\b", text):
             methods = (
-                [value] if pattern is not value else [pattern.findall, *([pattern.fullmatch] if ".fullmatch(" in text else [])]
+                [value]
+                if pattern is not value
+                else [pattern.findall, *([pattern.fullmatch] if ".fullmatch(" in text else [])]
             )
             for method in methods:
                 yield f"{module}.{name}", method, isinstance(pattern.pattern, bytes)
@@ -96,12 +120,22 @@ def _slow_input(apply: Apply, *, is_bytes: bool) -> str | None:
 def test_every_expression_takes_linear_time() -> None:
     slow: dict[str, str] = {}
     unmeasured: set[str] = set()
-    for path in sorted(path for package in ("mq9", "broker_node", "meta_service") for path in (ROOT / package).rglob("*.py")):
+    for path in sorted(
+        path
+        for package in ("mq9", "broker_node", "meta_service")
+        for path in (ROOT / package).rglob("*.py")
+    ):
         text = path.read_text()
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        expressions = list(_expressions(module, text)) if re.search(r"\bre\.[a-z]+\(|lines\(", text) else []
+        expressions = (
+            list(_expressions(module, text)) if re.search(r"\bre\.[a-z]+\(|lines\(", text) else []
+        )
         measured = {name for name, *_ in expressions}
         unmeasured |= {name for name in _users_of_re(module, text) if name not in measured}
-        slow |= {name: found for name, apply, is_bytes in expressions if (found := _slow_input(apply, is_bytes=is_bytes))}
+        slow |= {
+            name: found
+            for name, apply, is_bytes in expressions
+            if (found := _slow_input(apply, is_bytes=is_bytes))
+        }
     assert unmeasured == NO_CONSTANTS
     assert not slow

@@ -24,7 +24,9 @@ SEEDS = [
 ]
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed (pip install atheris)"),
+    pytest.mark.skipif(
+        find_spec("atheris") is None, reason="atheris is not installed (pip install atheris)"
+    ),
 ]
 
 

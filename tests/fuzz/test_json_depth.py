@@ -67,12 +67,16 @@ def site(request: pytest.FixtureRequest, broker: InProcessBroker) -> Iterator[Si
     """In the cluster, another broker leads the mailbox and the stream."""
     cluster = Cluster("ab") if request.param == "cluster" else None
     client = JsClient(cluster["a"] if cluster else broker)
-    box, stream = (cluster.address_at("b", prefix) if cluster else prefix for prefix in ("deep", "$js.S"))
+    box, stream = (
+        cluster.address_at("b", prefix) if cluster else prefix for prefix in ("deep", "$js.S")
+    )
     stream = stream.removeprefix("$js.")
     assert not client.command("MAILBOX.CREATE", {"name": box})["error"]
     client.api(f"STREAM.CREATE.{stream}", {"subjects": ["a"], "allow_direct": True})
     config = {"durable_name": "C", "ack_policy": "explicit"}
-    assert "error" not in client.api(f"CONSUMER.CREATE.{stream}.C", {"stream_name": stream, "config": config})
+    assert "error" not in client.api(
+        f"CONSUMER.CREATE.{stream}.C", {"stream_name": stream, "config": config}
+    )
     yield client, box, stream
     if cluster:
         cluster.close()
@@ -95,7 +99,10 @@ def test_every_command_refuses_deep_json(site: Site) -> None:
             elif command.name in FORBIDDEN:
                 assert reply["code"] == "FORBIDDEN"
             else:
-                assert (REFUSAL in str(reply)) != (command.name in WITHOUT_JSON), (command.name, reply)
+                assert (REFUSAL in str(reply)) != (command.name in WITHOUT_JSON), (
+                    command.name,
+                    reply,
+                )
                 assert reply.get("code") != "INTERNAL"
 
 
@@ -109,7 +116,10 @@ def test_every_jetstream_request_refuses_deep_json(site: Site) -> None:
         subject = ".".join(["$JS.API", name, *[stream, "C"][: KINDS[name].names]])
         for depth in DEPTHS if parse(subject.encode()).name else ():
             [reply] = client.request(subject, nested(depth))
-            assert (STATUSES.get(name, REFUSAL) in str(reply)) != (name in WITHOUT_JSON), (name, reply)
+            assert (STATUSES.get(name, REFUSAL) in str(reply)) != (name in WITHOUT_JSON), (
+                name,
+                reply,
+            )
             assert b"internal" not in reply.payload
 
 

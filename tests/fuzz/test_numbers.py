@@ -60,5 +60,8 @@ def test_extreme_number_is_not_an_internal_error(command: str, body: str) -> Non
 
 def test_infinite_ack_wait_is_an_invalid_request() -> None:
     broker = InProcessBroker()
-    assert broker.client().command("MAILBOX.CREATE", b'{"ack_wait":1e308}')["code"] == "INVALID_REQUEST"
+    assert (
+        broker.client().command("MAILBOX.CREATE", b'{"ack_wait":1e308}')["code"]
+        == "INVALID_REQUEST"
+    )
     broker.close()

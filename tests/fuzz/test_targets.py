@@ -17,7 +17,9 @@ from tests.fuzz.targets import NAMES
 @pytest.mark.parametrize("name", NAMES)
 def test_target_finds_no_bug(name: str, factor: int) -> None:
     if name == "mqtt":
-        pytest.importorskip("broker_node.protocols.mqtt.extension", reason="a broker can be without this folder")
+        pytest.importorskip(
+            "broker_node.protocols.mqtt.extension", reason="a broker can be without this folder"
+        )
     target, random = import_module(f"tests.fuzz.targets.{name}"), Random(factor)
     for number in range(max(FEW_EXAMPLES.max_examples, 40 * factor)):
         data = target.SEEDS[number % len(target.SEEDS)]

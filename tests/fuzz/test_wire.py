@@ -19,7 +19,13 @@ from tests.support.server import ServerProcess
 
 CUTS = st.lists(st.integers(0, 1 << 20), max_size=4)
 DAMAGE = st.lists(st.tuples(st.integers(0, 1 << 20), st.integers(0, 255)), min_size=1, max_size=4)
-RANDOM = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large])
+RANDOM = settings(
+    suppress_health_check=[
+        HealthCheck.function_scoped_fixture,
+        HealthCheck.too_slow,
+        HealthCheck.data_too_large,
+    ]
+)
 
 
 @pytest.fixture
@@ -39,7 +45,12 @@ def encode(conversation: list[Request]) -> bytes:
     for number, (command, header, body) in enumerate(conversation):
         head = b"$mq9.AI.%b _INBOX.%d" % (command, number)
         if header:
-            parts.append(b"HPUB %b %d %d\r\n" % (head, len(header), len(header) + len(body)) + header + body + b"\r\n")
+            parts.append(
+                b"HPUB %b %d %d\r\n" % (head, len(header), len(header) + len(body))
+                + header
+                + body
+                + b"\r\n"
+            )
         else:
             parts.append(b"PUB %b %d\r\n" % (head, len(body)) + body + b"\r\n")
     return b"".join(parts)
@@ -98,7 +109,10 @@ def test_random_requests_over_a_socket(
 @given(CONVERSATIONS, CUTS, DAMAGE)
 @RANDOM
 def test_damaged_requests_end_at_most_their_connection(
-    witness: tuple[ServerProcess, RawClient], conversation: list[Request], cuts: list[int], damage: list[tuple[int, int]]
+    witness: tuple[ServerProcess, RawClient],
+    conversation: list[Request],
+    cuts: list[int],
+    damage: list[tuple[int, int]],
 ) -> None:
     """Fuzz target with changed bytes."""
     server, other = witness

@@ -27,7 +27,11 @@ def third_attempt(task: Any) -> int:
 
 
 def wait_at_gate(task: Any) -> str:
-    with app.connection() as connection, connection.SimpleQueue("marks") as marks, connection.SimpleQueue("gate") as gate:
+    with (
+        app.connection() as connection,
+        connection.SimpleQueue("marks") as marks,
+        connection.SimpleQueue("gate") as gate,
+    ):
         marks.put({"pid": os.getpid(), "redelivered": task.request.delivery_info["redelivered"]})
         message = gate.get(timeout=120)
         message.ack()

@@ -72,9 +72,13 @@ def start_model(shared_server: ServerProcess, mode: str) -> MakeModel:
     """start_model(name, description, mailbox) runs an agent, whose tools the test calls with the official MCP client."""
 
     @asynccontextmanager
-    async def start(name: str = "", description: str = "", mailbox: str | None = None) -> AsyncIterator[Model]:
+    async def start(
+        name: str = "", description: str = "", mailbox: str | None = None
+    ) -> AsyncIterator[Model]:
         async with mq9.connect(shared_server.url) as client:
-            tools = AgentTools(client, name or f"model.{secrets.token_hex(4)}", description, mailbox=mailbox)
+            tools = AgentTools(
+                client, name or f"model.{secrets.token_hex(4)}", description, mailbox=mailbox
+            )
             async with Client(mcp_server(tools), mode=mode) as host:
                 yield Model(host, tools.address)
 

@@ -45,8 +45,13 @@ async def main(url: str, address: str, database: str) -> None:
     builder = StateGraph(State)
     for node in (collect, clarify, write):
         builder.add_node(node)
-    builder.add_edge(START, "collect").add_edge("collect", "clarify").add_edge("clarify", "write").add_edge("write", END)
-    async with AsyncSqliteSaver.from_conn_string(database) as checkpointer, mq9.connect(url) as client:
+    builder.add_edge(START, "collect").add_edge("collect", "clarify").add_edge(
+        "clarify", "write"
+    ).add_edge("write", END)
+    async with (
+        AsyncSqliteSaver.from_conn_string(database) as checkpointer,
+        mq9.connect(url) as client,
+    ):
         await client.work(address, graph_worker(builder.compile(checkpointer=checkpointer)))
 
 

@@ -77,7 +77,10 @@ def receive(connection: Any, queues: list[Any], count: int, **options: Any) -> l
 
 def stored(connection: Any, queue: str) -> list[Any]:
     """Takes all messages of a queue."""
-    return [message.payload for message in iter(lambda: connection.default_channel.basic_get(queue, no_ack=True), None)]
+    return [
+        message.payload
+        for message in iter(lambda: connection.default_channel.basic_get(queue, no_ack=True), None)
+    ]
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -92,7 +95,21 @@ def disconnect(link: Any) -> None:
 
 
 def test_every_queue_name_has_its_own_mailbox(connection: Any) -> None:
-    names = ["a.b", "a-b", "a_b", "A.b", "a..b", "a b", "очередь", "*", ">", "x@host~1", "q" * 300, "q" * 301, "w." * 40]
+    names = [
+        "a.b",
+        "a-b",
+        "a_b",
+        "A.b",
+        "a..b",
+        "a b",
+        "очередь",
+        "*",
+        ">",
+        "x@host~1",
+        "q" * 300,
+        "q" * 301,
+        "w." * 40,
+    ]
     for name in names:
         send(connection, name, name)
     messages = receive(connection, [Queue(name) for name in names], len(names))
@@ -102,9 +119,15 @@ def test_every_queue_name_has_its_own_mailbox(connection: Any) -> None:
     assert connection.transport.link.target.name("queue", "a.b").endswith(".queue.a.b")
 
 
-@pytest.mark.parametrize(("priorities", "order"), [("rabbitmq", [255, 6, 3, None, 2]), ("redis", [None, 2, 3, 6, 255])])
-def test_priorities_have_the_chosen_direction(url: str, priorities: str, order: list[int | None]) -> None:
-    with Connection(url, transport_options={"priorities": priorities, "visibility_timeout": 1}) as connection:
+@pytest.mark.parametrize(
+    ("priorities", "order"), [("rabbitmq", [255, 6, 3, None, 2]), ("redis", [None, 2, 3, 6, 255])]
+)
+def test_priorities_have_the_chosen_direction(
+    url: str, priorities: str, order: list[int | None]
+) -> None:
+    with Connection(
+        url, transport_options={"priorities": priorities, "visibility_timeout": 1}
+    ) as connection:
         for priority in (None, 3, 255, 2, 6):
             send(connection, "jobs", [priority], priority=priority)
         assert [body[0] for body in stored(connection, "jobs")] == order
@@ -114,7 +137,9 @@ def test_prefetch_limit_applies_to_all_queues(connection: Any) -> None:
     send(connection, "one", 1, 2)
     send(connection, "two", 3, 4)
     messages: list[Any] = []
-    with connection.Consumer([Queue("one"), Queue("two")], on_message=messages.append, prefetch_count=1):
+    with connection.Consumer(
+        [Queue("one"), Queue("two")], on_message=messages.append, prefetch_count=1
+    ):
         for _ in range(4):
             connection.drain_events(timeout=WAIT_S)
             with pytest.raises(TimeoutError):
@@ -131,7 +156,10 @@ def test_outcomes_and_close_reach_the_broker(url: str, connection: Any) -> None:
         rejected.reject()
         requeued.requeue()
     again = receive(connection, [Queue("jobs")], 2)
-    assert {each.payload: each.delivery_info["redelivered"] for each in again} == {"requeued": True, "open": False}
+    assert {each.payload: each.delivery_info["redelivered"] for each in again} == {
+        "requeued": True,
+        "open": False,
+    }
     assert stored(connection, "jobs") == []
 
 
@@ -151,7 +179,10 @@ def test_bindings_are_known_to_other_connections(url: str, connection: Any) -> N
     with Connection(url) as other:
         for key in ("news.eu", "news.eu.sport"):
             other.Producer().publish(key, exchange="feeds", routing_key=key)
-        assert (stored(connection, "all"), stored(connection, "news")) == (["news.eu", "news.eu.sport"], ["news.eu"])
+        assert (stored(connection, "all"), stored(connection, "news")) == (
+            ["news.eu", "news.eu.sport"],
+            ["news.eu"],
+        )
         queues[0](connection).delete()
         assert other.default_channel.list_bindings() == [("news", "feeds", "news.*")]
     with pytest.raises(ChannelError, match="NOT_FOUND"):
@@ -160,7 +191,13 @@ def test_bindings_are_known_to_other_connections(url: str, connection: Any) -> N
 
 @pytest.mark.parametrize(
     ("pattern", "key", "matches"),
-    [("a.#", "a", True), ("#.b.#", "a.b.c.d", True), ("*", "a.b", False), ("a.*", "a", False), ("x.#", "a.x", False)],
+    [
+        ("a.#", "a", True),
+        ("#.b.#", "a.b.c.d", True),
+        ("*", "a.b", False),
+        ("a.*", "a", False),
+        ("x.#", "a.x", False),
+    ],
 )
 def test_topics_match_as_in_amqp(pattern: str, key: str, matches: bool) -> None:
     assert Binding("e", "topic", pattern, "q").matches(key) == matches
@@ -173,10 +210,14 @@ def test_each_temporary_queue_gets_a_broadcast(url: str, connection: Any) -> Non
         queue(connection).declare()
     with Connection(url) as other:
         other.Producer().publish(large, exchange="news")
-    assert [message.payload == large for message in receive(connection, queues, 2, no_ack=True)] == [True, True]
+    assert [
+        message.payload == large for message in receive(connection, queues, 2, no_ack=True)
+    ] == [True, True]
 
 
-def test_replies_are_in_a_mailbox_that_expires(shared_server: ServerProcess, url: str, connection: Any) -> None:
+def test_replies_are_in_a_mailbox_that_expires(
+    shared_server: ServerProcess, url: str, connection: Any
+) -> None:
     queue = Queue(str(uuid.uuid4()), auto_delete=True)
     with Connection(url) as worker:
         worker.Producer().publish("result", routing_key=queue.name)
@@ -188,11 +229,17 @@ def test_replies_are_in_a_mailbox_that_expires(shared_server: ServerProcess, url
     assert {mailbox.ttl_s for mailbox in mailboxes if not mailbox.is_new} == {2 * 86_400}
 
 
-def test_large_and_foreign_messages(shared_server: ServerProcess, namespace: str, connection: Any) -> None:
+def test_large_and_foreign_messages(
+    shared_server: ServerProcess, namespace: str, connection: Any
+) -> None:
     large = secrets.token_bytes(1_200_000)
     send(connection, "jobs", large)
     with mq9.connect_sync(shared_server.url) as client:
-        for payload in (b"\xff", [1], {"body": "a", "properties": {"delivery_info": {}, "body_encoding": "base64"}}):
+        for payload in (
+            b"\xff",
+            [1],
+            {"body": "a", "properties": {"delivery_info": {}, "body_encoding": "base64"}},
+        ):
             client.send(f"{namespace}.queue.jobs", payload, priority="critical")
     assert receive(connection, [Queue("jobs")], 1)[0].body == large
     link = connection.transport.link
@@ -200,7 +247,9 @@ def test_large_and_foreign_messages(shared_server: ServerProcess, namespace: str
         link.call(link.send, f"{namespace}.queue.jobs", bytes(256 * 1024 * 1024 + 1), None)
 
 
-def test_distant_task_waits_in_the_broker(shared_server: ServerProcess, namespace: str, app: Any) -> None:
+def test_distant_task_waits_in_the_broker(
+    shared_server: ServerProcess, namespace: str, app: Any
+) -> None:
     app.send_task("later", eta=datetime.now(UTC) + timedelta(days=800))
     app.send_task("soon", countdown=5)
     with mq9.connect_sync(shared_server.url) as client:
@@ -209,7 +258,9 @@ def test_distant_task_waits_in_the_broker(shared_server: ServerProcess, namespac
     with app.connection() as connection:
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 2
         link = connection.transport.link
-        assert [each["headers"]["task"] for each in link.call(delayed_tasks, link, "celery", "one")] == ["later"]
+        assert [
+            each["headers"]["task"] for each in link.call(delayed_tasks, link, "celery", "one")
+        ] == ["later"]
     assert app.control.purge() == 2
     assert app.control.purge() == 0
 
@@ -220,7 +271,11 @@ def test_results_are_stored_expire_and_go(shared_server: ServerProcess, app: Any
         backend.store_result(task_id, None, "STARTED")
         assert app.AsyncResult(task_id).state == "STARTED"
         backend.mark_as_done(task_id, value)
-        assert app.AsyncResult(task_id).get(timeout=WAIT_S) == app.AsyncResult(task_id).get(timeout=0) == value
+        assert (
+            app.AsyncResult(task_id).get(timeout=WAIT_S)
+            == app.AsyncResult(task_id).get(timeout=0)
+            == value
+        )
     address, key = backend.results._place(backend.get_key_for_task("plain"))
     with mq9.connect_sync(shared_server.url) as client:
         (message,) = client.query(address, key=key)
@@ -280,7 +335,9 @@ def test_lifetimes_above_a_year_are_accepted(app: Any, connection: Any) -> None:
 
 
 @pytest.mark.parametrize("role", ["worker", "sender", "sender that declares"])
-def test_bindings_survive_an_empty_broker(url: str, namespace: str, connection: Any, role: str) -> None:
+def test_bindings_survive_an_empty_broker(
+    url: str, namespace: str, connection: Any, role: str
+) -> None:
     queue = Queue("feeds", Exchange("jobs", "topic"), "feed.#")
     with Connection(url) as other:
         queue(connection if role == "sender" else other).declare()
@@ -320,7 +377,10 @@ def test_busy_backend_keeps_the_first_success(app: Any) -> None:
 
 def test_window_keeps_the_limit_and_repeats_lost_acks(url: str, connection: Any) -> None:
     messages: list[Any] = []
-    with Connection(url) as worker, worker.Consumer([Queue("jobs")], on_message=messages.append, prefetch_count=2):
+    with (
+        Connection(url) as worker,
+        worker.Consumer([Queue("jobs")], on_message=messages.append, prefetch_count=2),
+    ):
         link = worker.transport.link
         for number in range(3):
             send(connection, "jobs", number)
@@ -334,7 +394,13 @@ def test_window_keeps_the_limit_and_repeats_lost_acks(url: str, connection: Any)
         until(lambda: link.client.generation == 2)
     assert stored(connection, "jobs") == [2]
     link = connection.transport.link
-    until(lambda: not link.call(link.client.mailbox_info, link.target.name("queue", "jobs")).groups[0].unacked)
+    until(
+        lambda: (
+            not link.call(link.client.mailbox_info, link.target.name("queue", "jobs"))
+            .groups[0]
+            .unacked
+        )
+    )
 
 
 def test_failed_task_fails_its_chord(app: Any, connection: Any) -> None:
@@ -346,8 +412,12 @@ def test_failed_task_fails_its_chord(app: Any, connection: Any) -> None:
 
 
 @pytest.mark.parametrize("separator", [",", ";mq9://"])
-def test_one_of_several_servers_is_enough(shared_server: ServerProcess, namespace: str, separator: str) -> None:
-    with Connection(f"mq9://127.0.0.1:1{separator}127.0.0.1:{shared_server.port}/{namespace}?lease_s=30") as connection:
+def test_one_of_several_servers_is_enough(
+    shared_server: ServerProcess, namespace: str, separator: str
+) -> None:
+    with Connection(
+        f"mq9://127.0.0.1:1{separator}127.0.0.1:{shared_server.port}/{namespace}?lease_s=30"
+    ) as connection:
         send(connection, "jobs", 1)
         assert stored(connection, "jobs") == [1]
 
@@ -355,10 +425,15 @@ def test_one_of_several_servers_is_enough(shared_server: ServerProcess, namespac
 @pytest.mark.parametrize(
     ("wrong", "text"),
     [
-        ("mq9://host?lease=5", "unknown option 'lease'"), ("mq9://host?lease_s=soon", "number of seconds"),
-        ("mq9://host/My-App", "namespace"), ("mq9://me:sec/ret@host", "%2F"), ("mq9://me:s?ret@host", "%3F"),
-        ("mq9://host?tls=true", "mq9s://"), ("mq9://host?priorities=high", "'rabbitmq' or 'redis'"),
-        ("mq9://me:s?ret=1@host", "%3F"), ("mq9://host?tls_key=-----BEGIN secret", "path of a file"),
+        ("mq9://host?lease=5", "unknown option 'lease'"),
+        ("mq9://host?lease_s=soon", "number of seconds"),
+        ("mq9://host/My-App", "namespace"),
+        ("mq9://me:sec/ret@host", "%2F"),
+        ("mq9://me:s?ret@host", "%3F"),
+        ("mq9://host?tls=true", "mq9s://"),
+        ("mq9://host?priorities=high", "'rabbitmq' or 'redis'"),
+        ("mq9://me:s?ret=1@host", "%3F"),
+        ("mq9://host?tls_key=-----BEGIN secret", "path of a file"),
         ("redis://:secret@host", "must begin with mq9://"),
     ],
 )
@@ -371,15 +446,25 @@ def test_wrong_url_names_its_cause(wrong: str, text: str) -> None:
 @pytest.mark.parametrize(
     "secret",
     [
-        "mq9://secret@a,b/x", "mq9://me:secret@a", "mq9://a?token=secret", "mq9://a?password=p@secret", "mq9://secret:@a",
-        "mq9://secret@a:1,secret@b:2", "mq9://me:secret;secret@a", "mq9://a?password=p&secret=1", "mq9://a?credentials=secret",
-        "mq9s://secret@a;mq9s://secret@b", "mq9://me:secret/secret#secret@a",
+        "mq9://secret@a,b/x",
+        "mq9://me:secret@a",
+        "mq9://a?token=secret",
+        "mq9://a?password=p@secret",
+        "mq9://secret:@a",
+        "mq9://secret@a:1,secret@b:2",
+        "mq9://me:secret;secret@a",
+        "mq9://a?password=p&secret=1",
+        "mq9://a?credentials=secret",
+        "mq9s://secret@a;mq9s://secret@b",
+        "mq9://me:secret/secret#secret@a",
     ],
 )
 def test_logs_show_no_secret(secret: str) -> None:
     app = Celery(broker=secret, backend=secret, set_as_current=False)
     app.conf.update(broker_transport_options={"credentials": "secret"}, other_urls=[secret])
-    assert "secret" not in without_secrets(secret) + Connection(secret).as_uri() + app.conf.humanize()
+    assert (
+        "secret" not in without_secrets(secret) + Connection(secret).as_uri() + app.conf.humanize()
+    )
 
 
 @pytest.mark.slow
@@ -395,22 +480,30 @@ def test_missing_broker_is_an_operational_error() -> None:
 
 
 @pytest.mark.slow
-def test_tls_keys_and_grants(start_server: MakeServer, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_tls_keys_and_grants(
+    start_server: MakeServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (worker_key, worker), (web_key, web) = new_api_key("worker"), new_api_key("web")
     grants = "worker may send, receive, manage celery.>\nworker may publish, subscribe celery.>\nweb may send celery.queue.>\n"
     (tmp_path / "access").write_text(f"{worker}\n{web}\n{grants}")
     pair = Authority(tmp_path).issue("broker")
-    server = start_server(access_file=str(tmp_path / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key))
+    server = start_server(
+        access_file=str(tmp_path / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key)
+    )
     place, jobs = f"127.0.0.1:{server.port}", Queue("jobs", Exchange("jobs"), "jobs")
     with (
         Connection(f"mq9s://{worker_key}@{place}?tls_ca={pair.ca}") as reader,
-        Connection(f"mq9://{place}", ssl={"ca_certs": str(pair.ca)}, transport_options={"token": web_key}) as sender,
+        Connection(
+            f"mq9://{place}", ssl={"ca_certs": str(pair.ca)}, transport_options={"token": web_key}
+        ) as sender,
     ):
         jobs(reader).declare()
         sender.Producer().publish("hello", routing_key="jobs", declare=[jobs])
         assert stored(reader, "jobs") == ["hello"]
         send(sender, "jobs", *range(OPEN_AFTER), headers={"task": "any"})
-        until(lambda: sender.transport.link.try_send("celery.queue.jobs", b"", {"msg_id": "direct"}))
+        until(
+            lambda: sender.transport.link.try_send("celery.queue.jobs", b"", {"msg_id": "direct"})
+        )
         with pytest.raises(OperationalError, match=r"celery\.queue\.jobs"):
             receive(sender, [jobs], 1)
         Queue("events", Exchange("events", "fanout"), exclusive=True)(sender).declare()

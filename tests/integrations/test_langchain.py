@@ -30,7 +30,10 @@ EXAMPLES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(scope="module")
 def tools(session_server: ServerProcess) -> Iterator[dict[str, BaseTool]]:
-    with mq9.connect_sync(session_server.url) as client, agent_tools(client, f"chain.{secrets.token_hex(4)}") as tools:
+    with (
+        mq9.connect_sync(session_server.url) as client,
+        agent_tools(client, f"chain.{secrets.token_hex(4)}") as tools,
+    ):
         yield {tool.name: tool for tool in tools}
 
 
@@ -65,14 +68,20 @@ def test_all_tools_have_an_example(tools: dict[str, BaseTool]) -> None:
     assert tools.keys() == EXAMPLES.keys()
 
 
-def test_agents_without_an_event_loop(session_server: ServerProcess, tools: dict[str, BaseTool]) -> None:
+def test_agents_without_an_event_loop(
+    session_server: ServerProcess, tools: dict[str, BaseTool]
+) -> None:
     address = f"chain.{secrets.token_hex(4)}"
     with mq9.connect_sync(session_server.url) as client, agent_tools(client, address) as others:
         other = {tool.name: tool for tool in others}
-        task = json.loads(tools["ask_agent"].invoke({"to": address, "text": "What is 6 times 7?", "wait_s": 0}))["task"]
+        task = json.loads(
+            tools["ask_agent"].invoke({"to": address, "text": "What is 6 times 7?", "wait_s": 0})
+        )["task"]
         (message,) = json.loads(other["read_inbox"].invoke({"wait_s": 60}))["messages"]
         other["finish"].invoke({"id": message["id"], "result": "42"})
-        assert json.loads(tools["check_task"].invoke({"task": task, "wait_s": 60}))["result"] == "42"
+        assert (
+            json.loads(tools["check_task"].invoke({"task": task, "wait_s": 60}))["result"] == "42"
+        )
 
 
 def test_model_gets_errors_as_texts(tools: dict[str, BaseTool]) -> None:

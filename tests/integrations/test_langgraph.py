@@ -44,7 +44,9 @@ def start_worker(shared_server: ServerProcess, tmp_path: Path) -> Iterator[Start
 
 
 @pytest.mark.slow
-async def test_another_worker_continues_the_graph(shared_server: ServerProcess, start_worker: StartWorker) -> None:
+async def test_another_worker_continues_the_graph(
+    shared_server: ServerProcess, start_worker: StartWorker
+) -> None:
     """The first worker is killed in the last node. Two interrupts ask the same, and get their own answers."""
     async with mq9.connect(shared_server.url) as client:
         address = await client.mailbox_create(ttl_s=3600)
@@ -61,7 +63,10 @@ async def test_another_worker_continues_the_graph(shared_server: ServerProcess, 
                     assert worker.read_line() == "writing\n"
                     worker.kill()
                     start_worker(address)
-        assert await task.result() == {"topic": "tea", "steps": ["facts about tea", "yes", "always", "report"]}
+        assert await task.result() == {
+            "topic": "tea",
+            "steps": ["facts about tea", "yes", "always", "report"],
+        }
         assert finished == ["collect", "clarify", "write"]
 
 
@@ -69,7 +74,12 @@ async def test_text_is_the_message_of_a_user(shared_server: ServerProcess) -> No
     def reply(state: MessagesState) -> dict[str, Any]:
         return {"messages": [AIMessage(f"You said: {state['messages'][-1].text}")]}
 
-    graph = StateGraph(MessagesState).add_node("reply", reply).add_edge(START, "reply").add_edge("reply", END)
+    graph = (
+        StateGraph(MessagesState)
+        .add_node("reply", reply)
+        .add_edge(START, "reply")
+        .add_edge("reply", END)
+    )
     async with mq9.connect(shared_server.url) as client:
         address = await client.mailbox_create(ttl_s=3600)
         async with client.work(address, graph_worker(graph.compile(checkpointer=InMemorySaver()))):
@@ -119,20 +129,37 @@ async def test_graph_continues_if_a_checkpoint_is_missing() -> None:
         ({"interrupt_before": ["ship"]}, ["Continue before ship?"]),
         ({"interrupt_after": ["charge"]}, ["Continue after charge?"]),
         ({"interrupt_before": "*"}, ["Continue before charge?", "Continue before ship?"]),
-        ({"interrupt_before": ["ship"], "interrupt_after": "*"}, ["Continue after charge and before ship?"]),
+        (
+            {"interrupt_before": ["ship"], "interrupt_after": "*"},
+            ["Continue after charge and before ship?"],
+        ),
     ],
 )
-async def test_breakpoint_asks_the_caller(breakpoints: dict[str, Any], questions: list[str], fails: bool) -> None:
+async def test_breakpoint_asks_the_caller(
+    breakpoints: dict[str, Any], questions: list[str], fails: bool
+) -> None:
     saver = FailingSaver(is_stored=True) if fails else InMemorySaver()
     worker = graph_worker(sequence("charge", "ship").compile(checkpointer=saver, **breakpoints))
-    outcome = await simulate(worker, {"done": []}, answers=dict.fromkeys(questions, True), attempts=2)
-    assert ([each.value for each in outcome.questions], outcome.result) == (questions, {"done": ["charge", "ship"]})
+    outcome = await simulate(
+        worker, {"done": []}, answers=dict.fromkeys(questions, True), attempts=2
+    )
+    assert ([each.value for each in outcome.questions], outcome.result) == (
+        questions,
+        {"done": ["charge", "ship"]},
+    )
 
 
 @pytest.mark.parametrize(("answer", "state"), [(True, "completed"), (False, "canceled")])
-async def test_answer_decides_at_a_breakpoint_in_a_subgraph(shared_server: ServerProcess, answer: bool, state: str) -> None:
+async def test_answer_decides_at_a_breakpoint_in_a_subgraph(
+    shared_server: ServerProcess, answer: bool, state: str
+) -> None:
     inner = sequence("pack", "ship").compile(interrupt_before=["ship"])
-    graph = StateGraph(Order).add_node("deliver", inner).add_edge(START, "deliver").compile(checkpointer=InMemorySaver())
+    graph = (
+        StateGraph(Order)
+        .add_node("deliver", inner)
+        .add_edge(START, "deliver")
+        .compile(checkpointer=InMemorySaver())
+    )
     async with mq9.connect(shared_server.url) as client:
         address = await client.mailbox_create(ttl_s=3600)
         async with client.work(address, graph_worker(graph)):

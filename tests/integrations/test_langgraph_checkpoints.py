@@ -33,7 +33,13 @@ async def test_saver_passes_the_tests_of_langgraph(shared_server: ServerProcess)
             yield saver
 
         results = (await validate(same_saver)).results
-        await task.progress({name: [each.tests_passed, each.failures] for name, each in results.items() if each.detected})
+        await task.progress(
+            {
+                name: [each.tests_passed, each.failures]
+                for name, each in results.items()
+                if each.detected
+            }
+        )
         before.extend(saver.list(None))
         return await task.ask("Go on?")
 
@@ -48,7 +54,13 @@ async def test_saver_passes_the_tests_of_langgraph(shared_server: ServerProcess)
                 elif event.state == "working":
                     report |= event.value or {}
             assert await task.result() == ["yes", True]
-    assert report == {"put": [17, []], "put_writes": [10, []], "get_tuple": [10, []], "list": [16, []], "delete_thread": [5, []]}
+    assert report == {
+        "put": [17, []],
+        "put_writes": [10, []],
+        "get_tuple": [10, []],
+        "list": [16, []],
+        "delete_thread": [5, []],
+    }
 
 
 def chat(turns: int) -> Any:
@@ -56,7 +68,9 @@ def chat(turns: int) -> Any:
         return {"messages": [("ai", f"{len(state['messages'])} {'word ' * 400}")]}
 
     graph = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
-    return graph.add_conditional_edges("reply", lambda state: "reply" if len(state["messages"]) <= turns else END).compile()
+    return graph.add_conditional_edges(
+        "reply", lambda state: "reply" if len(state["messages"]) <= turns else END
+    ).compile()
 
 
 async def test_stored_bytes_grow_like_the_conversation(shared_server: ServerProcess) -> None:
@@ -65,7 +79,9 @@ async def test_stored_bytes_grow_like_the_conversation(shared_server: ServerProc
         for turns in (10, 100):
             address = await client.mailbox_create(ttl_s=3600)
             async with client.work(address, graph_worker(chat(turns))):
-                assert (await (await client.submit(address, "hello")).result()).startswith(f"{turns} word")
+                assert (await (await client.submit(address, "hello")).result()).startswith(
+                    f"{turns} word"
+                )
             sizes.append((await client.command("MAILBOX.INFO", address, fields={}))["bytes"])
     assert 5 * sizes[0] < sizes[1] < 11 * sizes[0]
 
@@ -93,7 +109,9 @@ async def test_message_that_a_node_changes_in_place_is_stored() -> None:
     def send(state: MessagesState) -> None:
         interrupt("Send it?")
 
-    graph = StateGraph(MessagesState).add_sequence([redact, send]).add_edge(START, "redact").compile()
+    graph = (
+        StateGraph(MessagesState).add_sequence([redact, send]).add_edge(START, "redact").compile()
+    )
     payload = {"messages": [{"role": "user", "content": [{"type": "text", "text": "secret"}]}]}
     outcome = await simulate(graph_worker(graph), payload, answers=lambda _: True)
     assert outcome.result["messages"][0]["content"][0]["text"] == "redacted"
@@ -104,4 +122,6 @@ async def test_entrypoint_gets_a_text_as_it_is() -> None:
     def essay(topic: str) -> str:
         return f"{interrupt('Title?')} about {topic}"
 
-    assert (await simulate(graph_worker(essay), "tea", answers={"Title?": "Notes"})).result == "Notes about tea"
+    assert (
+        await simulate(graph_worker(essay), "tea", answers={"Title?": "Notes"})
+    ).result == "Notes about tea"

@@ -45,7 +45,12 @@ class Host:
         return reply.get("result") or reply["error"]
 
     async def ask(self, text: str, **more: Any) -> Any:
-        return await self.request("tools/call", "ask_agent", name="ask_agent", arguments={"to": self.agent, "text": text, **more})
+        return await self.request(
+            "tools/call",
+            "ask_agent",
+            name="ask_agent",
+            arguments={"to": self.agent, "text": text, **more},
+        )
 
     async def on_task(self, verb: str, task: Any, **params: Any) -> Any:
         return await self.request(f"tasks/{verb}", task["taskId"], taskId=task["taskId"], **params)
@@ -83,7 +88,10 @@ async def serving(client: mq9.Client, name: str) -> AsyncIterator[str]:
 
 @pytest.fixture
 async def host(shared_server: ServerProcess) -> AsyncIterator[Host]:
-    async with mq9.connect(shared_server.url) as client, serving(client, f"host.{secrets.token_hex(4)}") as url:
+    async with (
+        mq9.connect(shared_server.url) as client,
+        serving(client, f"host.{secrets.token_hex(4)}") as url,
+    ):
         address = await client.mailbox_create(f"agent.{secrets.token_hex(4)}", ttl_s=600)
         async with client.work(address, agent):
             yield Host(url, client, address)
@@ -113,15 +121,23 @@ async def test_failure_of_the_agent_is_an_error_of_the_tool(host: Host) -> None:
 async def test_questions_of_subtasks_are_forms(host: Host) -> None:
     task = await host.ask("both")
     forms = (await host.until(task, "input_required", 2))["inputRequests"]
-    keys = {form["params"]["requestedSchema"]["properties"]["answer"]["type"]: key for key, form in forms.items()}
+    keys = {
+        form["params"]["requestedSchema"]["properties"]["answer"]["type"]: key
+        for key, form in forms.items()
+    }
     for form in forms.values():
         types.ElicitRequest.model_validate(form)
     wrong = await host.on_task("update", task, inputResponses={keys["string"]: accept("3")})
     assert wrong["code"] == types.INVALID_PARAMS
-    await host.on_task("update", task, inputResponses={keys["string"]: accept("2"), "unknown": accept(1)})
+    await host.on_task(
+        "update", task, inputResponses={keys["string"]: accept("2"), "unknown": accept(1)}
+    )
     assert list((await host.until(task, "input_required", 1))["inputRequests"]) == [keys["boolean"]]
     await host.on_task("update", task, inputResponses={keys["boolean"]: {"action": "decline"}})
-    assert json.loads(str(result_in(await host.until(task, "completed"))["result"]).lower()) == [False, 2]
+    assert json.loads(str(result_in(await host.until(task, "completed"))["result"]).lower()) == [
+        False,
+        2,
+    ]
 
 
 async def test_closed_form_cancels_the_task(host: Host) -> None:
@@ -134,7 +150,9 @@ async def test_closed_form_cancels_the_task(host: Host) -> None:
 async def test_cancellation_reaches_the_subtasks(host: Host) -> None:
     task = await host.ask("both")
     await host.until(task, "input_required", 2)
-    assert [(await host.on_task("cancel", task))["resultType"] for _ in range(2)] == ["complete"] * 2
+    assert [(await host.on_task("cancel", task))["resultType"] for _ in range(2)] == [
+        "complete"
+    ] * 2
     assert (await host.on_task("get", task))["status"] == "cancelled"
     while {node.state for node in await host.client.task(task["taskId"]).tree()} != {"canceled"}:
         pass
@@ -166,7 +184,9 @@ async def test_ttl_ends_with_the_task_or_its_mailbox(host: Host) -> None:
     task = await host.ask("hello")
     await host.on_task("cancel", task)
     status = await host.client.task(task["taskId"]).status()
-    assert (await host.on_task("get", task))["ttlMs"] == status.updated_ms - status.created_ms + 900_000
+    assert (await host.on_task("get", task))[
+        "ttlMs"
+    ] == status.updated_ms - status.created_ms + 900_000
 
 
 async def test_other_hosts_keep_the_tools(host: Host) -> None:
@@ -179,6 +199,6 @@ async def test_other_hosts_keep_the_tools(host: Host) -> None:
 
 @pytest.mark.parametrize("task", ["17", "nobody.here/17"])
 async def test_unknown_task_is_an_error_of_the_protocol(host: Host, task: str) -> None:
-    assert {(await host.on_task(verb, {"taskId": task}))["code"] for verb in ("get", "update", "cancel")} == {
-        types.INVALID_PARAMS
-    }
+    assert {
+        (await host.on_task(verb, {"taskId": task}))["code"] for verb in ("get", "update", "cancel")
+    } == {types.INVALID_PARAMS}

@@ -29,7 +29,9 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture
 async def client(shared_server: ServerProcess, tmp_path: Path) -> AsyncIterator[mq9.Client]:
     """It seals for itself, so it could open everything."""
-    async with mq9.connect(shared_server.url, **make_keys(tmp_path).options("planner")) as connected:
+    async with mq9.connect(
+        shared_server.url, **make_keys(tmp_path).options("planner")
+    ) as connected:
         yield connected
 
 
@@ -37,13 +39,20 @@ async def test_tools_use_only_plain_messages(client: mq9.Client) -> None:
     async with asyncio.timeout(60), AgentTools(client, f"model.{secrets.token_hex(4)}") as tools:
         task = await client.submit(tools.address, "confidential", seal_for="planner")
         await client.send(tools.address, "plain")
-        assert [each["text"] for each in json.loads(await tools.call("read_inbox", {}))["messages"]] == ["plain"]
+        assert [
+            each["text"] for each in json.loads(await tools.call("read_inbox", {}))["messages"]
+        ] == ["plain"]
         with pytest.raises(mq9.TaskFailed, match=r"NOT_SEALED: .* only plain messages"):
             await task.result()
         box = await client.mailbox_create(ttl_s=600)
         async with client.work(box, lambda text: text, sealed_only=True):
-            outcome = json.loads(await tools.call("ask_agent", {"to": box.send_address, "text": "hello"}))
-        assert (outcome["state"], outcome["reason"]) == ("failed", "NOT_SEALED: this reader accepts only sealed messages")
+            outcome = json.loads(
+                await tools.call("ask_agent", {"to": box.send_address, "text": "hello"})
+            )
+        assert (outcome["state"], outcome["reason"]) == (
+            "failed",
+            "NOT_SEALED: this reader accepts only sealed messages",
+        )
 
 
 async def test_a2a_agent_rejects_a_sealed_task(client: mq9.Client) -> None:
@@ -57,8 +66,16 @@ async def test_broker_cannot_select_the_thread_of_a_graph(client: mq9.Client) ->
     def reply(state: MessagesState, config: RunnableConfig) -> dict[str, Any]:
         return {"messages": [("ai", config["configurable"]["thread_id"])]}
 
-    graph = StateGraph(MessagesState).add_node("reply", reply).add_edge(START, "reply").add_edge("reply", END)
+    graph = (
+        StateGraph(MessagesState)
+        .add_node("reply", reply)
+        .add_edge(START, "reply")
+        .add_edge("reply", END)
+    )
     box = await client.mailbox_create(ttl_s=600)
-    async with asyncio.timeout(60), client.work(box, graph_worker(graph.compile(checkpointer=InMemorySaver()))):
+    async with (
+        asyncio.timeout(60),
+        client.work(box, graph_worker(graph.compile(checkpointer=InMemorySaver()))),
+    ):
         task = await client.submit(box, "hello", seal_for="planner")
         assert (await task.result()).endswith(f" {task.id[-32:]} planner")

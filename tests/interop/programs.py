@@ -57,7 +57,11 @@ class Program:
 
 
 def _missing_nats_c() -> str:
-    return "" if Path("/usr/include/nats/nats.h").exists() else "the C client is not installed (Debian: libnats-dev)"
+    return (
+        ""
+        if Path("/usr/include/nats/nats.h").exists()
+        else "the C client is not installed (Debian: libnats-dev)"
+    )
 
 
 # Half the processor time for programs that run for some seconds.
@@ -129,7 +133,17 @@ S3S = Program(
     "s3s",
     ("cargo",),
     (("cargo", "info", "--quiet", "s3s-fs@0.14.1"),),
-    (("cargo", "install", "--quiet", "--locked", "--features=binary", "--root={build}", "s3s-fs@0.14.1"),),
+    (
+        (
+            "cargo",
+            "install",
+            "--quiet",
+            "--locked",
+            "--features=binary",
+            "--root={build}",
+            "s3s-fs@0.14.1",
+        ),
+    ),
     ("{build}/bin/s3s-fs",),
 )
 
@@ -143,7 +157,9 @@ def _digest(program: Program) -> str:
     digest = hashlib.sha256(repr((program.fetch, program.build)).encode())
     for path in sorted((program.root / program.folder).rglob("*")):
         if path.is_file() and not set(GENERATED).intersection(path.parts):
-            digest.update(path.relative_to(program.root).as_posix().encode() + b"\0" + path.read_bytes())
+            digest.update(
+                path.relative_to(program.root).as_posix().encode() + b"\0" + path.read_bytes()
+            )
     return digest.hexdigest()[:16]
 
 
@@ -153,12 +169,22 @@ def _run(command: list[str], directory: Path, timeout_s: float) -> str:
     env = {**os.environ, "GOTOOLCHAIN": "local", "GOFLAGS": "-mod=readonly", "GOGC": "400"}
     try:
         done = subprocess.run(
-            command, cwd=directory, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s,
+            command,
+            cwd=directory,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
             check=False,
         )
     except subprocess.TimeoutExpired:
         return f"{command[0]} took more than {timeout_s:.0f} s"
-    return "" if done.returncode == 0 else (done.stderr + done.stdout).strip() or f"{command[0]} exited {done.returncode}"
+    return (
+        ""
+        if done.returncode == 0
+        else (done.stderr + done.stdout).strip() or f"{command[0]} exited {done.returncode}"
+    )
 
 
 def directory(program: Program) -> Path:
@@ -210,13 +236,19 @@ def _shared_crates(target: Path) -> Iterator[None]:
 
 def _own_artifacts(folder: str, names: list[str]) -> list[str]:
     """Our crates, and their test programs, which are the files without a suffix in `deps`."""
-    return [name for name in names if "mq9" in name or name == "incremental" or (folder.endswith("deps") and "." not in name)]
+    return [
+        name
+        for name in names
+        if "mq9" in name or name == "incremental" or (folder.endswith("deps") and "." not in name)
+    ]
 
 
 def _build(program: Program, build: Path, directories: dict[str, str]) -> None:
     source = build / "source"
     shutil.rmtree(source, ignore_errors=True)
-    shutil.copytree(program.root / program.folder, source, ignore=shutil.ignore_patterns(*GENERATED))
+    shutil.copytree(
+        program.root / program.folder, source, ignore=shutil.ignore_patterns(*GENERATED)
+    )
     for step in program.fetch:
         output = ""
         for _ in range(FETCH_ATTEMPTS):

@@ -12,7 +12,9 @@ import pytest
 import mq9
 from tests.support.server import ServerProcess
 
-sdk = pytest.importorskip("robustmq.mq9", reason="robustmq is not installed (pip install robustmq==1.0.0)")
+sdk = pytest.importorskip(
+    "robustmq.mq9", reason="robustmq is not installed (pip install robustmq==1.0.0)"
+)
 
 TIMEOUT_S = 30  # only a failing test waits this long
 V1_PRIORITIES = {"critical": "high", "urgent": "high", "normal": "normal", "low": "low"}
@@ -32,10 +34,16 @@ async def test_fetch_returns_messages_of_the_v1_client(shared_server: ServerProc
             await v1_client.send(box, word, priority=word)
         await v1_client.list(box)  # after this reply, all messages are stored
         fetched = await client.fetch(box, group_name="g")
-    assert [(each.text, each.priority) for each in fetched] == [("high", "critical"), ("normal", "normal"), ("low", "low")]
+    assert [(each.text, each.priority) for each in fetched] == [
+        ("high", "critical"),
+        ("normal", "normal"),
+        ("low", "low"),
+    ]
 
 
-async def test_v1_client_receives_messages_of_the_current_client(shared_server: ServerProcess) -> None:
+async def test_v1_client_receives_messages_of_the_current_client(
+    shared_server: ServerProcess,
+) -> None:
     """Two of the four priorities have the same name in the v1 dialect. Headers and keys work for clients that
     use them."""
     received: asyncio.Queue[Any] = asyncio.Queue()
@@ -51,11 +59,17 @@ async def test_v1_client_receives_messages_of_the_current_client(shared_server: 
             await client.send(box, f"live {priority}", priority=priority)
         live = await receive(received, 4)
         plain_client = await nats.connect(shared_server.url)
-        raw = await (await plain_client.subscribe(f"$mq9.AI.MAILBOX.MSG.{box}.urgent")).next_msg(TIMEOUT_S)
+        raw = await (await plain_client.subscribe(f"$mq9.AI.MAILBOX.MSG.{box}.urgent")).next_msg(
+            TIMEOUT_S
+        )
         await plain_client.close()
-    expected = [(f"stored {word}", V1_PRIORITIES[word]) for word in ("critical", "urgent", "normal")]
+    expected = [
+        (f"stored {word}", V1_PRIORITIES[word]) for word in ("critical", "urgent", "normal")
+    ]
     assert [(each.payload.decode(), each.priority.value) for each in stored] == [
-        *expected, ("kept", "normal"), ("stored low", "low"),
+        *expected,
+        ("kept", "normal"),
+        ("stored low", "low"),
     ]
     assert [(each.payload.decode(), each.priority.value) for each in live] == [
         (f"live {word}", V1_PRIORITIES[word]) for word in ("critical", "urgent", "normal", "low")
@@ -86,7 +100,9 @@ async def test_acks_and_deletes_apply_to_both_dialects(shared_server: ServerProc
         assert (group.name, group.lag, group.unacked) == ("workers", 0, 0)
 
 
-async def test_leased_message_is_not_pushed_until_its_lease_ends(shared_server: ServerProcess) -> None:
+async def test_leased_message_is_not_pushed_until_its_lease_ends(
+    shared_server: ServerProcess,
+) -> None:
     received: asyncio.Queue[Any] = asyncio.Queue()
     async with sdk.Client(shared_server.url) as v1_client:
         async with mq9.connect(shared_server.url) as client:
@@ -133,7 +149,9 @@ async def test_members_of_both_dialects_share_one_group(shared_server: ServerPro
 
 async def test_public_mailboxes_are_shared_by_both_dialects(shared_server: ServerProcess) -> None:
     async with sdk.Client(shared_server.url) as v1_client, mq9.connect(shared_server.url) as client:
-        created = await v1_client.create(ttl=600, public=True, name="interop.both", desc="from the v1 client")
+        created = await v1_client.create(
+            ttl=600, public=True, name="interop.both", desc="from the v1 client"
+        )
         existing = await client.mailbox_create("interop.both", public=True, ttl_s=60)
         assert (existing, existing.is_new, existing.ttl_s) == (created.mail_id, False, 600)
         assert (await client.mailbox_info("interop.both")).desc == "from the v1 client"

@@ -15,7 +15,17 @@ from tests.conftest import MakeServer
 from tests.interop.programs import Program, prepare
 from tests.support.certificates import Authority
 
-CHECKS = ["connect", "pubsub", "large", "request", "no_responders", "mailbox", "push", "agents", "drain"]
+CHECKS = [
+    "connect",
+    "pubsub",
+    "large",
+    "request",
+    "no_responders",
+    "mailbox",
+    "push",
+    "agents",
+    "drain",
+]
 RUN_TIMEOUT_S = 90
 # Chromium does not run as root with its sandbox. The other options prevent connections to the internet.
 FLAGS = (
@@ -30,7 +40,14 @@ FLAGS = (
     "--disable-dev-shm-usage",
     "--ignore-certificate-errors",
 )
-BUNDLE = ("node_modules/.bin/esbuild", "page.mjs", "--bundle", "--format=esm", "--external:crypto", "--outfile={build}/page.js")
+BUNDLE = (
+    "node_modules/.bin/esbuild",
+    "page.mjs",
+    "--bundle",
+    "--format=esm",
+    "--external:crypto",
+    "--outfile={build}/page.js",
+)
 PAGE = Program(
     "browser clients",
     "browser",
@@ -48,7 +65,10 @@ async def run_page(script: str, query: dict[str, str]) -> str:
     result: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def page(request: web.Request) -> web.Response:
-        return web.Response(text='<!doctype html><script type="module" src="/page.js"></script>', content_type="text/html")
+        return web.Response(
+            text='<!doctype html><script type="module" src="/page.js"></script>',
+            content_type="text/html",
+        )
 
     async def code(request: web.Request) -> web.Response:
         return web.Response(text=script, content_type="text/javascript")
@@ -84,7 +104,9 @@ async def run_page(script: str, query: dict[str, str]) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
 @pytest.mark.parametrize("client", ["nats-core", "nats.ws"])
-def test_browser_client_passes_all_checks(client: str, scheme: str, start_server: MakeServer, tmp_path: Path) -> None:
+def test_browser_client_passes_all_checks(
+    client: str, scheme: str, start_server: MakeServer, tmp_path: Path
+) -> None:
     script = Path(prepare(PAGE)[0])
     settings = {}
     if scheme == "wss":
@@ -93,5 +115,9 @@ def test_browser_client_passes_all_checks(client: str, scheme: str, start_server
     server = start_server(ws_port=0, **settings)
     assert server.websocket_url is not None
     prefix = f"browser.{client.replace('.', '').replace('-', '')}"
-    printed = asyncio.run(run_page(script.read_text(), {"url": server.websocket_url, "client": client, "prefix": prefix}))
+    printed = asyncio.run(
+        run_page(
+            script.read_text(), {"url": server.websocket_url, "client": client, "prefix": prefix}
+        )
+    )
     assert printed.splitlines() == [f"ok {name}" for name in CHECKS]

@@ -17,7 +17,14 @@ CLIENTS = (
     replace(_BY_NAME["nats.js-3"], command=("node", "{source}/jetstream.mjs")),
     replace(_BY_NAME["nats.go"], build=(("go", "build", "-o", "{build}/suite", "./jetstream"),)),
     replace(
-        _BY_NAME["jnats"], command=("java", "-XX:TieredStopAtLevel=1", "-cp", "{build}/lib/*", "{source}/JetStreamSuite.java")
+        _BY_NAME["jnats"],
+        command=(
+            "java",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            "{build}/lib/*",
+            "{source}/JetStreamSuite.java",
+        ),
     ),
 )
 # The programs print the same lines with nats-server.
@@ -35,7 +42,11 @@ RUN_TIMEOUT_S = 120
 
 
 @pytest.mark.parametrize("program", CLIENTS, ids=lambda program: program.name)
-def test_client_uses_bucket_object_and_consumer(program: Program, shared_server: ServerProcess) -> None:
+def test_client_uses_bucket_object_and_consumer(
+    program: Program, shared_server: ServerProcess
+) -> None:
     command = [*prepare(program), shared_server.url, f"interop-{program.folder}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+    )
     assert (done.stdout.splitlines(), done.returncode) == (EXPECTED, 0), done.stderr

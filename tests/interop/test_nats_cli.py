@@ -29,7 +29,12 @@ class NatsCli:
 
     def run(self, *arguments: str, stdin: str = "") -> str:
         done = subprocess.run(
-            [*self.command, *arguments], input=stdin, capture_output=True, text=True, env=self.env, timeout=RUN_TIMEOUT_S,
+            [*self.command, *arguments],
+            input=stdin,
+            capture_output=True,
+            text=True,
+            env=self.env,
+            timeout=RUN_TIMEOUT_S,
             check=False,
         )
         assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
@@ -60,10 +65,17 @@ def test_cli_publishes_with_headers(cli: NatsCli, shared_server: ServerProcess) 
     assert (frame.payload, frame.headers) == (b"hello", {"trace": "abc"})
 
 
-def test_cli_replies_to_a_request(cli: NatsCli, shared_server: ServerProcess, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_cli_replies_to_a_request(
+    cli: NatsCli, shared_server: ServerProcess, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     """`nats reply` joins its own queue group, and exits after one reply (`--count 1`)."""
     log = tmp_path_factory.mktemp("reply") / "log"
-    service = Process([*cli.command, "reply", "natscli.service", "pong", "--count", "1"], log, cli.env, log_to_output=True)
+    service = Process(
+        [*cli.command, "reply", "natscli.service", "pong", "--count", "1"],
+        log,
+        cli.env,
+        log_to_output=True,
+    )
     service.spawn()
     while "Listening" not in service.read_line():
         pass
@@ -92,7 +104,9 @@ def test_cli_restores_and_checks_a_stream(cli: NatsCli, tmp_path: Path) -> None:
 
 
 def test_cli_runs_a_benchmark(cli: NatsCli) -> None:
-    output = cli.run("bench", "pub", "natscli.bench", "--msgs", "2000", "--size", "64", "--no-progress")
+    output = cli.run(
+        "bench", "pub", "natscli.bench", "--msgs", "2000", "--size", "64", "--no-progress"
+    )
     assert "msgs/sec" in output
 
 
@@ -100,14 +114,27 @@ def test_cli_sends_all_ten_mq9_commands(cli: NatsCli) -> None:
     created = cli.request("MAILBOX.CREATE", '{"name":"natscli.a"}')
     assert (created["error"], created["mail_address"]) == ("", "natscli.a")
     assert cli.request("MSG.SEND.natscli.a", "plain")["msg_id"] == 1
-    assert cli.request("MSG.SEND.natscli.a", "hello", "mq9-priority:urgent", "mq9-key:k")["msg_id"] == 2
+    assert (
+        cli.request("MSG.SEND.natscli.a", "hello", "mq9-priority:urgent", "mq9-key:k")["msg_id"]
+        == 2
+    )
     body = '{"group_name":"g","deliver":"earliest","from_time":null}'
-    assert [item["payload"] for item in cli.request("MSG.FETCH.natscli.a", body)["messages"]] == ["hello", "plain"]
+    assert [item["payload"] for item in cli.request("MSG.FETCH.natscli.a", body)["messages"]] == [
+        "hello",
+        "plain",
+    ]
     assert cli.request("MSG.ACK.natscli.a", '{"group_name":"g","msg_id":1}')["error"] == ""
     # The broker recognizes the name of this client, and QUERY returns text.
-    assert [item["payload"] for item in cli.request("MSG.QUERY.natscli.a", '{"key":"k"}')["messages"]] == ["hello"]
+    assert [
+        item["payload"] for item in cli.request("MSG.QUERY.natscli.a", '{"key":"k"}')["messages"]
+    ] == ["hello"]
     assert cli.request("MSG.DELETE.natscli.a.1")["deleted"] is True
-    assert cli.request("AGENT.REGISTER", '{"name":"natscli.agent","payload":"a person at a terminal"}')["error"] == ""
+    assert (
+        cli.request(
+            "AGENT.REGISTER", '{"name":"natscli.agent","payload":"a person at a terminal"}'
+        )["error"]
+        == ""
+    )
     assert cli.request("AGENT.REPORT", '{"name":"natscli.agent","status":"typing"}')["error"] == ""
     agents = cli.request("AGENT.DISCOVER", '{"text":"terminal"}')["agents"]
     assert [agent["name"] for agent in agents] == ["natscli.agent"]
@@ -117,7 +144,11 @@ def test_cli_sends_all_ten_mq9_commands(cli: NatsCli) -> None:
 def test_cli_runs_the_commands_of_the_manual(cli: NatsCli) -> None:
     """Each reply contains no error."""
     page = (Path(__file__).parents[2] / "docs/start/install.md").read_text()
-    lines = [line for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]
+    lines = [
+        line
+        for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL)
+        for line in block.splitlines()
+    ]
     commands = [shlex.split(line)[1:] for line in lines if line.startswith("nats ")]
     assert len(commands) >= 4
     for command in commands:

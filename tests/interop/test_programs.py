@@ -59,7 +59,14 @@ def test_unreachable_registry_skips_the_test(tmp_path: Path, output: str) -> Non
 def test_cargo_gets_earlier_dependencies_but_not_our_crate(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     script = "mkdir -p ../target/debug/deps; cd ../target/debug/deps; ls >{build}/found; touch libring.rlib libmq9.rlib steps-1"
-    program = Program("a client", "folder", ("cargo",), build=(("sh", "-c", script),), command=("{build}/found",), root=tmp_path)
+    program = Program(
+        "a client",
+        "folder",
+        ("cargo",),
+        build=(("sh", "-c", script),),
+        command=("{build}/found",),
+        root=tmp_path,
+    )
     for version, expected in enumerate(("", "libring.rlib\n")):
         (tmp_path / "folder" / "lib.rs").write_text(str(version))
         assert Path(prepare(program)[0]).read_text() == expected
@@ -68,8 +75,14 @@ def test_cargo_gets_earlier_dependencies_but_not_our_crate(tmp_path: Path) -> No
 def test_fetching_is_repeated(tmp_path: Path) -> None:
     """A registry that fails for a moment does not skip the tests."""
     (tmp_path / "folder").mkdir()
-    step = ("sh", "-c", f"if mkdir {tmp_path}/failed 2>/dev/null; then echo {NO_NETWORK[3]!r}; exit 1; fi")
-    assert prepare(Program("a client", "folder", ("sh",), (step,), command=("run",), root=tmp_path)) == ["run"]
+    step = (
+        "sh",
+        "-c",
+        f"if mkdir {tmp_path}/failed 2>/dev/null; then echo {NO_NETWORK[3]!r}; exit 1; fi",
+    )
+    assert prepare(
+        Program("a client", "folder", ("sh",), (step,), command=("run",), root=tmp_path)
+    ) == ["run"]
 
 
 @pytest.mark.parametrize("output", OTHER_ERRORS)
@@ -96,4 +109,8 @@ def test_damaged_lock_file_is_a_failure(tmp_path: Path) -> None:
     lock.write_text(lock.read_text()[:-100])
     [real] = [program for program in PROGRAMS if program.name == "nats.js-2"]
     with pytest.raises(pytest.fail.Exception, match=r"nats\.js-2 cannot be fetched"):
-        prepare(Program(real.name, real.folder, real.tools, real.fetch, command=real.command, root=tmp_path))
+        prepare(
+            Program(
+                real.name, real.folder, real.tools, real.fetch, command=real.command, root=tmp_path
+            )
+        )

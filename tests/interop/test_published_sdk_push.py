@@ -16,7 +16,9 @@ import pytest
 from tests.support.nats_py import wait_until_processed
 from tests.support.server import ServerProcess
 
-sdk = pytest.importorskip("robustmq.mq9", reason="robustmq is not installed (pip install robustmq==1.0.0)")
+sdk = pytest.importorskip(
+    "robustmq.mq9", reason="robustmq is not installed (pip install robustmq==1.0.0)"
+)
 
 TIMEOUT_S = 30  # only a failing test waits this long
 
@@ -26,7 +28,9 @@ pytestmark = [pytest.mark.interop, pytest.mark.anyio]
 @asynccontextmanager
 async def client(server: ServerProcess) -> AsyncIterator[Any]:
     """An SDK client that reconnects quickly after a restart."""
-    async with sdk.Client(server.url, reconnect_time_wait=0.05, max_reconnect_attempts=1000) as connected:
+    async with sdk.Client(
+        server.url, reconnect_time_wait=0.05, max_reconnect_attempts=1000
+    ) as connected:
         yield connected
 
 
@@ -60,7 +64,9 @@ async def restart(server: ServerProcess, *subscribers: Any, how: str = "stopped"
 
 
 @pytest.mark.parametrize("priority", [*sdk.Priority, "high", "normal", "low"])
-async def test_subscription_receives_only_its_priority(shared_server: ServerProcess, priority: Any) -> None:
+async def test_subscription_receives_only_its_priority(
+    shared_server: ServerProcess, priority: Any
+) -> None:
     received: asyncio.Queue[Any] = asyncio.Queue()
     async with client(shared_server) as agent:
         mailbox = await agent.create(ttl=600)
@@ -80,14 +86,24 @@ async def test_subscription_receives_only_its_priority(shared_server: ServerProc
 
 async def test_text_bytes_and_json_arrive_unchanged(shared_server: ServerProcess) -> None:
     received: asyncio.Queue[Any] = asyncio.Queue()
-    payloads = ["text ü", b"\x00\xff\r\n", {"job": [1, 2]}, json.dumps({"msg_id": "mine", "payload": "x"}), "", "x" * 500_000]
+    payloads = [
+        "text ü",
+        b"\x00\xff\r\n",
+        {"job": [1, 2]},
+        json.dumps({"msg_id": "mine", "payload": "x"}),
+        "",
+        "x" * 500_000,
+    ]
     async with client(shared_server) as agent:
         mailbox = await agent.create(ttl=600)
         await agent.subscribe(mailbox.mail_id, received.put)
         for payload in payloads:
             await agent.send(mailbox.mail_id, payload)
         messages = await receive(received, len(payloads))
-    expected = [p if isinstance(p, bytes) else (p if isinstance(p, str) else json.dumps(p)).encode() for p in payloads]
+    expected = [
+        p if isinstance(p, bytes) else (p if isinstance(p, str) else json.dumps(p)).encode()
+        for p in payloads
+    ]
     assert [each.payload for each in messages] == expected
     assert {each.mail_id for each in messages} == {mailbox.mail_id}
 
@@ -130,7 +146,9 @@ async def test_subscriber_receives_everything_again_after_a_restart(server: Serv
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["stopped", "killed"])
-async def test_queue_group_keeps_its_position_after_a_restart(server: ServerProcess, how: str) -> None:
+async def test_queue_group_keeps_its_position_after_a_restart(
+    server: ServerProcess, how: str
+) -> None:
     received: asyncio.Queue[Any] = asyncio.Queue()
     async with client(server) as one, client(server) as other:
         mailbox = await one.create(ttl=600)
@@ -166,7 +184,9 @@ async def test_new_members_receive_the_remaining_messages(shared_server: ServerP
 
 
 @pytest.mark.slow
-async def test_directory_announces_a_public_mailbox_and_its_end(shared_server: ServerProcess) -> None:
+async def test_directory_announces_a_public_mailbox_and_its_end(
+    shared_server: ServerProcess,
+) -> None:
     """The SDK creates the mailbox; subscribers of the public directory receive both events."""
     name = f"interop.public.{secrets.token_hex(4)}"
     listener = await nats.connect(shared_server.url)
@@ -178,7 +198,10 @@ async def test_directory_announces_a_public_mailbox_and_its_end(shared_server: S
         with pytest.raises(ValueError, match="name is required"):
             await agent.create(ttl=1, public=True)
     late = await listener.subscribe("$mq9.AI.PUBLIC.LIST")
-    created, expired = ({"event": event, "mail_id": name, "desc": "for everybody", "ttl": 1} for event in ("created", "expired"))
+    created, expired = (
+        {"event": event, "mail_id": name, "desc": "for everybody", "ttl": 1}
+        for event in ("created", "expired")
+    )
     for subscription in (early, late):
         events = []
         async with asyncio.timeout(TIMEOUT_S):

@@ -40,11 +40,25 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     }
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    arguments = ["--host", "127.0.0.1", "--port", str(port), "--access-key", KEY, "--secret-key", SECRET, str(folder)]
-    server = subprocess.Popen([*command, *arguments], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    arguments = [
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--access-key",
+        KEY,
+        "--secret-key",
+        SECRET,
+        str(folder),
+    ]
+    server = subprocess.Popen(
+        [*command, *arguments], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     try:
         # A new session, because boto3 remembers the credentials of the first one in the process.
-        client: Any = boto3.Session().client("s3", config=Config(retries={"total_max_attempts": 10}))
+        client: Any = boto3.Session().client(
+            "s3", config=Config(retries={"total_max_attempts": 10})
+        )
         client.create_bucket(Bucket=BUCKET)  # repeated until the server has started
         yield client
         client.close()
@@ -65,15 +79,26 @@ def _problem(server: ServerProcess) -> str:
 
 @pytest.mark.interop
 @pytest.mark.long  # cargo needs five minutes to build the server
-def test_archive_waits_for_correct_credentials(make_server: MakeServer, s3: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_waits_for_correct_credentials(
+    make_server: MakeServer, s3: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With wrong ones, everything stays on the disk, and the monitoring pages show the problem."""
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     server = make_server(
-        archive=f"s3://{BUCKET}/mq9", archive_after_s=0, archive_upload_after_s=0, archive_block=100, monitor_port=0
+        archive=f"s3://{BUCKET}/mq9",
+        archive_after_s=0,
+        archive_upload_after_s=0,
+        archive_block=100,
+        monitor_port=0,
     )
     client = server.start().raw()
     client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box", "storage": "archive"})
-    client.send(b"".join(publication(b"$mq9.AI.MSG.SEND.box", b"message %d" % number) for number in range(MESSAGES)))
+    client.send(
+        b"".join(
+            publication(b"$mq9.AI.MSG.SEND.box", b"message %d" % number)
+            for number in range(MESSAGES)
+        )
+    )
     while "the archive cannot be used" not in _problem(server):
         pass
     assert "SignatureDoesNotMatch" in server.log

@@ -13,7 +13,10 @@ class ArchivingBroker(InProcessBroker):
     """`archive`: the URL of an S3-compatible store."""
 
     def __init__(self, directory: Path | str | None = None, **settings: Any) -> None:
-        super().__init__(directory, **{"archive_after_s": 0, "archive_upload_after_s": 0, "archive_block": 2, **settings})
+        super().__init__(
+            directory,
+            **{"archive_after_s": 0, "archive_upload_after_s": 0, "archive_block": 2, **settings},
+        )
         self.forget()
 
     def forget(self) -> None:
@@ -53,7 +56,11 @@ class ArchivingBroker(InProcessBroker):
         self.loop.run_until(lambda: not uploader.is_busy)
 
     def call(
-        self, client: InProcessClient, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b""
+        self,
+        client: InProcessClient,
+        command: str,
+        body: bytes | dict[str, Any] = b"",
+        header: bytes = b"",
     ) -> dict[str, Any]:
         """Like `InProcessClient.command`, but wait for downloads."""
         reply = client.publish(command, body, header)

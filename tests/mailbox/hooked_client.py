@@ -24,7 +24,9 @@ class HookedClient(InProcessClient):
         self.after: Callable[[], object] = _do_nothing
         self.on_flush: Callable[[], object] = _do_nothing
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         self.before()
         super().receive(sub, subject, reply, header, payload)
         self.after()

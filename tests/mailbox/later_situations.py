@@ -12,7 +12,11 @@ from tests.support.later import Running, Scene, Situation
 
 
 def take(scene: Scene, box: str = "box") -> list[dict[str, Any]]:
-    body = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1, "max_wait_ms": 0, "fence": True}}
+    body = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {"num_msgs": 1, "max_wait_ms": 0, "fence": True},
+    }
     return good(scene.client("boss").command(f"MSG.FETCH.{box}", body))["messages"]
 
 
@@ -20,7 +24,12 @@ def kill(scene: Scene, box: str = "box", **headers: str) -> dict[str, Any]:
     """Send a message, and reject it as a worker."""
     sent = good(scene.client("boss").send(box, b"bad", **headers))
     [message] = take(scene, box)
-    body = {"group_name": "g", "msg_id": sent["msg_id"], "fence": message["fence"], "outcome": "dead"}
+    body = {
+        "group_name": "g",
+        "msg_id": sent["msg_id"],
+        "fence": message["fence"],
+        "outcome": "dead",
+    }
     good(scene.client("boss").command(f"MSG.ACK.{box}", body))
     return sent
 
@@ -46,7 +55,9 @@ def _dead_letters(scene: Scene) -> Running:
 
 
 def _session_of_a_task(scene: Scene) -> Running:
-    running = _reaching_target(scene, lambda: good(scene.client("boss").send("box", b"more", task=task)))
+    running = _reaching_target(
+        scene, lambda: good(scene.client("boss").send("box", b"more", task=task))
+    )
     task = good(scene.client().send("box", b"job", task="new", session="target"))["task"]
     return running
 
@@ -59,7 +70,9 @@ def _next_agent(scene: Scene) -> Running:
 
     running = _reaching_target(scene, reject)
     for _ in range(8):
-        good(scene.client().send("box", b"job", task="new", alternatives="target", start_within=3600))
+        good(
+            scene.client().send("box", b"job", task="new", alternatives="target", start_within=3600)
+        )
     return running
 
 

@@ -62,7 +62,14 @@ class Oracle:
     # --- Sending ----------------------------------------------------------------------------------------------
 
     def send(
-        self, now_ms: int, message: Message, *, delay_ms: int, ttl_ms: int, sent_id: str, window_ms: int
+        self,
+        now_ms: int,
+        message: Message,
+        *,
+        delay_ms: int,
+        ttl_ms: int,
+        sent_id: str,
+        window_ms: int,
     ) -> tuple[int, bool]:
         """The msg_id of the reply, and whether the message is a duplicate."""
         if sent_id:
@@ -83,7 +90,11 @@ class Oracle:
         if message.key:
             for old in self.live(now_ms):
                 if old.key == message.key:
-                    if (old.payload, old.tier, old.tags) == (message.payload, message.tier, message.tags):
+                    if (old.payload, old.tier, old.tags) == (
+                        message.payload,
+                        message.tier,
+                        message.tags,
+                    ):
                         return old.msg_id, True
                     self.remove(old.msg_id)
         self.last_id += 1
@@ -95,17 +106,27 @@ class Oracle:
 
     def pass_time(self, now_ms: int) -> None:
         """Make the delayed messages visible that are due."""
-        for entry in sorted((each for each in self.delayed if each[0] <= now_ms), key=lambda each: each[:2]):
+        for entry in sorted(
+            (each for each in self.delayed if each[0] <= now_ms), key=lambda each: each[:2]
+        ):
             self.delayed.remove(entry)
             self.store(now_ms, entry[2], entry[3])
 
     # --- Reading ----------------------------------------------------------------------------------------------
 
     def live(self, now_ms: int) -> list[Message]:
-        return [message for message in self.messages.values() if not message.expires_ms or message.expires_ms > now_ms]
+        return [
+            message
+            for message in self.messages.values()
+            if not message.expires_ms or message.expires_ms > now_ms
+        ]
 
     def query(self, now_ms: int, tags: tuple[str, ...], limit: int, from_id: int) -> list[int]:
-        found = [message.msg_id for message in self.live(now_ms) if set(tags) <= set(message.tags) and message.msg_id >= from_id]
+        found = [
+            message.msg_id
+            for message in self.live(now_ms)
+            if set(tags) <= set(message.tags) and message.msg_id >= from_id
+        ]
         return sorted(found)[:limit]
 
     def peek(self, now_ms: int, after: int, count: int) -> list[int]:
@@ -166,7 +187,11 @@ class Oracle:
                 covered.append(msg_id)
                 continue
             before = held.batch[: held.batch.index(msg_id) + 1]
-            covered += [each for each in before if each in group.held and group.held[each].batch is held.batch]
+            covered += [
+                each
+                for each in before
+                if each in group.held and group.held[each].batch is held.batch
+            ]
         return list(dict.fromkeys(covered))
 
     # --- Endings ----------------------------------------------------------------------------------------------

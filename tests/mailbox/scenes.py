@@ -56,11 +56,17 @@ class Office(Scene):
 
     def having(self, what: str, *grants: str) -> dict[str, Any]:
         """This field of the mailboxes in all pages of MAILBOX.LS, for eve as an operator with these further grants."""
-        self.grant("eve may receive $mailboxes", "eve may manage $mailboxes.>", "eve may manage >", *grants)
+        self.grant(
+            "eve may receive $mailboxes", "eve may manage $mailboxes.>", "eve may manage >", *grants
+        )
         found: dict[str, Any] = {}
         pages = [None]
         for after in pages:
-            page = good(self.eve.command("MAILBOX.LS", {"all": True, "having": what, "limit": 2, "after": after}))
+            page = good(
+                self.eve.command(
+                    "MAILBOX.LS", {"all": True, "having": what, "limit": 2, "after": after}
+                )
+            )
             found |= {each["mail_address"]: each[what] for each in page["mailboxes"]}
             pages += [page["next"]] if "next" in page else []
         return found

@@ -35,7 +35,9 @@ class RecordingStore(MemoryStore):
 
 
 def audited(store: MemoryStore | None = None, **settings: Any) -> InProcessBroker:
-    return InProcessBroker(store=store, **{"audit_retention_s": DAY_S, "embedding": "none", **settings})
+    return InProcessBroker(
+        store=store, **{"audit_retention_s": DAY_S, "embedding": "none", **settings}
+    )
 
 
 def log_of(broker: InProcessBroker) -> SlotAudit:
@@ -55,7 +57,10 @@ def events(broker: InProcessBroker) -> list[dict[str, Any]]:
 
 def brief(broker: InProcessBroker) -> list[tuple[str, str, Any, str]]:
     """Command, mailbox, message ids and result of each event."""
-    return [(each["command"], each.get("mailbox", ""), each.get("msg_ids", []), each["result"]) for each in events(broker)]
+    return [
+        (each["command"], each.get("mailbox", ""), each.get("msg_ids", []), each["result"])
+        for each in events(broker)
+    ]
 
 
 def test_each_command_has_one_event() -> None:
@@ -118,8 +123,16 @@ def test_event_has_the_client_the_size_and_the_trace() -> None:
     sent = events(broker)[1]
     assert sent.pop("time").endswith("+00:00")
     assert sent == {
-        "user": "anna", "method": "none", "address": "127.0.0.1", "command": "MSG.SEND", "mailbox": "box", "msg_ids": [[1, 1]],
-        "count": 1, "bytes": 5, "result": "ok", "trace_id": trace_id,
+        "user": "anna",
+        "method": "none",
+        "address": "127.0.0.1",
+        "command": "MSG.SEND",
+        "mailbox": "box",
+        "msg_ids": [[1, 1]],
+        "count": 1,
+        "bytes": 5,
+        "result": "ok",
+        "trace_id": trace_id,
     }
     broker.close()
 
@@ -141,7 +154,9 @@ def test_event_is_in_the_commit_of_its_change() -> None:
     client.command("AGENT.REGISTER", {"name": "anna"})
     client.command("MAILBOX.REMOVE.box")
     changes = Table.MESSAGE, Table.MAILBOX, Table.ACKED, Table.AGENT
-    assert [Table.AUDIT in tables for tables in store.commits if tables.intersection(changes)] == [True] * 9
+    assert [Table.AUDIT in tables for tables in store.commits if tables.intersection(changes)] == [
+        True
+    ] * 9
     broker.close()
 
 
@@ -150,7 +165,9 @@ def test_run_of_sends_is_one_event() -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     client.send("box", b"x")
-    replies = client.send_run("box", [(b"", b"a"), (header_block(msg_id="x1"), b"bb"), (b"", b"ccc")])
+    replies = client.send_run(
+        "box", [(b"", b"a"), (header_block(msg_id="x1"), b"bb"), (b"", b"ccc")]
+    )
     assert [reply["msg_id"] for reply in replies] == [2, 3, 4]
     sent = events(broker)[2]
     assert (sent["msg_ids"], sent["count"], sent["bytes"]) == ([[2, 4]], 3, 6)
@@ -167,9 +184,17 @@ def test_run_of_acks_is_one_event() -> None:
     client.send_run("box", [(b"", b"x")] * 3)
     client.command("MSG.FETCH.box", FETCH)
     body = b'{"group_name":"g","mode":"single","msg_id":%d}'
-    assert client.send_run("box", [(b"", body % msg_id) for msg_id in (1, 2, 3)], "ACK") == [{"error": ""}] * 3
+    assert (
+        client.send_run("box", [(b"", body % msg_id) for msg_id in (1, 2, 3)], "ACK")
+        == [{"error": ""}] * 3
+    )
     event = events(broker)[3]
-    assert (event["command"], event["msg_ids"], event["group"], event["detail"]) == ("MSG.ACK", [[1, 3]], "g", "single")
+    assert (event["command"], event["msg_ids"], event["group"], event["detail"]) == (
+        "MSG.ACK",
+        [[1, 3]],
+        "g",
+        "single",
+    )
     broker.close()
 
 
@@ -218,7 +243,11 @@ def test_failed_commit_leaves_only_the_error() -> None:
     store.is_full = False
     broker.advance(2)
     client.send("box", b"stored")
-    sent = [(each.get("count", 0), each["result"]) for each in events(broker) if each["command"] == "MSG.SEND"]
+    sent = [
+        (each.get("count", 0), each["result"])
+        for each in events(broker)
+        if each["command"] == "MSG.SEND"
+    ]
     assert sent == [(1, "ok"), (0, "STORAGE_FULL"), (1, "ok")]
     broker.close()
 
@@ -235,7 +264,9 @@ def test_retention_deletes_old_events() -> None:
     assert log.next_offset == 11
     assert log.first_offset == 6, "the sixth event is younger than an hour"
     broker.advance(2 * 3600)
-    assert (log.first_offset, log.next_offset) == (10, 11), "the newest event stays, so that no offset is used twice"
+    assert (log.first_offset, log.next_offset) == (10, 11), (
+        "the newest event stays, so that no offset is used twice"
+    )
     broker.close()
 
 
@@ -250,7 +281,13 @@ def test_full_log_deletes_its_oldest_events() -> None:
     assert log.next_offset == 1001
     assert 10 < log.next_offset - log.first_offset < 200
     assert log.size_bytes <= 10_000
-    assert sum(len(key) + len(row) for key, row in broker.broker.store.scan(Table.AUDIT, b"", b"\xff", 10_000)) <= 10_000
+    assert (
+        sum(
+            len(key) + len(row)
+            for key, row in broker.broker.store.scan(Table.AUDIT, b"", b"\xff", 10_000)
+        )
+        <= 10_000
+    )
     broker.close()
 
 
@@ -300,11 +337,22 @@ def test_messages_of_other_requests_have_events() -> None:
     client.command("MAILBOX.CREATE", {"name": "jobs"})
     client.command("MAILBOX.CREATE", {"name": "results"})
     client.send("jobs", b"job")
-    job = client.command("MSG.FETCH.jobs", {**FETCH, "config": {"max_wait_ms": 0, "fence": True}})["messages"][0]
-    ack = {"group_name": "g", "msg_id": 1, "fence": job["fence"], "sends": [{"to": "results", "payload": "done"}]}
+    job = client.command("MSG.FETCH.jobs", {**FETCH, "config": {"max_wait_ms": 0, "fence": True}})[
+        "messages"
+    ][0]
+    ack = {
+        "group_name": "g",
+        "msg_id": 1,
+        "fence": job["fence"],
+        "sends": [{"to": "results", "payload": "done"}],
+    }
     assert not client.command("MSG.ACK.jobs", ack)["error"]
     [transfer] = [each for each in events(broker) if each["command"] == "TRANSFER"]
-    assert (transfer["user"], transfer["mailbox"], transfer["msg_ids"]) == ("worker", "results", [[1, 1]])
+    assert (transfer["user"], transfer["mailbox"], transfer["msg_ids"]) == (
+        "worker",
+        "results",
+        [[1, 1]],
+    )
     broker.close()
 
 
@@ -344,7 +392,10 @@ def test_mailbox_in_memory_has_events() -> None:
     client.command("MAILBOX.CREATE", {"name": "box", "storage": "memory"})
     client.send("box", b"x")
     client.send_run("box", [(b"", b"x"), (b"", b"x")])
-    assert [ids for command, _, ids, _ in brief(broker) if command == "MSG.SEND"] == [[[1, 1]], [[2, 3]]]
+    assert [ids for command, _, ids, _ in brief(broker) if command == "MSG.SEND"] == [
+        [[1, 1]],
+        [[2, 3]],
+    ]
     broker.close()
 
 
@@ -355,7 +406,10 @@ def test_registration_and_subscription_have_events() -> None:
     client.command("AGENT.REGISTER", {"name": "Anna", "payload": "translates"})
     client.subscribe(b"MAILBOX.MSG.box.*")
     client.command("AGENT.UNREGISTER", {"name": "Anna"})
-    found = [(each["command"], each.get("agent") or each["mailbox"], each["user"]) for each in events(broker)[1:]]
+    found = [
+        (each["command"], each.get("agent") or each["mailbox"], each["user"])
+        for each in events(broker)[1:]
+    ]
     assert found == [
         ("AGENT.REGISTER", "Anna", "anna"),
         ("MAILBOX.SUBSCRIBE", "box", "anna"),
@@ -379,7 +433,9 @@ def test_reader_skips_a_damaged_row() -> None:
         broker.restart()
         assert [record.offset for record in log_of(broker).read(0, 10)] == expected
     broker.client().send("box", b"x")
-    assert log_of(broker).read(3, 10)[0].offset == 4, "the next event does not use the offset of a damaged one"
+    assert log_of(broker).read(3, 10)[0].offset == 4, (
+        "the next event does not use the offset of a damaged one"
+    )
     broker.close()
 
 
@@ -387,7 +443,9 @@ def test_long_texts_of_clients_do_not_fill_the_log() -> None:
     broker = audited()
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
-    client.command("MSG.ACK.box", {"group_name": "g" * 100_000, "msg_id": 1, "reason": "r" * 100_000})
+    client.command(
+        "MSG.ACK.box", {"group_name": "g" * 100_000, "msg_id": 1, "reason": "r" * 100_000}
+    )
     client.command("AGENT.REGISTER", {"name": "a" * 100_000})
     client.command("MSG.FETCH.box", {**FETCH, "group_name": "g" * 100_000})
     assert max(len(msgspec.json.encode(event)) for event in events(broker)) < 1000

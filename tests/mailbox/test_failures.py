@@ -24,10 +24,15 @@ class DamagedStore(MemoryStore):
         self.unreadable: set[Table] = set()
         self.wrong_keys: dict[bytes, bytes] = {}
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         if table in self.unreadable:
             raise error("DATA_DAMAGED", reason=f"table {table.name} cannot be read")
-        return [(self.wrong_keys.get(key, key), value) for key, value in super().scan(table, start, stop, limit, bytes_max)]
+        return [
+            (self.wrong_keys.get(key, key), value)
+            for key, value in super().scan(table, start, stop, limit, bytes_max)
+        ]
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         batch = Batch()
@@ -62,7 +67,10 @@ def test_waiting_fetch_reports_a_damaged_page() -> None:
     broker = InProcessBroker(store=store)
     alice, bob = broker.client(), broker.client()
     alice.command("MAILBOX.CREATE", {"name": "box"})
-    replies = [alice.publish("MSG.FETCH.box", {**FETCH, "config": {"max_wait_ms": 30_000}}) for _ in range(2)]
+    replies = [
+        alice.publish("MSG.FETCH.box", {**FETCH, "config": {"max_wait_ms": 30_000}})
+        for _ in range(2)
+    ]
     broker.loop.run()
     store.unreadable.add(Table.MESSAGE)
     bob.send("box", b"one")
@@ -118,7 +126,9 @@ def test_damaged_expiry_row_deletes_nothing() -> None:
     broker.advance(2)
     client = broker.client()
     assert len(client.command("MSG.QUERY.box", {})["messages"]) == 2
-    assert len(store.scan(Table.EXPIRY, *ALL_ROWS)) == 2, "damaged rows stay, so that `mq9 verify` can report them"
+    assert len(store.scan(Table.EXPIRY, *ALL_ROWS)) == 2, (
+        "damaged rows stay, so that `mq9 verify` can report them"
+    )
     assert broker.broker.counters.damaged_records == 2
     broker.close()
 
@@ -146,12 +156,22 @@ def test_message_with_a_damaged_key_does_not_move_a_group_back() -> None:
     for number in range(6):
         client.send("box", b"%d" % number)
     body = {**FETCH, "config": {**NOW, "num_msgs": 3}, "encoding": "text"}
-    assert [each["msg_id"] for each in client.command("MSG.FETCH.box", body)["messages"]] == [1, 2, 3]
+    assert [each["msg_id"] for each in client.command("MSG.FETCH.box", body)["messages"]] == [
+        1,
+        2,
+        3,
+    ]
     assert not client.command("MSG.ACK.box", {"group_name": "g", "msg_id": 3})["error"]
     fourth = store.scan(Table.MESSAGE, *ALL_ROWS)[3][0]
     store.wrong_keys[fourth] = fourth[:-1] + b"\1"
     assert [each["msg_id"] for each in client.command("MSG.FETCH.box", body)["messages"]] == [5, 6]
-    assert [each["msg_id"] for each in client.command("MSG.QUERY.box", {})["messages"]] == [1, 2, 3, 5, 6]
+    assert [each["msg_id"] for each in client.command("MSG.QUERY.box", {})["messages"]] == [
+        1,
+        2,
+        3,
+        5,
+        6,
+    ]
     broker.close()
 
 
@@ -185,5 +205,8 @@ def test_second_create_waits_until_the_mailbox_is_durable() -> None:
     assert client.received == []
     broker.loop.run()
     [(_, created)], [(_, existing)] = client.replies(first), client.replies(second)
-    assert (msgspec.json.decode(created)["is_new"], msgspec.json.decode(existing)["is_new"]) == (True, False)
+    assert (msgspec.json.decode(created)["is_new"], msgspec.json.decode(existing)["is_new"]) == (
+        True,
+        False,
+    )
     broker.close()

@@ -55,7 +55,9 @@ class MailboxMachine(RuleBasedStateMachine):
     def now_ms(self) -> int:
         return self.broker.clock.wall_ms()
 
-    def command(self, owner: int, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b"") -> dict[str, Any]:
+    def command(
+        self, owner: int, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b""
+    ) -> dict[str, Any]:
         reply = self.clients[owner].command(command, body, header)
         assert reply, f"no reply to {command} {body!r}"
         return reply
@@ -71,21 +73,45 @@ class MailboxMachine(RuleBasedStateMachine):
         delay_s=st.sampled_from((0, 0, 0, 3, 20)),
         sent_id=st.sampled_from(("", "", "m1", "m2")),
     )
-    def send(self, *, tier: int, payload: bytes, key: str, tags: tuple[str, ...], ttl_s: int, delay_s: int, sent_id: str) -> None:
+    def send(
+        self,
+        *,
+        tier: int,
+        payload: bytes,
+        key: str,
+        tags: tuple[str, ...],
+        ttl_s: int,
+        delay_s: int,
+        sent_id: str,
+    ) -> None:
         # A message with a key is unchanged only if all its headers are the same, also the TTL and the delay.
         ttl_s = 0 if key else ttl_s
         delay_s = 0 if key else delay_s
-        lines: dict[str, Any] = {"priority": TIERS[tier], "key": key, "tags": ",".join(tags), "ttl": ttl_s}
+        lines: dict[str, Any] = {
+            "priority": TIERS[tier],
+            "key": key,
+            "tags": ",".join(tags),
+            "ttl": ttl_s,
+        }
         lines |= {"delay": delay_s, "msg_id": sent_id}
-        reply = self.clients[0].send("box", payload, **{name: value for name, value in lines.items() if value})
+        reply = self.clients[0].send(
+            "box", payload, **{name: value for name, value in lines.items() if value}
+        )
         message = Message(0, tier, payload, key, tags, 0, 0)
         expected = self.oracle.send(
-            self.now_ms, message, delay_ms=delay_s * 1000, ttl_ms=ttl_s * 1000, sent_id=sent_id, window_ms=WINDOW_S * 1000
+            self.now_ms,
+            message,
+            delay_ms=delay_s * 1000,
+            ttl_ms=ttl_s * 1000,
+            sent_id=sent_id,
+            window_ms=WINDOW_S * 1000,
         )
         assert (reply["msg_id"], reply.get("duplicate", False)) == expected
 
     @rule(
-        messages=st.lists(st.tuples(PAYLOADS, st.sampled_from((2, 2, 2, 0)), SENT_IDS), min_size=2, max_size=6),
+        messages=st.lists(
+            st.tuples(PAYLOADS, st.sampled_from((2, 2, 2, 0)), SENT_IDS), min_size=2, max_size=6
+        ),
         mixed=st.booleans(),
     )
     def send_run(self, messages: list[tuple[bytes, int, str]], *, mixed: bool) -> None:
@@ -101,8 +127,12 @@ class MailboxMachine(RuleBasedStateMachine):
             replies = self.clients[1].send_run("box", run)
         expected = [
             self.oracle.send(
-                self.now_ms, Message(0, tier, payload, "", (), 0, 0),
-                delay_ms=0, ttl_ms=0, sent_id=sent_id, window_ms=WINDOW_S * 1000,
+                self.now_ms,
+                Message(0, tier, payload, "", (), 0, 0),
+                delay_ms=0,
+                ttl_ms=0,
+                sent_id=sent_id,
+                window_ms=WINDOW_S * 1000,
             )
             for payload, tier, sent_id in messages
         ]
@@ -110,7 +140,13 @@ class MailboxMachine(RuleBasedStateMachine):
 
     @rule(
         group=GROUPS,
-        fetch=st.builds(Fetch, owner=OWNERS, count=st.integers(1, 6), tags=st.one_of(st.just(()), TAGS), hold=st.booleans()),
+        fetch=st.builds(
+            Fetch,
+            owner=OWNERS,
+            count=st.integers(1, 6),
+            tags=st.one_of(st.just(()), TAGS),
+            hold=st.booleans(),
+        ),
         deliver=st.sampled_from(("earliest", "latest", "from_id")),
         from_id=IDS,
         force=st.booleans(),
@@ -123,7 +159,12 @@ class MailboxMachine(RuleBasedStateMachine):
             "force_deliver": force,
             "tags": list(fetch.tags),
             "encoding": "base64",
-            "config": {"num_msgs": fetch.count, "max_wait_ms": 0, "ack_wait_ms": LEASE_MS, "hold": fetch.hold},
+            "config": {
+                "num_msgs": fetch.count,
+                "max_wait_ms": 0,
+                "ack_wait_ms": LEASE_MS,
+                "hold": fetch.hold,
+            },
         }
         known = group in self.oracle.groups
         if force or not known:
@@ -146,7 +187,11 @@ class MailboxMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 6), from_id=IDS)
     def peek(self, count: int, from_id: int) -> None:
-        body = {"deliver": "from_id", "from_id": from_id, "config": {"num_msgs": count, "max_wait_ms": 0}}
+        body = {
+            "deliver": "from_id",
+            "from_id": from_id,
+            "config": {"num_msgs": count, "max_wait_ms": 0},
+        }
         messages = self.command(1, "MSG.FETCH.box", body)["messages"]
         expected = self.oracle.peek(self.now_ms, max(from_id - 1, 0), count)
         assert [message["msg_id"] for message in messages] == expected
@@ -164,7 +209,10 @@ class MailboxMachine(RuleBasedStateMachine):
     @rule(owner=OWNERS, group=GROUPS, acks=st.lists(st.tuples(IDS, MODES), min_size=2, max_size=6))
     def ack_run(self, owner: int, group: str, acks: list[tuple[int, str]]) -> None:
         """Several requests in one write."""
-        bodies = [msgspec.json.encode({"group_name": group, "msg_id": msg_id, "mode": mode}) for msg_id, mode in acks]
+        bodies = [
+            msgspec.json.encode({"group_name": group, "msg_id": msg_id, "mode": mode})
+            for msg_id, mode in acks
+        ]
         replies = self.clients[owner].send_run("box", [(b"", body) for body in bodies], "ACK")
         for reply, (msg_id, mode) in zip(replies, acks, strict=True):
             self.check_ack(reply, group, [msg_id])
@@ -177,7 +225,13 @@ class MailboxMachine(RuleBasedStateMachine):
         delay_s=st.sampled_from((0, 4)),
     )
     def nack(self, group: str, msg_ids: list[int], mode: str, delay_s: int) -> None:
-        body = {"group_name": group, "msg_ids": msg_ids, "mode": mode, "nack": True, "delay": delay_s}
+        body = {
+            "group_name": group,
+            "msg_ids": msg_ids,
+            "mode": mode,
+            "nack": True,
+            "delay": delay_s,
+        }
         assert self.command(0, "MSG.ACK.box", body) == {"error": ""}
         self.oracle.nack(self.now_ms, group, msg_ids, mode, delay_s * 1000)
 
@@ -192,8 +246,12 @@ class MailboxMachine(RuleBasedStateMachine):
 
     @rule(tags=TAGS, limit=st.integers(1, 20), from_id=st.integers(0, 9))
     def query(self, tags: tuple[str, ...], limit: int, from_id: int) -> None:
-        messages = self.command(1, "MSG.QUERY.box", {"tags": list(tags), "limit": limit, "from_id": from_id})["messages"]
-        assert [message["msg_id"] for message in messages] == self.oracle.query(self.now_ms, tags, limit, from_id)
+        messages = self.command(
+            1, "MSG.QUERY.box", {"tags": list(tags), "limit": limit, "from_id": from_id}
+        )["messages"]
+        assert [message["msg_id"] for message in messages] == self.oracle.query(
+            self.now_ms, tags, limit, from_id
+        )
 
     @rule(seconds=st.sampled_from((0.5, 2.0, 5.0, 11.0, 130.0)))
     def pass_time(self, seconds: float) -> None:

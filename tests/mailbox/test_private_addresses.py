@@ -27,12 +27,18 @@ def test_only_the_owner_sees_the_dead_letter_mailbox() -> None:
     broker = InProcessBroker()
     client = broker.client()
     for name, public in (("board", True), ("private", None)):
-        client.command("MAILBOX.CREATE", {"name": name, "public": public, "max_deliver": 1, "dead_letter": "secret"})
+        client.command(
+            "MAILBOX.CREATE",
+            {"name": name, "public": public, "max_deliver": 1, "dead_letter": "secret"},
+        )
     client.command("MAILBOX.CREATE", {"name": "plain", "public": True})
     assert client.command("MAILBOX.INFO.private")["dead_letter"] == "secret"
     assert client.command("MAILBOX.INFO.board")["dead_letter"] == "(hidden)"
     listed = client.command("MAILBOX.LS")["mailboxes"]
-    assert {each["mail_address"]: each["dead_letter"] for each in listed} == {"board": "(hidden)", "plain": ""}
+    assert {each["mail_address"]: each["dead_letter"] for each in listed} == {
+        "board": "(hidden)",
+        "plain": "",
+    }
     broker.close()
 
 

@@ -20,7 +20,10 @@ SDK = "robustmq-mq9-python"
 def pushed(client: InProcessClient) -> list[tuple[str, bytes]]:
     """The (priority, payload) of the messages since the last call."""
     received, client.received = client.received, []
-    return [(subject[len(PREFIX) :].rpartition(b".")[2].decode(), payload) for subject, _, payload in received]
+    return [
+        (subject[len(PREFIX) :].rpartition(b".")[2].decode(), payload)
+        for subject, _, payload in received
+    ]
 
 
 # --- Delivery ---------------------------------------------------------------------------------------------------------
@@ -28,19 +31,34 @@ def pushed(client: InProcessClient) -> list[tuple[str, bytes]]:
 
 def test_stored_messages_come_by_priority_then_new_ones(broker: InProcessBroker) -> None:
     alice, bob = broker.client(), broker.client()
-    for payload, priority in ((b"n1", "normal"), (b"c1", "critical"), (b"u1", "urgent"), (b"c2", "critical")):
+    for payload, priority in (
+        (b"n1", "normal"),
+        (b"c1", "critical"),
+        (b"u1", "urgent"),
+        (b"c2", "critical"),
+    ):
         alice.send("box", payload, priority=priority)
     bob.command("MAILBOX.INFO.box")
     bob.dialect = Dialect.V2
     bob.subscribe(b"MAILBOX.MSG.box.*")
-    assert pushed(bob) == [("critical", b"c1"), ("critical", b"c2"), ("urgent", b"u1"), ("normal", b"n1")]
+    assert pushed(bob) == [
+        ("critical", b"c1"),
+        ("critical", b"c2"),
+        ("urgent", b"u1"),
+        ("normal", b"n1"),
+    ]
     alice.send("box", b"n2")
     alice.send("box", b"c3", priority="critical")
     assert pushed(bob) == [("normal", b"n2"), ("critical", b"c3")]
 
 
-@pytest.mark.parametrize(("subject", "expected"), [(b"box", [b"h", b"n", b"l"]), (b"box.high", [b"h"]), (b"box.low", [b"l"])])
-def test_subscription_to_one_priority_gets_only_that(broker: InProcessBroker, subject: bytes, expected: list[bytes]) -> None:
+@pytest.mark.parametrize(
+    ("subject", "expected"),
+    [(b"box", [b"h", b"n", b"l"]), (b"box.high", [b"h"]), (b"box.low", [b"l"])],
+)
+def test_subscription_to_one_priority_gets_only_that(
+    broker: InProcessBroker, subject: bytes, expected: list[bytes]
+) -> None:
     client = broker.client()
     for priority, payload in (("low", b"l"), ("normal", b"n"), ("high", b"h")):
         assert "msg_id" in client.command(f"MAILBOX.MSG.box.{priority}", payload)
@@ -81,7 +99,12 @@ def test_published_sdk_gets_an_envelope(broker: InProcessBroker) -> None:
     sdk.subscribe(b"MAILBOX.MSG.box.*")
     (priority, first), (_, second) = pushed(sdk)
     envelope = json.loads(first)
-    assert (priority, envelope["priority"], envelope["msg_id"], envelope["mail_id"]) == ("high", "high", "1", "box")
+    assert (priority, envelope["priority"], envelope["msg_id"], envelope["mail_id"]) == (
+        "high",
+        "high",
+        "1",
+        "box",
+    )
     assert base64.b64decode(envelope["payload"]) == b"\xff\x00"
     assert second == b""
 
@@ -125,7 +148,9 @@ def test_queue_group_gets_each_message_once(broker: InProcessBroker) -> None:
     for number in range(10, 40):
         sender.send("box", b"%d" % number)
     shares = [[payload for _, payload in pushed(member)] for member in members]
-    assert sorted((payload for share in shares for payload in share), key=int) == [b"%d" % number for number in range(40)]
+    assert sorted((payload for share in shares for payload in share), key=int) == [
+        b"%d" % number for number in range(40)
+    ]
     assert all(len(share) >= 5 for share in shares)
 
 
@@ -139,7 +164,12 @@ def test_single_messages_rotate_among_members_of_each_group(broker: InProcessBro
             member.subscribe(b"MAILBOX.MSG.box.*", b"group%d" % number)
     for number in range(24):
         client.send("box", b"%d" % number)
-    assert [[len(member.received) for member in members] for members in groups] == [[12, 12], [6] * 4, [8] * 3, [12, 12]]
+    assert [[len(member.received) for member in members] for members in groups] == [
+        [12, 12],
+        [6] * 4,
+        [8] * 3,
+        [12, 12],
+    ]
 
 
 def test_queue_group_continues_after_restart(broker: InProcessBroker) -> None:
@@ -168,7 +198,9 @@ def test_unflushed_message_goes_to_another_member(broker: InProcessBroker) -> No
 
 
 @pytest.mark.parametrize("is_flushed_later", [True, False])
-def test_unflushed_message_survives_restart(broker: InProcessBroker, *, is_flushed_later: bool) -> None:
+def test_unflushed_message_survives_restart(
+    broker: InProcessBroker, *, is_flushed_later: bool
+) -> None:
     sender, slow = broker.client(), HookedClient(broker)
     slow.subscribe(b"MAILBOX.MSG.box.*", b"workers")
     slow.accept_nothing()
@@ -188,7 +220,11 @@ def test_queue_group_and_fetch_share_acks(broker: InProcessBroker) -> None:
     v2, v1 = broker.client(), broker.client()
     for payload in (b"a", b"b", b"c"):
         v2.send("box", payload)
-    body = {"group_name": "workers", "deliver": "earliest", "config": {"num_msgs": 1, "max_wait_ms": 0}}
+    body = {
+        "group_name": "workers",
+        "deliver": "earliest",
+        "config": {"num_msgs": 1, "max_wait_ms": 0},
+    }
     assert [message["msg_id"] for message in v2.command("MSG.FETCH.box", body)["messages"]] == [1]
     v2.command("MSG.ACK.box", {"group_name": "workers", "msg_id": 1})
     assert v1.command("MAILBOX.DELETE.box.2") == {"deleted": True}
@@ -196,7 +232,10 @@ def test_queue_group_and_fetch_share_acks(broker: InProcessBroker) -> None:
     v1.subscribe(b"MAILBOX.MSG.box.*", b"workers")
     assert pushed(v1) == [("normal", b"c")]
     assert v2.command("MSG.FETCH.box", body)["messages"] == []
-    assert [message["msg_id"] for message in v1.command("MAILBOX.LIST.box")["messages"]] == ["1", "3"]
+    assert [message["msg_id"] for message in v1.command("MAILBOX.LIST.box")["messages"]] == [
+        "1",
+        "3",
+    ]
 
 
 # --- Commands and dialects --------------------------------------------------------------------------------------------
@@ -207,10 +246,20 @@ def test_v1_success_has_no_error_and_v1_error_has_a_number(broker: InProcessBrok
     created = sdk.command("MAILBOX.CREATE", {"ttl": 60})
     assert "error" not in created
     assert created["mail_id"]
-    assert sdk.command("MAILBOX.CREATE", {"ttl": 60, "public": True, "name": "task.queue", "desc": "d"})["is_new"]
-    assert not sdk.command("MAILBOX.CREATE", {"ttl": 90, "public": True, "name": "task.queue"})["is_new"]
-    assert sdk.command("MAILBOX.LIST.nobody") == {"error": "mailbox nobody does not exist", "code": 404}
-    assert sdk.command("MAILBOX.MSG.nobody.high", b"x") == {"error": "mailbox nobody.high does not exist", "code": 404}
+    assert sdk.command(
+        "MAILBOX.CREATE", {"ttl": 60, "public": True, "name": "task.queue", "desc": "d"}
+    )["is_new"]
+    assert not sdk.command("MAILBOX.CREATE", {"ttl": 90, "public": True, "name": "task.queue"})[
+        "is_new"
+    ]
+    assert sdk.command("MAILBOX.LIST.nobody") == {
+        "error": "mailbox nobody does not exist",
+        "code": 404,
+    }
+    assert sdk.command("MAILBOX.MSG.nobody.high", b"x") == {
+        "error": "mailbox nobody.high does not exist",
+        "code": 404,
+    }
 
 
 def test_v1_dialect_has_five_error_numbers() -> None:
@@ -255,7 +304,10 @@ def test_create_with_public_gets_a_v1_reply(broker: InProcessBroker, public: boo
     client.command("MAILBOX.INFO.box")
     body = {"name": "pub.lic", "public": public}
     keys = {"mail_address", "mail_id", "is_new", "ttl", "expires_at"}
-    created, existing = client.command("MAILBOX.CREATE", body), client.command("MAILBOX.CREATE", body)
+    created, existing = (
+        client.command("MAILBOX.CREATE", body),
+        client.command("MAILBOX.CREATE", body),
+    )
     assert (set(created), created["is_new"], created["mail_id"]) == (keys, True, "pub.lic")
     assert (set(existing), existing["is_new"]) == (keys, False)
     failed = client.command("MAILBOX.CREATE", {**body, "name": "a..b"})
@@ -264,7 +316,10 @@ def test_create_with_public_gets_a_v1_reply(broker: InProcessBroker, public: boo
 
 
 def test_name_with_an_underscore_gets_advice(broker: InProcessBroker) -> None:
-    errors = [broker.client().command("MAILBOX.CREATE", {"name": name})["error"] for name in ("orders_v1", "Orders")]
+    errors = [
+        broker.client().command("MAILBOX.CREATE", {"name": name})["error"]
+        for name in ("orders_v1", "Orders")
+    ]
     assert ["--naming extended" in each for each in errors] == [True, False]
 
 
@@ -289,7 +344,10 @@ def test_incomplete_list_has_more(broker: InProcessBroker) -> None:
     for number in range(LISTED_MESSAGES_MAX):
         client.publish("MAILBOX.MSG.box." + ("normal", "high")[number % 2])
     complete = client.command("MAILBOX.LIST.box")
-    assert (set(complete), len(complete["messages"])) == ({"mail_id", "messages"}, LISTED_MESSAGES_MAX)
+    assert (set(complete), len(complete["messages"])) == (
+        {"mail_id", "messages"},
+        LISTED_MESSAGES_MAX,
+    )
     client.send("box", b"x", priority="critical")
     incomplete = client.command("MAILBOX.LIST.box")
     assert incomplete["more"] is True
@@ -299,7 +357,9 @@ def test_incomplete_list_has_more(broker: InProcessBroker) -> None:
 
 def test_public_directory_sends_the_list_and_then_changes(broker: InProcessBroker) -> None:
     client, subscriber = broker.client(), broker.client()
-    client.command("MAILBOX.CREATE", {"name": "pub.one", "public": True, "desc": "first", "ttl": 30})
+    client.command(
+        "MAILBOX.CREATE", {"name": "pub.one", "public": True, "desc": "first", "ttl": 30}
+    )
     subscriber.subscribe(b"PUBLIC.LIST")
     client.command("MAILBOX.CREATE", {"name": "pub.two", "public": True})
     broker.advance(31)

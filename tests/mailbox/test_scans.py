@@ -25,7 +25,9 @@ class CountingStore(MemoryStore):
         super().__init__()
         self.rows_read = 0
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         rows = super().scan(table, start, stop, limit, bytes_max)
         self.rows_read += len(rows)
         return rows
@@ -63,7 +65,11 @@ def lists(client: InProcessClient) -> list[dict[str, Any]]:
     while "next" in pages[-1]:
         pages.append(client.command("MAILBOX.LS", {"limit": 2, "after": pages[-1]["next"]}))
     cursors = [cursor(address) for address in ("a", "m00500", "m00500.", "m20999", "p2", "z")]
-    return pages + [client.command("MAILBOX.LS", {"after": after, "prefix": prefix}) for after in cursors for prefix in ("", "m")]
+    return pages + [
+        client.command("MAILBOX.LS", {"after": after, "prefix": prefix})
+        for after in cursors
+        for prefix in ("", "m")
+    ]
 
 
 @pytest.mark.slow
@@ -72,7 +78,13 @@ def test_private_mailboxes_have_no_influence_on_lists(broker: InProcessBroker) -
     create(client, (f"p{number}" for number in range(5)), public=True)
     broker.loop.run()
     before = lists(client)
-    assert [box["mail_address"] for page in before[:3] for box in page["mailboxes"]] == ["p0", "p1", "p2", "p3", "p4"]
+    assert [box["mail_address"] for page in before[:3] for box in page["mailboxes"]] == [
+        "p0",
+        "p1",
+        "p2",
+        "p3",
+        "p4",
+    ]
     create(client, (f"m{number:05}" for number in range(PRIVATE)))
     broker.loop.run()
     assert lists(client) == before
@@ -143,8 +155,12 @@ def fill(broker: InProcessBroker) -> None:
         client.send_run("box", [(b"", b"x")] * 100)
 
 
-@pytest.mark.parametrize("body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}])
-def test_waiting_fetch_examines_each_message_once(broker: InProcessBroker, store: CountingStore, body: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    "body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}]
+)
+def test_waiting_fetch_examines_each_message_once(
+    broker: InProcessBroker, store: CountingStore, body: dict[str, str]
+) -> None:
     fill(broker)
     waiting, sender = broker.client(), broker.client()
     before = store.rows_read
@@ -156,29 +172,44 @@ def test_waiting_fetch_examines_each_message_once(broker: InProcessBroker, store
     assert store.rows_read - before < 100
     sender.send("box", b"found", tags="rare")
     assert store.rows_read - before < 200
-    assert sum(len(waiting.replies(reply)) for reply in replies) == (1 if "group_name" in body else 10)
+    assert sum(len(waiting.replies(reply)) for reply in replies) == (
+        1 if "group_name" in body else 10
+    )
 
 
-@pytest.mark.parametrize("body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}])
-def test_fetch_finds_a_match_behind_many_other_messages(broker: InProcessBroker, body: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    "body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}]
+)
+def test_fetch_finds_a_match_behind_many_other_messages(
+    broker: InProcessBroker, body: dict[str, str]
+) -> None:
     """A FETCH of a group stopped after 10,000 messages, and the next one examined the same messages again."""
     fill(broker)
     client = broker.client()
     client.send("box", b"found", tags="rare")
-    (message,) = client.command("MSG.FETCH.box", {**body, "tags": ["rare"], "config": {"max_wait_ms": 0}})["messages"]
+    (message,) = client.command(
+        "MSG.FETCH.box", {**body, "tags": ["rare"], "config": {"max_wait_ms": 0}}
+    )["messages"]
     assert message["msg_id"] == MESSAGES + 1
 
 
 @pytest.mark.parametrize("command", ["MSG.FETCH", "MSG.QUERY", "MAILBOX.LIST"])
 @pytest.mark.parametrize("group", ["", "g"])
-def test_large_messages_count_as_several_rows(broker: InProcessBroker, store: CountingStore, command: str, group: str) -> None:
+def test_large_messages_count_as_several_rows(
+    broker: InProcessBroker, store: CountingStore, command: str, group: str
+) -> None:
     """Ten FETCH requests for a missing tag read 500 MB at once."""
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     for _ in range(300):
         client.publish("MSG.SEND.box", b"x" * 10 * SCAN_ROW_BYTES)
     broker.loop.run()
-    body = {"deliver": "earliest", "tags": ["none"], "group_name": group, "config": {"max_wait_ms": 0}}
+    body = {
+        "deliver": "earliest",
+        "tags": ["none"],
+        "group_name": group,
+        "config": {"max_wait_ms": 0},
+    }
     before = store.rows_read
     replies = [client.publish(f"{command}.box", body) for _ in range(10)]
     assert store.rows_read - before <= 2 * SCAN_ROWS // 10 + 128
@@ -203,7 +234,10 @@ def test_query_without_matches_takes_turns(broker: InProcessBroker, store: Count
     fill(broker)
     client = broker.client()
     before = store.rows_read
-    replies = [client.publish(f"{command}.box", b'{"tags":["rare"]}') for command in ("MSG.QUERY", "MAILBOX.LIST") * 5]
+    replies = [
+        client.publish(f"{command}.box", b'{"tags":["rare"]}')
+        for command in ("MSG.QUERY", "MAILBOX.LIST") * 5
+    ]
     assert store.rows_read - before <= 2 * SCAN_ROWS
     assert max(rows_per_turn(broker, store)) <= 2 * SCAN_ROWS
     assert all(len(client.replies(reply)) == 1 for reply in replies)

@@ -42,12 +42,18 @@ T = TypeVar("T")
 # Shorter than in production, so that a test sees many elections and shortened journals, but long enough for a
 # busy machine.
 FAST: dict[str, Any] = {
-    "barrier_s": 0.1, "log_entries_max": 2000, "log_entries_kept": 500, "secret": SECRET, "disk_reserve": 0,
+    "barrier_s": 0.1,
+    "log_entries_max": 2000,
+    "log_entries_kept": 500,
+    "secret": SECRET,
+    "disk_reserve": 0,
     "monitor_port": -1,
 }
 
 
-async def until(what: str, probe: Callable[[], Awaitable[T | None]], deadline_s: float = DEADLINE_S) -> T:
+async def until(
+    what: str, probe: Callable[[], Awaitable[T | None]], deadline_s: float = DEADLINE_S
+) -> T:
     """Call `probe` until it returns a result, and return that. After the deadline, the test fails and names
     `what`."""
     idle = asyncio.get_running_loop().create_future()
@@ -90,7 +96,9 @@ class MetaCluster:
         if certificates is not None:
             settings |= {f"tls_{name}": path for name, path in certificates.files._asdict().items()}
         ports = free_ports(2 * size)
-        self.places = places or {f"n{i}": Place("127.0.0.1", ports[2 * i], ports[2 * i + 1]) for i in range(size)}
+        self.places = places or {
+            f"n{i}": Place("127.0.0.1", ports[2 * i], ports[2 * i + 1]) for i in range(size)
+        }
         self._settings = {**FAST, **settings}
         self._wrap = wrap
         self.processes: dict[str, Process] = {}
@@ -107,19 +115,33 @@ class MetaCluster:
         return self.directory / name
 
     def arguments(self, name: str) -> list[str]:
-        members = ",".join(f"{n}={p.host}:{p.raft_port}:{p.api_port}" for n, p in self.places.items())
+        members = ",".join(
+            f"{n}={p.host}:{p.raft_port}:{p.api_port}" for n, p in self.places.items()
+        )
         place = self.places[name]
         values = {
-            "node": name, "members": members, "host": place.host, "port": place.api_port, "raft_host": place.host,
-            "raft_port": place.raft_port, "data_dir": self.data(name), **self._settings,
+            "node": name,
+            "members": members,
+            "host": place.host,
+            "port": place.api_port,
+            "raft_host": place.host,
+            "raft_port": place.raft_port,
+            "data_dir": self.data(name),
+            **self._settings,
         }
-        words = {key: [flag(key)] if value is True else [flag(key), str(value)] for key, value in values.items()}
+        words = {
+            key: [flag(key)] if value is True else [flag(key), str(value)]
+            for key, value in values.items()
+        }
         return [word for key in words if key not in SECRETS for word in words[key]]
 
     @property
     def environment(self) -> dict[str, str]:
         """Contains the secrets, because the programs accept no secrets as options."""
-        secrets = {ENV_PREFIX + key.upper(): str(self._settings[key]) for key in SECRETS & self._settings.keys()}
+        secrets = {
+            ENV_PREFIX + key.upper(): str(self._settings[key])
+            for key in SECRETS & self._settings.keys()
+        }
         return environment({}) | secrets
 
     def spawn(self, name: str) -> Process:
@@ -127,7 +149,9 @@ class MetaCluster:
         process = self.processes.get(name)
         if process is None:
             arguments = [*self._wrap(name), *command(*self.arguments(name))]
-            process = self.processes[name] = Process(arguments, self.directory / f"{name}.log", self.environment)
+            process = self.processes[name] = Process(
+                arguments, self.directory / f"{name}.log", self.environment
+            )
         process.spawn()
         return process
 
@@ -169,8 +193,14 @@ class MetaCluster:
         """
 
         async def probe() -> str | None:
-            running = [name for name in self.names if name != other_than and self.processes[name].running]
-            roles = {name: status.role for name in running if (status := await self.status(name)) is not None}
+            running = [
+                name for name in self.names if name != other_than and self.processes[name].running
+            ]
+            roles = {
+                name: status.role
+                for name in running
+                if (status := await self.status(name)) is not None
+            }
             leaders = [name for name, role in roles.items() if role == "leader"]
             return leaders[0] if leaders and "joining" not in roles.values() else None
 
@@ -191,7 +221,9 @@ class MetaCluster:
             assert "Traceback" not in self.log(), self.log()
 
     def log(self) -> str:
-        return "\n".join(f"--- {name}\n{process.log[-20_000:]}" for name, process in self.processes.items())
+        return "\n".join(
+            f"--- {name}\n{process.log[-20_000:]}" for name, process in self.processes.items()
+        )
 
 
 async def bootstrapped(cluster: MetaCluster, brokers: int = 1) -> meta.Delta:
@@ -212,13 +244,24 @@ async def bootstrapped(cluster: MetaCluster, brokers: int = 1) -> meta.Delta:
         for number in range(brokers):
             name = f"b{number}"
             await client.register(
-                meta.RegisterRequest(node=name, disk_id=name.encode(), peer_address=f"{name}:1", client_address=f"{name}:2")
+                meta.RegisterRequest(
+                    node=name,
+                    disk_id=name.encode(),
+                    peer_address=f"{name}:1",
+                    client_address=f"{name}:2",
+                )
             )
         return await until("a leader of every slot", assigned)
 
 
 # For clusters that only store floors: one broker, which is never fenced.
-STORE: dict[str, Any] = {"slots": 4, "replication_factor": 1, "min_in_sync": 1, "session_s": 3600, "lease_s": 60}
+STORE: dict[str, Any] = {
+    "slots": 4,
+    "replication_factor": 1,
+    "min_in_sync": 1,
+    "session_s": 3600,
+    "lease_s": 60,
+}
 
 
 @dataclass(frozen=True)
@@ -253,7 +296,9 @@ class Load:
         self.times: list[float] = []
 
     async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.ensure_future(self._write(number)) for number in range(self._writers)]
+        self._tasks = [
+            asyncio.ensure_future(self._write(number)) for number in range(self._writers)
+        ]
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -295,8 +340,21 @@ class Load:
     async def check(self) -> Report:
         """Compare the acknowledged writes with the stored floors."""
         async with self._cluster.client(deadline_s=60) as client:
-            stored = {floor.mailbox: floor.floor for slot in range(4) for floor in await client.offsets(slot)}
+            stored = {
+                floor.mailbox: floor.floor
+                for slot in range(4)
+                for floor in await client.offsets(slot)
+            }
         lost = [mailbox for mailbox, floor in self.done.items() if stored.get(mailbox) != floor]
-        wrong = [mailbox for mailbox, floor in stored.items() if self.attempted.get(mailbox) != floor]
+        wrong = [
+            mailbox for mailbox, floor in stored.items() if self.attempted.get(mailbox) != floor
+        ]
         gaps = [after - before for before, after in itertools.pairwise(self.times)]
-        return Report(len(self.attempted), len(self.done), len(stored), len(lost), len(wrong), max(gaps, default=0.0))
+        return Report(
+            len(self.attempted),
+            len(self.done),
+            len(stored),
+            len(lost),
+            len(wrong),
+            max(gaps, default=0.0),
+        )

@@ -11,7 +11,15 @@ from typing import Final
 Files = dict[str, bytes]  # a copy of a directory
 
 PAGE_BYTES: Final = mmap.PAGESIZE  # as in LMDB
-FILE_FAULTS: Final = ("changed bit", "lost end", "zeroed page", "lost write", "misplaced write", "missing file", "old file")
+FILE_FAULTS: Final = (
+    "changed bit",
+    "lost end",
+    "zeroed page",
+    "lost write",
+    "misplaced write",
+    "missing file",
+    "old file",
+)
 
 
 def copy_of(directory: Path) -> Files:
@@ -56,7 +64,11 @@ def _damaged(content: bytes, fault: str, old: bytes, rng: random.Random) -> byte
         pages[place] = rng.choice(pages)
     else:
         assert fault == "lost write"
-        written = [number for number, (page, before) in enumerate(zip(pages, old_pages, strict=False)) if page != before]
+        written = [
+            number
+            for number, (page, before) in enumerate(zip(pages, old_pages, strict=False))
+            if page != before
+        ]
         for number in rng.sample(written, min(len(written), rng.choice([1, 1, 3]))):
             pages[number] = old_pages[number]
     return b"".join(pages)

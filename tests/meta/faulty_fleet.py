@@ -27,7 +27,9 @@ TURNS_MAX = 600
 class FaultyFleet(Fleet):
     """The nodes, their network, and earlier copies of their directories."""
 
-    def __init__(self, directory: Path, seed: int, size: int = 3, kind: type[RaftNode] = RaftNode) -> None:
+    def __init__(
+        self, directory: Path, seed: int, size: int = 3, kind: type[RaftNode] = RaftNode
+    ) -> None:
         self.greeted: set[tuple[str, str]] = set()
         self.faulty: set[str] = set()
         self.forgetful: set[str] = set()  # faulty nodes that cannot detect their fault
@@ -67,10 +69,18 @@ class FaultyFleet(Fleet):
             if node.raft.admission.has_caught_up or node.raft.is_leader:
                 self.faulty.discard(name)
                 self.forgetful.discard(name)
-            for peer, index in node.raft._SyncObj__raftMatchIndex.items() if node.raft.is_leader else ():
+            for peer, index in (
+                node.raft._SyncObj__raftMatchIndex.items() if node.raft.is_leader else ()
+            ):
                 other = self.up.get(peer.id)
-                if other is not None and other.raft.term <= node.raft.term and index > other.raft.journal.last_index:
-                    raise SafetyError(f"{name} counts entry {index} for {peer.id}, which has lost it")
+                if (
+                    other is not None
+                    and other.raft.term <= node.raft.term
+                    and index > other.raft.journal.last_index
+                ):
+                    raise SafetyError(
+                        f"{name} counts entry {index} for {peer.id}, which has lost it"
+                    )
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 
@@ -96,7 +106,12 @@ class FaultyFleet(Fleet):
         self.start_all()
         self.copy_directories()
         behind = self.rng.sample(self.names, minority)
-        self.cut = {(one, other) for one in self.names for other in self.names if (one in behind) != (other in behind)}
+        self.cut = {
+            (one, other)
+            for one in self.names
+            for other in self.names
+            if (one in behind) != (other in behind)
+        }
         self.serve(self.rng.randrange(5, 20))
         if self.rng.random() < 0.3:
             self.copy_directories()
@@ -107,11 +122,19 @@ class FaultyFleet(Fleet):
             self.crash(name)
         for name in victims:
             self.fail_disk(name)
-        self.cut = {pair for pair in self.cut if not set(pair) & set(victims)} if self.rng.random() < 0.3 else set()
+        self.cut = (
+            {pair for pair in self.cut if not set(pair) & set(victims)}
+            if self.rng.random() < 0.3
+            else set()
+        )
         for name in order:
             if name not in self.up:
                 self.start(name)
-                if len(self.up.keys() - self.faulty) > minority and not self.cut and self.rng.random() < 0.5:
+                if (
+                    len(self.up.keys() - self.faulty) > minority
+                    and not self.cut
+                    and self.rng.random() < 0.5
+                ):
                     self.commit()
                 else:
                     self.serve(self.rng.choice([0, 12]))
@@ -130,7 +153,9 @@ class FaultyFleet(Fleet):
             messages, self.network = self.network, []
             links = sorted({message[:2] for message in messages})
             self.rng.shuffle(links)
-            for sender, receiver, body in sorted(messages, key=lambda message: links.index(message[:2])):
+            for sender, receiver, body in sorted(
+                messages, key=lambda message: links.index(message[:2])
+            ):
                 if self.is_connected(sender, receiver) and self.rng.random() < 0.9:
                     self.up[receiver].raft.on_message(sender, decode(body))
                     self.tick(self.up[receiver])
@@ -141,9 +166,13 @@ class FaultyFleet(Fleet):
         first = self.proposed + 1
         for _ in range(TURNS_MAX // 5):
             self.serve(5)
-            if any(b"c%d" % number in self.acknowledged for number in range(first, self.proposed + 1)):
+            if any(
+                b"c%d" % number in self.acknowledged for number in range(first, self.proposed + 1)
+            ):
                 return
-        raise SafetyError(f"no service: {[(name, node.raft.role, node.raft.progress) for name, node in self.up.items()]}")
+        raise SafetyError(
+            f"no service: {[(name, node.raft.role, node.raft.progress) for name, node in self.up.items()]}"
+        )
 
     def heal(self) -> None:
         """All nodes run, and must become members with all acknowledged commands."""

@@ -27,7 +27,12 @@ from meta_service.repair import open_or_repair
 from meta_service.snapshot import APPLIED_KEY, Incoming
 
 TUNING = Tuning(
-    heartbeat_s=500, election_min_s=2000, election_max_s=3000, step_down_s=1e9, log_entries_max=12, log_entries_kept=3,
+    heartbeat_s=500,
+    election_min_s=2000,
+    election_max_s=3000,
+    step_down_s=1e9,
+    log_entries_max=12,
+    log_entries_kept=3,
     peer_wait_s=1e6,
 )
 IN_FLIGHT_MAX = 60
@@ -87,7 +92,9 @@ class Running:
 
     def __init__(self, fleet: Fleet, name: str) -> None:
         directory = fleet.directory / name
-        self.disk = open_or_repair(directory, len(fleet.names) - 1, lambda: Disk(directory, sync=False))
+        self.disk = open_or_repair(
+            directory, len(fleet.names) - 1, lambda: Disk(directory, sync=False)
+        )
         self.history = History(self.disk)
         others = [other for other in fleet.names if other != name]
         self.raft = fleet.kind(name, others, self.disk, self.history, Wire(fleet, name), TUNING)
@@ -104,7 +111,9 @@ class Running:
 class Fleet:
     """The nodes and the network between them."""
 
-    def __init__(self, directory: Path, seed: int, size: int = 3, kind: type[RaftNode] = RaftNode) -> None:
+    def __init__(
+        self, directory: Path, seed: int, size: int = 3, kind: type[RaftNode] = RaftNode
+    ) -> None:
         self.directory = directory
         self.names = [f"n{number}" for number in range(size)]
         self.kind = kind
@@ -195,13 +204,19 @@ class Fleet:
             if name in self.up:
                 self.crash(name)
         elif kind < 0.42:
-            members = [other for other, node in self.up.items() if not node.raft.admission.is_pending]
+            members = [
+                other for other, node in self.up.items() if not node.raft.admission.is_pending
+            ]
             if len(members) == len(self.names) > 1 and not self.cut:
                 self.wipe(name)
         elif kind < 0.7:
             pairs = [(one, other) for one in self.names for other in self.names if one != other]
             one_way = self.rng.random() < 0.4
-            self.cut = set(self.rng.sample(pairs, min(1, len(pairs)))) if one_way else {pair for pair in pairs if name in pair}
+            self.cut = (
+                set(self.rng.sample(pairs, min(1, len(pairs))))
+                if one_way
+                else {pair for pair in pairs if name in pair}
+            )
         else:
             self.cut = set()
 
@@ -224,7 +239,9 @@ class Fleet:
         if node.raft.is_leader:
             leader = self.leaders.setdefault(node.raft.term, node.raft.selfNode.id)
             if leader != node.raft.selfNode.id:
-                raise SafetyError(f"{leader} and {node.raft.selfNode.id} lead term {node.raft.term}")
+                raise SafetyError(
+                    f"{leader} and {node.raft.selfNode.id} lead term {node.raft.term}"
+                )
 
     def time_out(self, name: str) -> None:
         """Let the election timeout of this node pass."""
@@ -247,7 +264,9 @@ class Fleet:
         if leaders:
             self.proposed += 1
             command = b"c%d" % self.proposed
-            self.rng.choice(leaders).raft.propose(command, lambda result, reason: self._done(command, reason))
+            self.rng.choice(leaders).raft.propose(
+                command, lambda result, reason: self._done(command, reason)
+            )
 
     def _done(self, command: bytes, reason: int) -> None:
         if reason == FAIL_REASON.SUCCESS:
@@ -260,13 +279,17 @@ class Fleet:
             entries = node.history.entries
             last = node.history.applied
             if last > 1 and self.agreed.setdefault(last, entries[last]) != entries[last]:
-                raise SafetyError(f"{name} applied {entries[last]!r} at {last}, others {self.agreed[last]!r}")
+                raise SafetyError(
+                    f"{name} applied {entries[last]!r} at {last}, others {self.agreed[last]!r}"
+                )
 
     def check_histories(self) -> None:
         for name, node in self.up.items():
             for index, command in node.history.entries.items():
                 if self.agreed.setdefault(index, command) != command:
-                    raise SafetyError(f"{name} has {command!r} at {index}, others {self.agreed[index]!r}")
+                    raise SafetyError(
+                        f"{name} has {command!r} at {index}, others {self.agreed[index]!r}"
+                    )
         lost = self.acknowledged - set(self.agreed.values())
         if lost:
             raise SafetyError(f"acknowledged, but on no node: {sorted(lost)[:5]}")
@@ -291,15 +314,21 @@ class Fleet:
             if all(last in node.history.entries.values() for node in self.up.values()):
                 break
         else:
-            raise SafetyError(f"no agreement: {[(n, u.raft.role, u.raft.term, u.history.applied) for n, u in self.up.items()]}")
+            raise SafetyError(
+                f"no agreement: {[(n, u.raft.role, u.raft.term, u.history.applied) for n, u in self.up.items()]}"
+            )
         self.check_histories()
         for node in self.up.values():
             missing = self.acknowledged - set(node.history.entries.values())
             if missing:
-                raise SafetyError(f"{node.raft.selfNode.id} lacks acknowledged commands: {sorted(missing)[:5]}")
+                raise SafetyError(
+                    f"{node.raft.selfNode.id} lacks acknowledged commands: {sorted(missing)[:5]}"
+                )
 
 
-def run(directory: Path, seed: int, steps: int, size: int = 3, kind: type[RaftNode] = RaftNode) -> Fleet:
+def run(
+    directory: Path, seed: int, steps: int, size: int = 3, kind: type[RaftNode] = RaftNode
+) -> Fleet:
     """Run one schedule. Raises SafetyError, or the exception of a node."""
     fleet = Fleet(directory, seed, size, kind)
     try:

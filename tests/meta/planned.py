@@ -22,14 +22,19 @@ def names(stop: int, start: int = 0) -> list[str]:
 
 def with_versions(reshape: meta.Reshape, view: View) -> meta.Reshape:
     """The command that a leader makes of a planned split or merge."""
-    ends = [meta.ShardEnd(slot=each.slot, epoch=each.epoch, ver=view.slots[each.slot].ver) for each in reshape.shards]
+    ends = [
+        meta.ShardEnd(slot=each.slot, epoch=each.epoch, ver=view.slots[each.slot].ver)
+        for each in reshape.shards
+    ]
     return meta.Reshape(shards=ends, cuts=reshape.cuts)
 
 
 class Planned:
     """Begins with these brokers, and with all shards in their places."""
 
-    def __init__(self, brokers: int, copies: int = 3, slots: int = 256, level: int = SHARDS) -> None:
+    def __init__(
+        self, brokers: int, copies: int = 3, slots: int = 256, level: int = SHARDS
+    ) -> None:
         self.view, self.rev, self.now_s = View(), 0, 0.0
         # the commands of each kind, and the slots that were "copied"
         self.done: Counter[str] = Counter()
@@ -38,7 +43,10 @@ class Planned:
         self.can_reshape = self.can_copy = True
         self.reports: list[meta.Job] = []
         self.change_meta_leader()
-        self.apply("found", pb.Found(cluster_id=b"c", slots=slots, replication_factor=copies, min_in_sync=1))
+        self.apply(
+            "found",
+            pb.Found(cluster_id=b"c", slots=slots, replication_factor=copies, min_in_sync=1),
+        )
         self.start(*names(brokers), feature_level=level)
         self.settle()
 
@@ -68,7 +76,10 @@ class Planned:
         for name in nodes:
             old = self.view.brokers.get(name, meta.Broker())
             values = {"feature_level": SHARDS, "zone": old.zone, "weight": old.weight, **fields}
-            self.apply("register", meta.RegisterRequest(node=name, peer_address=name, client_address=name, **values))
+            self.apply(
+                "register",
+                meta.RegisterRequest(node=name, peer_address=name, client_address=name, **values),
+            )
             self._catch_up()
 
     def stop(self, name: str) -> None:
@@ -79,7 +90,9 @@ class Planned:
             self.apply("drain", meta.Drain(node=name))
 
     def ask(self, name: str) -> meta.HandOverReply:
-        request = meta.HandOverRequest(node=name, incarnation=self.view.brokers[name].incarnation, kept=self.kept)
+        request = meta.HandOverRequest(
+            node=name, incarnation=self.view.brokers[name].incarnation, kept=self.kept
+        )
         request.is_full = name in self.full
         request.jobs.extend(self.reports)
         return self.planner.balancer.on_request(request, self.now_s)
@@ -93,7 +106,12 @@ class Planned:
         for reply in map(self.ask, filter(self.view.is_serving, self.view.brokers)):
             for each in reply.slots:
                 if each.to in (slot := self.view.slots[each.slot]).isr:
-                    self.apply("transfer", meta.TransferPrimary(slot=each.slot, epoch=each.epoch, ver=slot.ver, to=each.to))
+                    self.apply(
+                        "transfer",
+                        meta.TransferPrimary(
+                            slot=each.slot, epoch=each.epoch, ver=slot.ver, to=each.to
+                        ),
+                    )
             for reshape in reply.reshapes if self.can_reshape else ():
                 if all(self.view.slots[each.slot].mod_rev <= rev for each in reshape.shards):
                     self.apply("reshape", with_versions(reshape, self.view))
@@ -103,13 +121,19 @@ class Planned:
     def _catch_up(self) -> None:
         brokers = self.view.brokers
         for slot in self.view.shards() if self.can_copy else ():
-            if len(slot.isr) == len(slot.replicas) + len(slot.adding) or not self.view.is_serving(slot.primary):
+            if len(slot.isr) == len(slot.replicas) + len(slot.adding) or not self.view.is_serving(
+                slot.primary
+            ):
                 continue
             isr = [name for name in (*slot.replicas, *slot.adding) if self.view.is_serving(name)]
             if {*isr} != {*slot.isr}:
-                request = meta.AlterIsrRequest(node=slot.primary, incarnation=brokers[slot.primary].incarnation)
+                request = meta.AlterIsrRequest(
+                    node=slot.primary, incarnation=brokers[slot.primary].incarnation
+                )
                 numbers = [brokers[name].incarnation for name in isr]
-                request.changes.add(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=isr, incarnations=numbers)
+                request.changes.add(
+                    slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=isr, incarnations=numbers
+                )
                 self.apply("alter_isr", request)
 
     def settle(self, rng: random.Random | None = None) -> Counter[str]:

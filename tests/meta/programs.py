@@ -90,8 +90,12 @@ def run_engines(directory: Path, nodes: int, *options: str, follower: str = "") 
         engine_options = EngineOptions(
             identity=Identity(name, "storm", b"secret"),
             peers={other: address for other, address in addresses.items() if other != name},
-            directory=directory / name, port=port, tuning=tuning, barrier_s=0.05,
-            sync="nosync" not in options, defaults=ClusterDefaults(SLOTS, 1, 1),
+            directory=directory / name,
+            port=port,
+            tuning=tuning,
+            barrier_s=0.05,
+            sync="nosync" not in options,
+            defaults=ClusterDefaults(SLOTS, 1, 1),
         )
         engines.append(Engine(engine_options, QUIET))
         if "hasty" in options:
@@ -100,7 +104,9 @@ def run_engines(directory: Path, nodes: int, *options: str, follower: str = "") 
     return engines
 
 
-def commit(engines: list[Engine], command: pb.MetaCommand, deadline_s: float = 60.0) -> pb.CommandResult:
+def commit(
+    engines: list[Engine], command: pb.MetaCommand, deadline_s: float = 60.0
+) -> pb.CommandResult:
     """Try the engines one after another until the leader has committed the command."""
     end_s = time.monotonic() + deadline_s
     for engine in itertools.cycle(engines):
@@ -117,9 +123,18 @@ def storm(directory: str, count: str, nodes: str, *options: str) -> None:
     engines = run_engines(Path(directory), int(nodes), *options)
     while not any(engine.state.view.is_bootstrapped for engine in engines):
         commit(engines, pb.MetaCommand(barrier=pb.Barrier()))
-    commit(engines, pb.MetaCommand(register=meta.RegisterRequest(node="b", disk_id=b"d", peer_address="p", client_address="c")))
+    commit(
+        engines,
+        pb.MetaCommand(
+            register=meta.RegisterRequest(
+                node="b", disk_id=b"d", peer_address="p", client_address="c"
+            )
+        ),
+    )
     assigned = [pb.Assignment(slot=slot, epoch=0, ver=1, replicas=["b"]) for slot in range(SLOTS)]
-    assert commit(engines, pb.MetaCommand(assign=pb.Assign(assignments=assigned))).outcome == meta.OK
+    assert (
+        commit(engines, pb.MetaCommand(assign=pb.Assign(assignments=assigned))).outcome == meta.OK
+    )
     for number in range(1, int(count) + 1):
         slot = meta.SlotFloors(slot=number % SLOTS, epoch=1)
         slot.floors.add(mailbox=number, consumer=1, tier=1, floor=number)
@@ -158,7 +173,10 @@ def check(nodes: str) -> None:
             say(f"refused {failure.text}")
             continue
         # Each majority elects one of its nodes with the longest log of the latest term.
-        leaders = [max(group, key=lambda node: node[0]) for group in itertools.combinations(all_nodes, majority)]
+        leaders = [
+            max(group, key=lambda node: node[0])
+            for group in itertools.combinations(all_nodes, majority)
+        ]
         kept = set.intersection(*[found for _, found in leaders])
         say(f"ok {next(number for number in itertools.count() if number + 1 not in kept)}")
 

@@ -75,10 +75,16 @@ class World:
         self.mail: list[tuple[str, str, Callable[[], None]]] = []
         self.acknowledged: dict[int, Record] = {}
         self.cut: set[str] = set()
-        self.do("found", pb.Found(cluster_id=b"id", slots=1, replication_factor=3, min_in_sync=MIN_IN_SYNC))
+        self.do(
+            "found",
+            pb.Found(cluster_id=b"id", slots=1, replication_factor=3, min_in_sync=MIN_IN_SYNC),
+        )
         for broker in self.brokers.values():
             self.register(broker)
-        self.do("assign", pb.Assign(assignments=[pb.Assignment(slot=0, epoch=0, ver=1, replicas=NAMES[:3])]))
+        self.do(
+            "assign",
+            pb.Assign(assignments=[pb.Assignment(slot=0, epoch=0, ver=1, replicas=NAMES[:3])]),
+        )
 
     @property
     def slot(self) -> meta.Slot:
@@ -113,7 +119,9 @@ class World:
         self.send("meta", name, lambda: self.learn(self.brokers[name], slot, incarnations))
 
     def register(self, broker: Broker) -> None:
-        request = meta.RegisterRequest(node=broker.name, disk_id=broker.disk, peer_address="p", client_address="c")
+        request = meta.RegisterRequest(
+            node=broker.name, disk_id=broker.disk, peer_address="p", client_address="c"
+        )
         result = self.do("register", request)
         if result is not None:
             broker.incarnation = result.incarnation
@@ -126,7 +134,10 @@ class World:
             self.do("fence", pb.Fence(node=name, incarnation=known.incarnation))
 
     def depose(self, name: str) -> None:
-        self.do("depose", pb.Depose(node=name, incarnation=self.view.brokers[name].incarnation, hold_ms=1000))
+        self.do(
+            "depose",
+            pb.Depose(node=name, incarnation=self.view.brokers[name].incarnation, hold_ms=1000),
+        )
 
     # --- The network ------------------------------------------------------------------------------------------------------
 
@@ -188,9 +199,15 @@ class World:
         before = broker.log[previous - 1] if previous else (0, 0)
         records = broker.log[previous : previous + self.rng.randrange(12)]
         epoch = broker.epoch
-        self.send(broker.name, name, lambda: self.append(broker, self.brokers[name], epoch, (previous, before, records)))
+        self.send(
+            broker.name,
+            name,
+            lambda: self.append(broker, self.brokers[name], epoch, (previous, before, records)),
+        )
 
-    def append(self, sender: Broker, broker: Broker, epoch: int, what: tuple[int, Record, list[Record]]) -> None:
+    def append(
+        self, sender: Broker, broker: Broker, epoch: int, what: tuple[int, Record, list[Record]]
+    ) -> None:
         previous, before, records = what
         if epoch < broker.epoch:
             return
@@ -200,7 +217,9 @@ class World:
             return
         if previous > len(broker.log) or (previous and broker.log[previous - 1] != before):
             hint = min(max(previous - 1, 0), len(broker.log))
-            self.send(broker.name, sender.name, lambda: self.go_back(sender, broker.name, epoch, hint))
+            self.send(
+                broker.name, sender.name, lambda: self.go_back(sender, broker.name, epoch, hint)
+            )
             return
         for place, record in enumerate(records, previous):
             if place < len(broker.log) and broker.log[place] != record:
@@ -208,7 +227,11 @@ class World:
             if place == len(broker.log):
                 broker.log.append(record)
         matched, incarnation = previous + len(records), broker.incarnation
-        self.send(broker.name, sender.name, lambda: self.acknowledge(sender, broker.name, epoch, (matched, incarnation)))
+        self.send(
+            broker.name,
+            sender.name,
+            lambda: self.acknowledge(sender, broker.name, epoch, (matched, incarnation)),
+        )
 
     def go_back(self, broker: Broker, name: str, epoch: int, hint: int) -> None:
         if broker.leads and broker.epoch == epoch and name not in broker.acked:
@@ -234,11 +257,15 @@ class World:
             isr |= {broker.pending.adding} - {""}
         if broker.pending is not None and self.broken == "shrinks early":
             isr &= set(broker.pending.isr)
-        matched = min([len(broker.log), *(broker.acked.get(name, 0) for name in isr if name != broker.name)])
+        matched = min(
+            [len(broker.log), *(broker.acked.get(name, 0) for name in isr if name != broker.name)]
+        )
         while enough and broker.high < matched:
             record = broker.log[broker.high]
             if self.acknowledged.setdefault(broker.high, record) != record:
-                raise RecordLost(f"{record} and {self.acknowledged[broker.high]} are both acknowledged at {broker.high}")
+                raise RecordLost(
+                    f"{record} and {self.acknowledged[broker.high]} are both acknowledged at {broker.high}"
+                )
             broker.high += 1
             self.commits += 1
 
@@ -255,7 +282,9 @@ class World:
             else:
                 return
             incarnations = tuple(broker.known.get(each, 0) for each in members)
-            broker.pending = Pending(broker.view.epoch, broker.view.ver, tuple(members), adding, incarnations)
+            broker.pending = Pending(
+                broker.view.epoch, broker.view.ver, tuple(members), adding, incarnations
+            )
         if broker.pending is not None:
             pending, incarnation = broker.pending, broker.incarnation
             self.send(broker.name, "meta", lambda: self.altered(broker.name, incarnation, pending))
@@ -268,9 +297,13 @@ class World:
         if self.broken == "any incarnation":
             incarnations = [self.view.brokers[each].incarnation for each in pending.isr]
             incarnation = self.view.brokers[name].incarnation
-        change = meta.IsrChange(slot=0, epoch=epoch, ver=ver, isr=pending.isr, incarnations=incarnations)
+        change = meta.IsrChange(
+            slot=0, epoch=epoch, ver=ver, isr=pending.isr, incarnations=incarnations
+        )
         before = self.slot.ver
-        self.do("alter_isr", meta.AlterIsrRequest(node=name, incarnation=incarnation, changes=[change]))
+        self.do(
+            "alter_isr", meta.AlterIsrRequest(node=name, incarnation=incarnation, changes=[change])
+        )
         self.alters += self.slot.ver > before
 
     # --- Failures -----------------------------------------------------------------------------------------------------
@@ -322,7 +355,9 @@ class World:
                 self.register(broker)
         else:  # in slow worlds, a broker is disconnected most of the time
             is_cut = self.rng.random() < 0.75 / self.speed
-            self.cut = set(self.rng.sample([*NAMES, "meta"], self.rng.randint(1, 2))) if is_cut else set()
+            self.cut = (
+                set(self.rng.sample([*NAMES, "meta"], self.rng.randint(1, 2))) if is_cut else set()
+            )
 
     def check(self) -> None:
         # the disk with the only copy is missing, so there must be no leader
@@ -333,11 +368,16 @@ class World:
         members = [self.brokers[name] for name in self.slot.isr]
         for member in members:
             # The meta service learns about a replaced disk only when the broker registers.
-            if self.broken != "same disk id" and self.view.brokers[member.name].disk_id != member.disk:
+            if (
+                self.broken != "same disk id"
+                and self.view.brokers[member.name].disk_id != member.disk
+            ):
                 continue
             for place, record in self.acknowledged.items():
                 if place >= len(member.log) or member.log[place] != record:
-                    raise RecordLost(f"{record} at {place} is not on {member.name}; epoch {self.slot.epoch}, isr {self.slot.isr}")
+                    raise RecordLost(
+                        f"{record} at {place} is not on {member.name}; epoch {self.slot.epoch}, isr {self.slot.isr}"
+                    )
 
 
 def run(seed: int, steps: int, broken: str = "") -> World:

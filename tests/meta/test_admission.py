@@ -102,8 +102,13 @@ def test_the_wait_lasts_two_election_timeouts(tmp_path: Path) -> None:
     before_s = monotonic()
     for index in (2, 3):  # the leader has committed each one already
         message = {
-            "type": "append_entries", "term": 1, "commit_index": index, "last_index": index,
-            "prevLogIdx": index - 1, "prevLogTerm": index - 2, "entries": [(b"\0x", index, 1)],
+            "type": "append_entries",
+            "term": 1,
+            "commit_index": index,
+            "last_index": index,
+            "prevLogIdx": index - 1,
+            "prevLogTerm": index - 2,
+            "entries": [(b"\0x", index, 1)],
         }
         node.on_message("p1", message)
         node.tick()

@@ -31,18 +31,32 @@ from tests.support.process import StartError
 pytestmark = pytest.mark.anyio
 
 # Short sessions, so that a test can wait for their end.
-BRIEF: dict[str, Any] = {"slots": 4, "heartbeat_s": 0.1, "lease_s": 1.0, "session_s": 2.5, "barrier_s": 0.05}
+BRIEF: dict[str, Any] = {
+    "slots": 4,
+    "heartbeat_s": 0.1,
+    "lease_s": 1.0,
+    "session_s": 2.5,
+    "barrier_s": 0.05,
+}
 
 
 def register(name: str, **more: Any) -> meta.RegisterRequest:
-    fields = {"node": name, "disk_id": name.encode(), "peer_address": f"{name}:1", "client_address": f"{name}:2", **more}
+    fields = {
+        "node": name,
+        "disk_id": name.encode(),
+        "peer_address": f"{name}:1",
+        "client_address": f"{name}:2",
+        **more,
+    }
     return meta.RegisterRequest(**fields)
 
 
 @pytest.fixture
 async def single(tmp_path: Path) -> AsyncIterator[MetaCluster]:
     """One node whose sessions do not end, however busy the machine is."""
-    async with MetaCluster(tmp_path, size=1, **{**BRIEF, "lease_s": 30, "session_s": 60}) as cluster:
+    async with MetaCluster(
+        tmp_path, size=1, **{**BRIEF, "lease_s": 30, "session_s": 60}
+    ) as cluster:
         yield cluster
 
 
@@ -59,7 +73,9 @@ class HeartbeatSender:
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        self.incarnation = (await self.client.register(register(self.name, feature_level=self.level))).incarnation
+        self.incarnation = (
+            await self.client.register(register(self.name, feature_level=self.level))
+        ).incarnation
         self._task = asyncio.ensure_future(self._beat())
         return self
 
@@ -76,7 +92,12 @@ class HeartbeatSender:
             try:
                 while True:
                     seq += 1
-                    beat = meta.HeartbeatRequest(node=self.name, incarnation=self.incarnation, seq=seq, feature_level=self.level)
+                    beat = meta.HeartbeatRequest(
+                        node=self.name,
+                        incarnation=self.incarnation,
+                        seq=seq,
+                        feature_level=self.level,
+                    )
                     await stream.write(beat)
                     reply = await stream.read()
                     if reply is grpc.aio.EOF:
@@ -118,7 +139,10 @@ async def test_level_rises_without_a_registration(tmp_path: Path) -> None:
         await sender.renewals(2)
         status = await ClusterStatus.read(session)
         assert status.view.config.feature_level == 0
-        assert status.upgrade == f"feature level {FEATURE_LEVEL} waits until meta nodes n2 run the new release"
+        assert (
+            status.upgrade
+            == f"feature level {FEATURE_LEVEL} waits until meta nodes n2 run the new release"
+        )
         await asyncio.to_thread(cluster.start, "n2")
 
         async def has_risen() -> bool:
@@ -151,10 +175,14 @@ async def test_a_leaving_broker_is_fenced_at_once(tmp_path: Path) -> None:
         async with cluster.client() as client:
             (leaving, *_) = led
             # another session
-            await client.leave(meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving] + 100))
+            await client.leave(
+                meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving] + 100)
+            )
             assert (await broker(client, leaving)).state == meta.ALIVE
             for _ in range(2):  # the broker may repeat the request
-                await client.leave(meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving]))
+                await client.leave(
+                    meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving])
+                )
             assert (await broker(client, leaving)).state == meta.FENCED
             await client.register(register(leaving, peer_address="elsewhere:1"))
 
@@ -164,7 +192,9 @@ async def test_a_renewal_names_the_last_change(single: MetaCluster) -> None:
         await beating.renewals(1)
         registered = await client.register(register("another"))
         stream = client.heartbeats()
-        await stream.write(meta.HeartbeatRequest(node="another", incarnation=registered.incarnation, seq=1))
+        await stream.write(
+            meta.HeartbeatRequest(node="another", incarnation=registered.incarnation, seq=1)
+        )
         reply = await stream.read()
         assert reply.changed_rev >= registered.rev
         assert reply.rev >= reply.changed_rev
@@ -172,9 +202,20 @@ async def test_a_renewal_names_the_last_change(single: MetaCluster) -> None:
 
 
 async def test_a_silent_broker_that_two_others_lost_is_demoted(tmp_path: Path) -> None:
-    times: dict[str, Any] = {"heartbeat_s": 0.1, "lease_s": 40, "session_s": 3600, "barrier_s": 0.05}
-    async with MetaCluster(tmp_path, size=1, slots=8, **times) as cluster, cluster.client() as client:
-        rows = {name: (await client.register(register(name))).incarnation for name in ("silent", "a", "b")}
+    times: dict[str, Any] = {
+        "heartbeat_s": 0.1,
+        "lease_s": 40,
+        "session_s": 3600,
+        "barrier_s": 0.05,
+    }
+    async with (
+        MetaCluster(tmp_path, size=1, slots=8, **times) as cluster,
+        cluster.client() as client,
+    ):
+        rows = {
+            name: (await client.register(register(name))).incarnation
+            for name in ("silent", "a", "b")
+        }
 
         async def led() -> meta.Delta | None:
             view = await client.view()
@@ -203,10 +244,14 @@ async def test_a_report_about_or_by_an_unknown_session_is_ignored(single: MetaCl
     async with HeartbeatSender(single, "one") as one, single.client() as client:
         other = (await client.register(register("other"))).incarnation
         for node, incarnation, suspect, suspected in (
-            ("one", one.incarnation, "nobody", 1), ("nobody", 1, "one", one.incarnation),
-            ("other", other + 1, "one", one.incarnation), ("other", other, "one", one.incarnation + 5),
+            ("one", one.incarnation, "nobody", 1),
+            ("nobody", 1, "one", one.incarnation),
+            ("other", other + 1, "one", one.incarnation),
+            ("other", other, "one", one.incarnation + 5),
         ):
-            request = meta.ReportPeerRequest(node=node, incarnation=incarnation, suspect=suspect, suspect_incarnation=suspected)
+            request = meta.ReportPeerRequest(
+                node=node, incarnation=incarnation, suspect=suspect, suspect_incarnation=suspected
+            )
             assert not (await client.report_peer(request)).taken
 
 
@@ -221,7 +266,9 @@ async def test_a_heartbeat_of_an_old_incarnation_is_not_renewed(single: MetaClus
 @pytest.mark.slow
 async def test_a_heartbeat_waits_for_a_barrier(tmp_path: Path) -> None:
     """Two of three nodes are paused. The third one still considers itself the leader, but renews no lease."""
-    async with MetaCluster(tmp_path, **{**BRIEF, "lease_s": 2, "session_s": 5, "heartbeat_s": 0.5}) as cluster:
+    async with MetaCluster(
+        tmp_path, **{**BRIEF, "lease_s": 2, "session_s": 5, "heartbeat_s": 0.5}
+    ) as cluster:
         leader = await cluster.leader()
         async with HeartbeatSender(cluster, "b") as beating:
             await beating.renewals(2)
@@ -276,7 +323,9 @@ async def test_another_node_names_the_leader(tmp_path: Path) -> None:
         leader = await cluster.leader()
         follower = next(name for name in cluster.names if name != leader)
         async with grpc.aio.insecure_channel(cluster.address(follower)) as channel:
-            call = channel.unary_unary("/mq9.v1.Meta/GetView", meta.ViewRequest.SerializeToString, meta.Delta.FromString)
+            call = channel.unary_unary(
+                "/mq9.v1.Meta/GetView", meta.ViewRequest.SerializeToString, meta.Delta.FromString
+            )
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call(meta.ViewRequest())
         assert caught.value.code() == grpc.StatusCode.FAILED_PRECONDITION
@@ -290,8 +339,16 @@ async def test_another_node_names_the_leader(tmp_path: Path) -> None:
 async def test_keepalive_does_not_close_an_idle_connection(single: MetaCluster) -> None:
     """By default, a gRPC server closes idle connections that are pinged more often than every five
     minutes."""
-    options = [*{**dict(CHANNEL_OPTIONS), "grpc.keepalive_time_ms": 5_500, "grpc.use_local_subchannel_pool": 1}.items()]
-    async with grpc.aio.insecure_channel(single.address(single.names[0]), options=options) as channel:
+    options = [
+        *{
+            **dict(CHANNEL_OPTIONS),
+            "grpc.keepalive_time_ms": 5_500,
+            "grpc.use_local_subchannel_pool": 1,
+        }.items()
+    ]
+    async with grpc.aio.insecure_channel(
+        single.address(single.names[0]), options=options
+    ) as channel:
         await channel.channel_ready()
         with pytest.raises(TimeoutError):  # five pings
             async with asyncio.timeout(30):
@@ -311,7 +368,11 @@ async def next_with(deltas: AsyncIterator[meta.Delta], broker_id: str) -> meta.D
 
 @pytest.mark.slow
 async def test_a_watch_continues_with_another_node(tmp_path: Path) -> None:
-    async with MetaCluster(tmp_path, **STORE) as cluster, cluster.client() as client, cluster.client() as watcher:
+    async with (
+        MetaCluster(tmp_path, **STORE) as cluster,
+        cluster.client() as client,
+        cluster.client() as watcher,
+    ):
         await bootstrapped(cluster)
         deltas = watcher.watch(silence_s=1.5)
         first = await anext(deltas)
@@ -364,21 +425,34 @@ async def test_a_watcher_gets_messages_without_changes(single: MetaCluster) -> N
 
 
 async def test_the_api_changes_isr_and_leader_of_a_slot(tmp_path: Path) -> None:
-    async with MetaCluster(tmp_path, size=1, **{**STORE, "replication_factor": 3, "min_in_sync": 2}) as cluster:
+    async with MetaCluster(
+        tmp_path, size=1, **{**STORE, "replication_factor": 3, "min_in_sync": 2}
+    ) as cluster:
         view = await bootstrapped(cluster, brokers=3)
         incarnations = {each.id: each.incarnation for each in view.brokers}
         slot = view.slots[0]
         keep = [slot.primary, next(name for name in slot.isr if name != slot.primary)]
         change = meta.IsrChange(
-            slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=keep, incarnations=[incarnations[name] for name in keep]
+            slot=slot.slot,
+            epoch=slot.epoch,
+            ver=slot.ver,
+            isr=keep,
+            incarnations=[incarnations[name] for name in keep],
         )
-        request = meta.AlterIsrRequest(node=slot.primary, incarnation=incarnations[slot.primary], changes=[change])
+        request = meta.AlterIsrRequest(
+            node=slot.primary, incarnation=incarnations[slot.primary], changes=[change]
+        )
         async with cluster.client() as client:
             reply = await client.alter_isr(request)
             assert (reply.results[0].outcome, list(reply.results[0].slot.isr)) == (meta.OK, keep)
             again = await client.alter_isr(request)
-            assert (again.results[0].outcome, again.results[0].slot.ver) == (meta.STALE, slot.ver + 1)
-            transfer = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver + 1, to=keep[1])
+            assert (again.results[0].outcome, again.results[0].slot.ver) == (
+                meta.STALE,
+                slot.ver + 1,
+            )
+            transfer = meta.TransferPrimary(
+                slot=slot.slot, epoch=slot.epoch, ver=slot.ver + 1, to=keep[1]
+            )
             moved = await client.admin(meta.AdminRequest(transfer=transfer))
             assert (moved.result.slot.primary, moved.result.slot.epoch) == (keep[1], slot.epoch + 1)
             refused = await client.admin(meta.AdminRequest(transfer=transfer))
@@ -427,14 +501,22 @@ async def test_calls_without_the_token_are_rejected(tmp_path: Path) -> None:
         async with cluster.client() as client:
             await client.view()
         for token in ("", "wrong"):
-            assert await rejections(cluster, Access(token=token)) == ["FORBIDDEN", "FORBIDDEN", "UNAUTHENTICATED"]
+            assert await rejections(cluster, Access(token=token)) == [
+                "FORBIDDEN",
+                "FORBIDDEN",
+                "UNAUTHENTICATED",
+            ]
 
 
 async def test_with_tls_clients_need_a_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "tls")
     node, tool = authority.issue("node"), authority.issue("tool", hosts=["tool"])
     async with MetaCluster(tmp_path, **{**STORE, **node.settings()}) as cluster:
-        access = Access(tls_ca=tool.ca.read_bytes(), tls_key=tool.key.read_bytes(), tls_cert=tool.cert.read_bytes())
+        access = Access(
+            tls_ca=tool.ca.read_bytes(),
+            tls_key=tool.key.read_bytes(),
+            tls_cert=tool.cert.read_bytes(),
+        )
         async with MetaClient(cluster.addresses, access) as client:
 
             async def founded() -> bool:
@@ -442,7 +524,11 @@ async def test_with_tls_clients_need_a_certificate(tmp_path: Path) -> None:
 
             await until("a founded cluster", founded)
         stranger = Authority(tmp_path / "other").issue("tool", hosts=["tool"])
-        foreign = Access(tls_ca=tool.ca.read_bytes(), tls_key=stranger.key.read_bytes(), tls_cert=stranger.cert.read_bytes())
+        foreign = Access(
+            tls_ca=tool.ca.read_bytes(),
+            tls_key=stranger.key.read_bytes(),
+            tls_cert=stranger.cert.read_bytes(),
+        )
 
         async def check_refusal(wrong: Access) -> None:
             async with MetaClient(cluster.addresses, wrong, deadline_s=1) as client:
@@ -450,7 +536,9 @@ async def test_with_tls_clients_need_a_certificate(tmp_path: Path) -> None:
                     await client.view()
                 assert caught.value.code == "UNAVAILABLE"
 
-        await asyncio.gather(*map(check_refusal, (Access(), Access(tls_ca=tool.ca.read_bytes()), foreign)))
+        await asyncio.gather(
+            *map(check_refusal, (Access(), Access(tls_ca=tool.ca.read_bytes()), foreign))
+        )
 
 
 # --- The process ------------------------------------------------------------------------------------------------------------
@@ -461,7 +549,17 @@ def run(directory: Path, *arguments: object) -> StartError:
 
 
 async def test_a_second_process_on_the_directory_fails(single: MetaCluster) -> None:
-    result = run(single.directory, "--node", "n0", "--port", 0, "--raft-port", 0, "--data-dir", single.data("n0"))
+    result = run(
+        single.directory,
+        "--node",
+        "n0",
+        "--port",
+        0,
+        "--raft-port",
+        0,
+        "--data-dir",
+        single.data("n0"),
+    )
     assert result.code == 1
     assert f"is in use by process {single.processes['n0'].pid}" in result.log
 
@@ -472,12 +570,19 @@ async def test_a_second_process_on_the_directory_fails(single: MetaCluster) -> N
     [
         (("--host", "0.0.0.0"), "the API on 0.0.0.0 needs --token"),  # noqa: S104  # it must be rejected
         (("--raft-host", "0.0.0.0"), "the Raft port on 0.0.0.0 needs --secret"),  # noqa: S104  # the same
-        (("--tls-cert", "/no/such", "--tls-key", "/no/such", "--tls-ca", "/no/such"), "No such file"),
+        (
+            ("--tls-cert", "/no/such", "--tls-key", "/no/such", "--tls-ca", "/no/such"),
+            "No such file",
+        ),
         (("--port", "99999"), "--port must be"),
     ],
 )
-async def test_a_failed_start_names_the_reason(tmp_path: Path, arguments: tuple[str, ...], text: str) -> None:
-    result = run(tmp_path, "--data-dir", tmp_path / "data", "--port", 0, "--raft-port", 0, *arguments)
+async def test_a_failed_start_names_the_reason(
+    tmp_path: Path, arguments: tuple[str, ...], text: str
+) -> None:
+    result = run(
+        tmp_path, "--data-dir", tmp_path / "data", "--port", 0, "--raft-port", 0, *arguments
+    )
     assert result.code in {1, 2}
     assert text in result.log
     assert "Traceback" not in result.log
@@ -501,12 +606,16 @@ async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         *command("--data-dir", str(tmp_path / "data"), "--monitor-port", "-1"),
         *("--port", str(ports[0]), "--raft-port", str(ports[1])),
-        stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
     )
     assert process.stdout is not None
     line = (await process.stdout.readline()).decode()
     data = (tmp_path / "data").resolve()
-    assert line.split(" ", 2)[2] == f"meta ready node=meta1 grpc=127.0.0.1:{ports[0]} raft=127.0.0.1:{ports[1]} data={data}\n"
+    assert (
+        line.split(" ", 2)[2]
+        == f"meta ready node=meta1 grpc=127.0.0.1:{ports[0]} raft=127.0.0.1:{ports[1]} data={data}\n"
+    )
     async with MetaClient([f"127.0.0.1:{ports[0]}"]) as client:
         assert (await client.status(f"127.0.0.1:{ports[0]}")).role in {"follower", "leader"}
         await client.view()
@@ -520,7 +629,9 @@ async def test_a_split_stays_out_of_the_log_of_an_older_cluster(single: MetaClus
     """The log would remember the refusal for this request id."""
     async with single.client() as client:
         await client.register(register("a"))
-        request = meta.AdminRequest(reshape=meta.Reshape(), request=meta.RequestId(client="c", seq=1))
+        request = meta.AdminRequest(
+            reshape=meta.Reshape(), request=meta.RequestId(client="c", seq=1)
+        )
         assert (await client.admin(request)).result.outcome == meta.REFUSED
         await client.register(register("a", feature_level=SHARDS))
         with pytest.raises(Mq9Error, match="splits one shard"):

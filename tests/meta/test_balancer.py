@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from meta_service.balancer import HAND_OVER_S, QUIET_S, SHARDS_PER_BROKER, SILENT_S, STABLE_S, Balancer
+from meta_service.balancer import (
+    HAND_OVER_S,
+    QUIET_S,
+    SHARDS_PER_BROKER,
+    SILENT_S,
+    STABLE_S,
+    Balancer,
+)
 from meta_service.change import View
 from mq9.meta.shard_plan import ShardPlan
 from mq9.v1 import meta_pb2 as meta
@@ -23,9 +30,13 @@ class Cluster:
         self.kept: dict[str, list[int]] = {}
         self.proposed: list[meta.TransferPrimary] = []
         for number, name in enumerate("abc", 1):
-            self.view.brokers[name] = meta.Broker(id=name, incarnation=number, weight=100, state=meta.ALIVE)
+            self.view.brokers[name] = meta.Broker(
+                id=name, incarnation=number, weight=100, state=meta.ALIVE
+            )
         for number in range(SLOTS):
-            self.view.slots[number] = meta.Slot(slot=number, epoch=1, ver=1, primary="a", replicas=list("abc"), isr=list("abc"))
+            self.view.slots[number] = meta.Slot(
+                slot=number, epoch=1, ver=1, primary="a", replicas=list("abc"), isr=list("abc")
+            )
 
     def lead(self, number: int, to: str) -> None:
         slot = meta.Slot()
@@ -41,7 +52,9 @@ class Cluster:
 
     def ask(self, name: str) -> list[meta.HandOver]:
         incarnation = self.view.brokers[name].incarnation
-        request = meta.HandOverRequest(node=name, incarnation=incarnation, kept=self.kept.get(name, []))
+        request = meta.HandOverRequest(
+            node=name, incarnation=incarnation, kept=self.kept.get(name, [])
+        )
         return list(self.balancer.on_request(request, self.now_s).slots)
 
     def run(self, seconds: float, *, helps: bool = True) -> Counter[str]:
@@ -68,7 +81,9 @@ def test_leaders_are_distributed_slowly_after_a_quiet_time() -> None:
     assert cluster.run(30) == {"a": 20, "b": 20, "c": 20}
     epochs = sum(slot.epoch - 1 for slot in cluster.view.slots.values())
     cluster.run(60)
-    assert epochs == sum(slot.epoch - 1 for slot in cluster.view.slots.values()) == 40, "no slot has moved without need"
+    assert epochs == sum(slot.epoch - 1 for slot in cluster.view.slots.values()) == 40, (
+        "no slot has moved without need"
+    )
 
 
 def test_a_broker_that_restarts_again_and_again_gets_nothing() -> None:
@@ -102,7 +117,9 @@ def test_a_slot_that_clients_need_at_its_leader_stays() -> None:
     cluster = Cluster()
     cluster.kept["a"] = list(range(0, SLOTS, 2))
     assert cluster.run(120) == {"a": 30, "b": 15, "c": 15}
-    assert all(slot.primary == "a" for number, slot in cluster.view.slots.items() if number % 2 == 0)
+    assert all(
+        slot.primary == "a" for number, slot in cluster.view.slots.items() if number % 2 == 0
+    )
 
 
 def test_an_operator_does_not_wait_and_can_turn_it_off() -> None:
@@ -145,6 +162,10 @@ def test_required_changes_happen_without_help() -> None:
     assert not cluster.balancer.hand_over(slot, "b", cluster.now_s), "it had enough time"
     cluster.kept["a"] = [1]
     cluster.ask("a")
-    assert not cluster.balancer.hand_over(cluster.view.slots[1], "b", cluster.now_s), "it has refused"
+    assert not cluster.balancer.hand_over(cluster.view.slots[1], "b", cluster.now_s), (
+        "it has refused"
+    )
     assert cluster.balancer.hand_over(cluster.view.slots[2], "b", cluster.now_s)
-    assert not cluster.balancer.hand_over(cluster.view.slots[2], "b", cluster.now_s + SILENT_S + 1), "it has stopped"
+    assert not cluster.balancer.hand_over(
+        cluster.view.slots[2], "b", cluster.now_s + SILENT_S + 1
+    ), "it has stopped"

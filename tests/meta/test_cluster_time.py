@@ -25,12 +25,18 @@ class Leader:
         """The right time."""
         return self.clock.wall_ms()
 
-    def heartbeat(self, name: str, late_ms: int = 0, time_ms: int = 0, doubt_ms: int = 0) -> tuple[int | None, int | None]:
+    def heartbeat(
+        self, name: str, late_ms: int = 0, time_ms: int = 0, doubt_ms: int = 0
+    ) -> tuple[int | None, int | None]:
         """How much the two times in the reply differ from the right time. None if there is none."""
         clock_ms = self.now_ms() + self.clocks[name] - late_ms
-        request = meta.HeartbeatRequest(node=name, clock_ms=clock_ms, time_ms=time_ms, time_doubt_ms=doubt_ms)
+        request = meta.HeartbeatRequest(
+            node=name, clock_ms=clock_ms, time_ms=time_ms, time_doubt_ms=doubt_ms
+        )
         self.time.on_heartbeat(request, self.clocks)
-        broker_ms, real_ms = (time_ms - self.now_ms() if time_ms else None for time_ms in self.time.times())
+        broker_ms, real_ms = (
+            time_ms - self.now_ms() if time_ms else None for time_ms in self.time.times()
+        )
         return broker_ms, real_ms
 
     def beat(self, seconds: int) -> tuple[int | None, int | None]:
@@ -76,7 +82,9 @@ def test_restart_of_all_machines_does_not_believe_a_single_clock() -> None:
 
     def returns(name: str) -> tuple[int | None, int | None]:
         error_ms = leader.clocks[name]
-        return leader.heartbeat(name, time_ms=leader.now_ms() + error_ms, doubt_ms=off_ms + error_ms)
+        return leader.heartbeat(
+            name, time_ms=leader.now_ms() + error_ms, doubt_ms=off_ms + error_ms
+        )
 
     assert returns("b1")[0] == -off_ms
     leader.clock.advance(1)

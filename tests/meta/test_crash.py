@@ -79,7 +79,9 @@ async def test_killing_a_leader_with_a_late_follower_loses_nothing(tmp_path: Pat
 @pytest.mark.timeout(3600)
 async def test_killing_many_leaders_loses_nothing(tmp_path: Path) -> None:
     gaps = sorted(await kill_leaders(tmp_path, rounds=20))
-    print(f"kill of the leader to the next write: median {gaps[len(gaps) // 2]:.3f} s, max {gaps[-1]:.3f} s")  # noqa: T201
+    print(  # noqa: T201
+        f"kill of the leader to the next write: median {gaps[len(gaps) // 2]:.3f} s, max {gaps[-1]:.3f} s"
+    )
 
 
 @pytest.mark.long
@@ -200,7 +202,9 @@ async def test_an_old_copy_and_a_damaged_file_lose_no_write(tmp_path: Path) -> N
         cluster.kill("n0")  # from now on, every read needs the repaired node
         judge(await load.check())
         assert "damaged data" in cluster.processes["n1"].log
-        assert [path.stat().st_size for path in cluster.data("n1").glob("damaged/*/data.mdb")] == [12_288]
+        assert [path.stat().st_size for path in cluster.data("n1").glob("damaged/*/data.mdb")] == [
+            12_288
+        ]
 
 
 @pytest.mark.slow
@@ -231,7 +235,10 @@ async def test_two_empty_disks_never_form_a_new_cluster(tmp_path: Path) -> None:
 
         async def joining() -> bool:
             statuses = [await cluster.status(name) for name in ("n1", "n2")]
-            return all(status is not None and status.role == "joining" and status.connected for status in statuses)
+            return all(
+                status is not None and status.role == "joining" and status.connected
+                for status in statuses
+            )
 
         await until("the empty nodes to join", joining)
         for name in cluster.names:

@@ -13,17 +13,26 @@ from mq9.v1 import meta_pb2 as meta
 
 
 def three_brokers(leaders: str = "abc") -> View:
-    config = meta.ClusterConfig(cluster_id=b"id", slots=3, replication_factor=3, min_in_sync=2, rebalance=True)
+    config = meta.ClusterConfig(
+        cluster_id=b"id", slots=3, replication_factor=3, min_in_sync=2, rebalance=True
+    )
     config.feature_level = FEATURE_LEVEL
-    brokers = {name: meta.Broker(id=name, incarnation=1, state=meta.ALIVE, weight=100) for name in "abc"}
+    brokers = {
+        name: meta.Broker(id=name, incarnation=1, state=meta.ALIVE, weight=100) for name in "abc"
+    }
     orders = enumerate(("abc", "bca", "cab"))
-    slots = {slot: meta.Slot(slot=slot, epoch=1, ver=1, primary=leaders[slot], replicas=each, isr=each) for slot, each in orders}
+    slots = {
+        slot: meta.Slot(slot=slot, epoch=1, ver=1, primary=leaders[slot], replicas=each, isr=each)
+        for slot, each in orders
+    }
     return View(config, brokers, slots)
 
 
 def report(cuts: Cuts, **lost: str) -> None:
     for name in "abc":
-        cuts.on_heartbeat(meta.HeartbeatRequest(node=name, incarnation=1, lost_brokers=lost.get(name, "")))
+        cuts.on_heartbeat(
+            meta.HeartbeatRequest(node=name, incarnation=1, lost_brokers=lost.get(name, ""))
+        )
 
 
 def changes(view: View, **lost: str) -> tuple[dict[int, str], list[str]]:
@@ -31,7 +40,9 @@ def changes(view: View, **lost: str) -> tuple[dict[int, str], list[str]]:
     cuts = Cuts()
     report(cuts, **lost)
     cuts.update(view, 0.0)
-    return {shard.slot: to for shard, to in cuts.hand_overs(view)}, [broker.id for broker in cuts.stranded(view)]
+    return {shard.slot: to for shard, to in cuts.hand_overs(view)}, [
+        broker.id for broker in cuts.stranded(view)
+    ]
 
 
 def test_third_broker_leads_while_two_have_lost_each_other() -> None:
@@ -43,7 +54,9 @@ def test_broker_that_has_lost_all_others_is_demoted() -> None:
     assert changes(three_brokers(), a="bc", b="a", c="a") == ({}, ["a"])
 
 
-@pytest.mark.parametrize("lost", [{"b": "a"}, {"b": "a", "c": "a"}, {"a": "bc", "b": "ac", "c": "ab"}], ids=str)
+@pytest.mark.parametrize(
+    "lost", [{"b": "a"}, {"b": "a", "c": "a"}, {"a": "bc", "b": "ac", "c": "ab"}], ids=str
+)
 def test_leaders_stay_without_a_cut_or_a_better_broker(lost: dict[str, str]) -> None:
     assert changes(three_brokers(), **lost) == ({}, [])
 
@@ -62,12 +75,20 @@ def test_report_ends_with_its_session() -> None:
     assert changes(view, a="b", b="a") == ({}, [])
 
 
-def turn(planner: Planner, view: View, now_s: float, kept: tuple[int, ...] = ()) -> tuple[dict[int, str], dict[int, str]]:
+def turn(
+    planner: Planner, view: View, now_s: float, kept: tuple[int, ...] = ()
+) -> tuple[dict[int, str], dict[int, str]]:
     """The hand-overs that the brokers are asked for, and the changes without their help."""
     commands = planner.turn(view, 1, now_s)
     requests = [meta.HandOverRequest(node=name, incarnation=1, kept=kept) for name in "abc"]
-    planned = {each.slot: each.to for request in requests for each in planner.balancer.on_request(request, now_s).slots}
-    return planned, {each.transfer.slot: each.transfer.to for each in commands if each.HasField("transfer")}
+    planned = {
+        each.slot: each.to
+        for request in requests
+        for each in planner.balancer.on_request(request, now_s).slots
+    }
+    return planned, {
+        each.transfer.slot: each.transfer.to for each in commands if each.HasField("transfer")
+    }
 
 
 def test_shard_with_memory_mailboxes_moves_only_if_the_cut_lasts() -> None:

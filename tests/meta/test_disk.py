@@ -84,7 +84,12 @@ def test_ranges_are_read_and_deleted_in_key_order(disk: Disk) -> None:
         disk.put(SLOTS, INDEX.pack(number), b"%d" % number)
     assert disk.delete_range(SLOTS, INDEX.pack(3), INDEX.pack(5)) == 2
     assert disk.delete_range(SLOTS, INDEX.pack(8), None) == 2
-    assert [value for _, value in disk.written().rows(SLOTS, INDEX.pack(1), INDEX.pack(7))] == [b"1", b"2", b"5", b"6"]
+    assert [value for _, value in disk.written().rows(SLOTS, INDEX.pack(1), INDEX.pack(7))] == [
+        b"1",
+        b"2",
+        b"5",
+        b"6",
+    ]
     disk.commit()
 
 

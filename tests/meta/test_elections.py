@@ -33,10 +33,17 @@ class Slot(World):
         for name in names:
             self.fence(name)
 
-    def report(self, name: str, offset: int | None, waited_ms: int = 0, epoch: int = 1) -> pb.CommandResult:
+    def report(
+        self, name: str, offset: int | None, waited_ms: int = 0, epoch: int = 1
+    ) -> pb.CommandResult:
         position = None if offset is None else meta.LogPosition(epoch=epoch, offset=offset)
-        each = meta.SlotPosition(slot=0, epoch=self.slot().epoch, position=position, waited_ms=waited_ms)
-        return self.run(elections.report, meta.PositionsRequest(node=name, incarnation=self.incarnation(name), slots=[each]))
+        each = meta.SlotPosition(
+            slot=0, epoch=self.slot().epoch, position=position, waited_ms=waited_ms
+        )
+        return self.run(
+            elections.report,
+            meta.PositionsRequest(node=name, incarnation=self.incarnation(name), slots=[each]),
+        )
 
     def come_back(self, waited_ms: int = 0, **offsets: int | None) -> str:
         """The brokers restart, and report their offsets. Returns the leader."""
@@ -127,7 +134,9 @@ def test_holder_that_lacks_entries_waits_for_the_other_one(offset: int | None) -
     assert slot.come_back(b=20) == "b"
 
 
-@pytest.mark.parametrize("loss", [{"has_lost_data": True}, {"disk_id": b"new"}], ids=["damaged", "replaced"])
+@pytest.mark.parametrize(
+    "loss", [{"has_lost_data": True}, {"disk_id": b"new"}], ids=["damaged", "replaced"]
+)
 def test_broker_that_knows_of_a_loss_is_no_holder(loss: dict[str, object]) -> None:
     slot = with_two_copies()
     slot.restart("b", **loss)
@@ -185,8 +194,12 @@ def test_election_knows_whether_entries_are_lost(newest: int, shortened: set[int
     slot.crash()
     slot.come_back(a=5, b=newest)
     slot.restart("c")
-    each = meta.SlotPosition(slot=0, epoch=slot.slot().epoch, position=meta.LogPosition(epoch=1, offset=5))
-    slot.run(report, meta.PositionsRequest(node="c", incarnation=slot.incarnation("c"), slots=[each]))
+    each = meta.SlotPosition(
+        slot=0, epoch=slot.slot().epoch, position=meta.LogPosition(epoch=1, offset=5)
+    )
+    slot.run(
+        report, meta.PositionsRequest(node="c", incarnation=slot.incarnation("c"), slots=[each])
+    )
     assert (slot.slot().primary, seen) == ("b", [shortened])
 
 
@@ -210,7 +223,9 @@ def test_only_replica_leads_at_once(has_lost_data: bool) -> None:
 def test_positions_need_all_brokers_to_know_them() -> None:
     world = World()
     with pytest.raises(Refused, match="not all brokers"):
-        world.run(elections.report, meta.PositionsRequest(node="a", incarnation=world.incarnation("a")))
+        world.run(
+            elections.report, meta.PositionsRequest(node="a", incarnation=world.incarnation("a"))
+        )
 
 
 def test_election_waits_for_a_withheld_position() -> None:

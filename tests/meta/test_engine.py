@@ -24,7 +24,9 @@ def failures_of(requests: list[Future[Any]]) -> list[BaseException]:
     """The exceptions of the requests that failed."""
     assert not wait(requests, TIMEOUT_S).not_done, "some requests got no result"
     failures = [failure for request in requests if (failure := request.exception()) is not None]
-    assert all(isinstance(each, Mq9Error | NotLeader | OutcomeUnknown) for each in failures), failures
+    assert all(isinstance(each, Mq9Error | NotLeader | OutcomeUnknown) for each in failures), (
+        failures
+    )
     assert {each.code for each in failures if isinstance(each, Mq9Error)} <= {"UNAVAILABLE"}
     return failures
 
@@ -32,10 +34,17 @@ def failures_of(requests: list[Future[Any]]) -> list[BaseException]:
 def burst(engine: Engine, number: int) -> list[Future[Any]]:
     """Registrations with addresses of 2 kB, and barriers."""
     registrations = (
-        meta.RegisterRequest(node=f"b{number}.{n}", disk_id=b"d%d.%d" % (number, n), peer_address="p", client_address="c" * 2000)
+        meta.RegisterRequest(
+            node=f"b{number}.{n}",
+            disk_id=b"d%d.%d" % (number, n),
+            peer_address="p",
+            client_address="c" * 2000,
+        )
         for n in range(BURST - 2)
     )
-    requests: list[Future[Any]] = [engine.propose(pb.MetaCommand(register=each)) for each in registrations]
+    requests: list[Future[Any]] = [
+        engine.propose(pb.MetaCommand(register=each)) for each in registrations
+    ]
     return [*requests, engine.barrier(), engine.barrier(disk=True)]
 
 

@@ -56,7 +56,10 @@ def test_a_broker_below_the_cluster_level_is_rejected() -> None:
     join(world, "a", 2)
     incarnation = world.view.config.last_incarnation
     for name in "ab":
-        with pytest.raises(Refused, match=f"{name} supports feature level 1, but the cluster uses level 2: use a newer mq9"):
+        with pytest.raises(
+            Refused,
+            match=f"{name} supports feature level 1, but the cluster uses level 2: use a newer mq9",
+        ):
             join(world, name, 1)
     assert world.view.config.last_incarnation == incarnation
 
@@ -73,7 +76,12 @@ def test_removing_the_oldest_broker_raises_the_level() -> None:
 
 
 def heard(world: World, names: str, level: int = FEATURE_LEVEL) -> dict[str, meta.HeartbeatRequest]:
-    return {name: meta.HeartbeatRequest(incarnation=world.view.brokers[name].incarnation, feature_level=level) for name in names}
+    return {
+        name: meta.HeartbeatRequest(
+            incarnation=world.view.brokers[name].incarnation, feature_level=level
+        )
+        for name in names
+    }
 
 
 def registered_at_old_meta_nodes() -> World:
@@ -86,7 +94,10 @@ def test_level_rises_with_the_last_meta_node() -> None:
     world = registered_at_old_meta_nodes()
     heartbeats = heard(world, "abc")
     assert plan_raise(world.view, heartbeats, meta_level=RAISED_LEVELS - 1) is None
-    assert plan_raise(world.view, heard(world, "ab") | heard(world, "c", level=0), FEATURE_LEVEL) is None
+    assert (
+        plan_raise(world.view, heard(world, "ab") | heard(world, "c", level=0), FEATURE_LEVEL)
+        is None
+    )
     world.run(rules.raise_level, plan_raise(world.view, heartbeats, FEATURE_LEVEL))
     assert world.view.config.feature_level == FEATURE_LEVEL
     assert plan_raise(world.view, heartbeats, FEATURE_LEVEL) is None
@@ -111,7 +122,9 @@ def test_level_waits_for_a_broker_that_was_downgraded() -> None:
         ("", 7, "meta nodes m2 and brokers a, b, c"),
     ],
 )
-def test_the_status_names_what_an_upgrade_waits_for(brokers: str, meta_level: int, awaited: str) -> None:
+def test_the_status_names_what_an_upgrade_waits_for(
+    brokers: str, meta_level: int, awaited: str
+) -> None:
     world = registered_at_old_meta_nodes()
     view = meta.Delta(config=world.view.config, brokers=world.view.brokers.values())
     text = upgrade_text(view, heard(world, brokers, level=7), {"m1": meta_level, "m2": 0})
@@ -129,7 +142,10 @@ def test_a_level_in_a_command_of_version_1_is_ignored(tmp_path: Path) -> None:
     for version, level in ((1, 0), (2, 1)):
         command = pb.MetaCommand(version=version, register=register("a", feature_level=1))
         assert bench.raw(command.SerializeToString()).outcome == meta.OK
-        assert (bench.state.view.brokers["a"].feature_level, bench.state.view.config.feature_level) == (level, level)
+        assert (
+            bench.state.view.brokers["a"].feature_level,
+            bench.state.view.config.feature_level,
+        ) == (level, level)
 
 
 @pytest.mark.anyio
@@ -140,8 +156,11 @@ async def test_the_level_waits_for_the_last_old_meta_node(tmp_path: Path) -> Non
     engines = [
         Engine(
             EngineOptions(
-                identity=Identity(name, "mq9"), peers={each: addresses[each] for each in addresses if each != name},
-                directory=tmp_path / name, port=addresses[name][1], defaults=ClusterDefaults(SLOTS, 1, 1),
+                identity=Identity(name, "mq9"),
+                peers={each: addresses[each] for each in addresses if each != name},
+                directory=tmp_path / name,
+                port=addresses[name][1],
+                defaults=ClusterDefaults(SLOTS, 1, 1),
             ),
             QUIET,
         )
@@ -180,26 +199,38 @@ async def check_levels(engines: list[Engine], addresses: dict[str, tuple[str, in
 
         await until("a founded cluster", is_founded)
         assert await broker_level(announced=0) == 0
-    async with running(Node(Identity("n2", "mq9"), peers, addresses["n2"][1], feature_level=FEATURE_LEVEL)):
+    async with running(
+        Node(Identity("n2", "mq9"), peers, addresses["n2"][1], feature_level=FEATURE_LEVEL)
+    ):
         assert await broker_level(announced=FEATURE_LEVEL) == FEATURE_LEVEL
 
 
 # --- Data -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.skipif(sys.byteorder != "little" or struct.calcsize("P") != 8, reason="LMDB files have one byte order and word size")
+@pytest.mark.skipif(
+    sys.byteorder != "little" or struct.calcsize("P") != 8,
+    reason="LMDB files have one byte order and word size",
+)
 def test_data_from_before_feature_levels_opens(tmp_path: Path) -> None:
     """The fixture is the data of a single node with four brokers, and rows in every table."""
     (tmp_path / "data.mdb").write_bytes(lzma.decompress(FIXTURE.read_bytes()))
-    engine = Engine(EngineOptions(identity=Identity("n0", "mq9"), peers={}, directory=tmp_path), QUIET)
+    engine = Engine(
+        EngineOptions(identity=Identity("n0", "mq9"), peers={}, directory=tmp_path), QUIET
+    )
     engine.start()
     while not engine.raft.is_leader:
         commit([engine], pb.MetaCommand(barrier=pb.Barrier()))
     view = engine.state.view
     assert {broker.id: broker.state for broker in view.brokers.values()} == {
-        "a": meta.ALIVE, "b": meta.ALIVE, "c": meta.DRAINING, "d": meta.FENCED,
+        "a": meta.ALIVE,
+        "b": meta.ALIVE,
+        "c": meta.DRAINING,
+        "d": meta.FENCED,
     }
-    assert [(slot.primary, slot.epoch, list(slot.removing)) for slot in view.slots.values()][:2] == [
+    assert [(slot.primary, slot.epoch, list(slot.removing)) for slot in view.slots.values()][
+        :2
+    ] == [
         ("a", 1, ["b"]),
         ("b", 1, []),
     ]
@@ -216,12 +247,19 @@ def test_data_of_a_newer_release_is_rejected(tmp_path: Path) -> None:
     bench.disk.put(CONFIG, CONFIG_KEY, config.SerializeToString())
     bench.disk.commit()
     bench.disk.close()
-    with pytest.raises(Mq9Error, match=f"level {FEATURE_LEVEL + 1}, this meta node supports {FEATURE_LEVEL}: use a newer mq9"):
+    with pytest.raises(
+        Mq9Error,
+        match=f"level {FEATURE_LEVEL + 1}, this meta node supports {FEATURE_LEVEL}: use a newer mq9",
+    ):
         Bench(tmp_path)
 
 
-@pytest.mark.parametrize(("level", "marked"), [(MARKED_DATA - 1, []), (MARKED_DATA, [b"applied", b"level"])])
-def test_data_is_marked_when_the_cluster_reaches_the_level(tmp_path: Path, level: int, marked: list[bytes]) -> None:
+@pytest.mark.parametrize(
+    ("level", "marked"), [(MARKED_DATA - 1, []), (MARKED_DATA, [b"applied", b"level"])]
+)
+def test_data_is_marked_when_the_cluster_reaches_the_level(
+    tmp_path: Path, level: int, marked: list[bytes]
+) -> None:
     """Releases before 0.6 reject these rows. Before, a meta node can return to the release of its brokers."""
     bench = Bench(tmp_path)
     bench.do(found=pb.Found(cluster_id=b"id", slots=4, replication_factor=1, min_in_sync=1))
@@ -241,6 +279,8 @@ def test_a_row_of_a_newer_version_is_rejected(tmp_path: Path) -> None:
     row = bytearray(seal(CONFIG_KEY, b"value"))
     row[0] = MARK_VERSION + 1
     disk.write().put(CONFIG_KEY, bytes(row), db=disk._tables[CONFIG])
-    with pytest.raises(Mq9Error, match="has version 3; this program reads up to 2: use a newer mq9"):
+    with pytest.raises(
+        Mq9Error, match="has version 3; this program reads up to 2: use a newer mq9"
+    ):
         disk.get(CONFIG, CONFIG_KEY)
     disk.close()

@@ -50,7 +50,10 @@ def test_copies_begin_and_end_although_no_split_succeeds(before: int, after: int
     assert any(cluster.held[name] for name in names(after, before))
     cluster.settle()
     assert {len(slot.replicas) for slot in cluster.view.slots.values()} == {3}
-    assert sum(cluster.held[name] for name in names(after, before)) >= 0.6 * 768 * (after - before) / after
+    assert (
+        sum(cluster.held[name] for name in names(after, before))
+        >= 0.6 * 768 * (after - before) / after
+    )
     cluster.can_reshape = True
     cluster.settle()
     assert max(cluster.held.values()) <= 1.2 * 768 / after

@@ -18,16 +18,27 @@ from tests.support.server import ROOT
 def test_the_generated_code_agrees_with_its_source(tmp_path: Path) -> None:
     if find_spec("grpc_tools") is None:
         pytest.skip("grpcio-tools is not installed")
-    subprocess.run([ROOT / "scripts" / "proto", str(tmp_path)], check=True, env={**os.environ, "PYTHON": sys.executable})
+    subprocess.run(
+        [ROOT / "scripts" / "proto", str(tmp_path)],
+        check=True,
+        env={**os.environ, "PYTHON": sys.executable},
+    )
     for made in sorted((tmp_path / "mq9" / "v1").iterdir()):
-        assert made.read_text() == (ROOT / "mq9" / "v1" / made.name).read_text(), f"run scripts/proto: {made.name} is old"
+        assert made.read_text() == (ROOT / "mq9" / "v1" / made.name).read_text(), (
+            f"run scripts/proto: {made.name} is old"
+        )
 
 
 def test_the_table_of_rpcs_is_complete() -> None:
     service = meta.DESCRIPTOR.services_by_name["Meta"]
     assert service.full_name == SERVICE
     declared = {
-        method.name: (method.input_type.name, method.output_type.name, method.client_streaming, method.server_streaming)
+        method.name: (
+            method.input_type.name,
+            method.output_type.name,
+            method.client_streaming,
+            method.server_streaming,
+        )
         for method in service.methods
     }
     table = {

@@ -34,7 +34,9 @@ def test_replicas_wait_for_brokers_and_min_in_sync_for_copies() -> None:
 
 
 def test_numbers_follow_the_brokers_up_to_the_limits() -> None:
-    settings = MetaSettings(replication_factor=1, min_in_sync=1, replication_factor_max=3, min_in_sync_max=2)
+    settings = MetaSettings(
+        replication_factor=1, min_in_sync=1, replication_factor_max=3, min_in_sync_max=2
+    )
     world = World(brokers=1)
     world.run(rules.configure, meta.Configure(replication_factor=1, min_in_sync=1))
     world.assign("a")
@@ -64,10 +66,18 @@ def test_numbers_fall_only_in_a_cluster_without_data() -> None:
 async def test_restarted_meta_node_follows_its_new_settings(tmp_path: Path) -> None:
     # no session ends by itself in this test
     times: dict[str, Any] = {"lease_s": 60, "session_s": 120}
-    async with MetaCluster(tmp_path, size=1, replication_factor=1, min_in_sync=1, **times) as cluster:
+    async with MetaCluster(
+        tmp_path, size=1, replication_factor=1, min_in_sync=1, **times
+    ) as cluster:
         await bootstrapped(cluster)
     higher = MetaCluster(
-        tmp_path, size=1, places=cluster.places, replication_factor=3, min_in_sync=2, raise_replication=True, **times
+        tmp_path,
+        size=1,
+        places=cluster.places,
+        replication_factor=3,
+        min_in_sync=2,
+        raise_replication=True,
+        **times,
     )
     async with higher as cluster, cluster.client() as client:
         for name in "xy":

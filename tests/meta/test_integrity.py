@@ -49,7 +49,10 @@ def change(disk: Disk, rng: random.Random) -> None:
 def rows_of(disk: Disk) -> Rows:
     """The rows as they are in the file, without a check."""
     with disk._env.begin() as txn:
-        return [{key: row for key, row in txn.cursor(db=table) if key != DIGEST_KEY} for table in disk._tables]
+        return [
+            {key: row for key, row in txn.cursor(db=table) if key != DIGEST_KEY}
+            for table in disk._tables
+        ]
 
 
 def history(directory: Path, rng: random.Random) -> tuple[list[Files], Rows]:
@@ -140,7 +143,9 @@ def test_an_intact_file_may_end_before_its_last_page(ram: Path) -> None:
             disk.put(SLOTS, b"%03d" % rng.randrange(500), bytes(rng.choice([100, 5000])))
         disk.delete_range(SLOTS, b"000", b"%03d" % rng.randrange(500))
         disk.commit()
-        if (ram / "data.mdb").stat().st_size <= disk._env.info()["last_pgno"] * disk._env.stat()["psize"]:
+        if (ram / "data.mdb").stat().st_size <= disk._env.info()["last_pgno"] * disk._env.stat()[
+            "psize"
+        ]:
             short += 1
             disk.close()
             disk = Disk(ram, sync=False)
@@ -149,21 +154,29 @@ def test_an_intact_file_may_end_before_its_last_page(ram: Path) -> None:
 
 
 def write_without_digest(directory: Path, rows: dict[tuple[bytes, bytes], bytes]) -> None:
-    with lmdb.Environment(str(directory), max_dbs=len(TABLE_NAMES), map_size=1 << 30) as env, env.begin(write=True) as txn:
+    with (
+        lmdb.Environment(str(directory), max_dbs=len(TABLE_NAMES), map_size=1 << 30) as env,
+        env.begin(write=True) as txn,
+    ):
         for (table, key), row in rows.items():
             txn.put(key, row, db=env.open_db(table, txn=txn))
 
 
 def test_commits_of_an_older_release_are_no_damage(ram: Path) -> None:
     history(ram, random.Random(1))
-    write_without_digest(ram, {(b"node", b"hard"): seal(b"hard", b"later"), (b"slots", b"000"): seal(b"000", b"changed")})
+    write_without_digest(
+        ram,
+        {(b"node", b"hard"): seal(b"hard", b"later"), (b"slots", b"000"): seal(b"000", b"changed")},
+    )
     for _ in range(2):
         disk = Disk(ram, sync=False)
         assert disk.get(SLOTS, b"000") == b"changed"
         disk.close()
 
 
-@pytest.mark.parametrize(("keys", "text"), [([b"hard"], "wrong version"), ([b"hard", b"applied"], "use a newer mq9")])
+@pytest.mark.parametrize(
+    ("keys", "text"), [([b"hard"], "wrong version"), ([b"hard", b"applied"], "use a newer mq9")]
+)
 def test_one_row_of_a_newer_version_is_damage(ram: Path, keys: list[bytes], text: str) -> None:
     history(ram, random.Random(1))
     write_without_digest(ram, {(b"node", key): b"\3" + seal(key, b"x")[1:] for key in keys})
@@ -206,7 +219,9 @@ def test_an_older_row_reaches_no_peer_and_stops_the_node(ram: Path) -> None:
 
 
 def test_a_snapshot_that_changes_on_the_disk_is_damage(ram: Path) -> None:
-    chunk = pb.SnapshotChunk(index=2, last=True, row_count=1, checksum=checksum(SLOTS, b"key", b"value"))
+    chunk = pb.SnapshotChunk(
+        index=2, last=True, row_count=1, checksum=checksum(SLOTS, b"key", b"value")
+    )
     chunk.entries.extend([pb.Entry(), pb.Entry()])
     chunk.rows.add(table=SLOTS, key=b"key", value=b"value")
     disk = Disk(ram, sync=False)

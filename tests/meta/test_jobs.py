@@ -18,8 +18,19 @@ def wait(cluster: Planned, seconds: int = JOB_STALLED_S + 20) -> set[tuple[str, 
 
 
 def status(cluster: Planned) -> ClusterStatus:
-    view = meta.Delta(config=cluster.view.config, brokers=cluster.view.brokers.values(), slots=cluster.view.slots.values())
-    return ClusterStatus(view, summary(view.config, view.brokers, view.slots), [], {}, {}, cluster.planner.balancer.jobs.current)
+    view = meta.Delta(
+        config=cluster.view.config,
+        brokers=cluster.view.brokers.values(),
+        slots=cluster.view.slots.values(),
+    )
+    return ClusterStatus(
+        view,
+        summary(view.config, view.brokers, view.slots),
+        [],
+        {},
+        {},
+        cluster.planner.balancer.jobs.current,
+    )
 
 
 def test_cluster_at_rest_has_no_jobs() -> None:
@@ -27,7 +38,11 @@ def test_cluster_at_rest_has_no_jobs() -> None:
     cluster.start("b3")
     assert wait(cluster, 1)
     cluster.settle()
-    assert (wait(cluster, 2), cluster.ask("b0").stalled, status(cluster).problems()) == (set(), "", [])
+    assert (wait(cluster, 2), cluster.ask("b0").stalled, status(cluster).problems()) == (
+        set(),
+        "",
+        [],
+    )
 
 
 def test_reason_of_a_broker_reaches_status_and_console(capsys) -> None:
@@ -61,7 +76,9 @@ def test_drain_names_what_it_waits_for() -> None:
     cluster.drain("b3")
     assert (MOVE, "the disk of b0 is full") in wait(cluster)
     cluster.apply("configure", meta.Configure(rebalance=False))
-    assert wait(cluster) == {(MOVE, "b3 is drained, but automatic moves are off: run `mq9 cluster rebalance --auto`")}
+    assert wait(cluster) == {
+        (MOVE, "b3 is drained, but automatic moves are off: run `mq9 cluster rebalance --auto`")
+    }
 
 
 def test_copy_that_begins_again_makes_no_progress() -> None:
@@ -70,7 +87,9 @@ def test_copy_that_begins_again_makes_no_progress() -> None:
     cluster.drain("b3")
     wait(cluster, 3)
     cluster.reports = [
-        new_job(range(job.slot, job.last_slot + 1), COPY, job.node) for job in status(cluster).jobs if job.kind == COPY
+        new_job(range(job.slot, job.last_slot + 1), COPY, job.node)
+        for job in status(cluster).jobs
+        if job.kind == COPY
     ]
     for period, is_stalled in ((1000, False), (10, True)):
         for second in range(JOB_STALLED_S + 5):
@@ -83,7 +102,10 @@ def test_copy_that_begins_again_makes_no_progress() -> None:
 def test_memory_mailboxes_are_a_reason_but_no_problem() -> None:
     cluster = Planned(3)
     slot = cluster.view.slots[0]
-    cluster.apply("transfer", meta.TransferPrimary(slot=0, epoch=slot.epoch, ver=slot.ver, to=slot.replicas[1]))
+    cluster.apply(
+        "transfer",
+        meta.TransferPrimary(slot=0, epoch=slot.epoch, ver=slot.ver, to=slot.replicas[1]),
+    )
     cluster.kept = set(range(256))
     assert wait(cluster) == {(HAND_OVER, "it has memory mailboxes")}
     assert not status(cluster).problems()

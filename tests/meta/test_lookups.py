@@ -35,9 +35,16 @@ class NameServer(asyncio.DatagramProtocol):
         answer = b""
         self.lookups += question.endswith(A_RECORD)
         if self.address and question.endswith(A_RECORD):
-            answer = b"\xc0\x0c" + A_RECORD + struct.pack(">IH", 3600, 4) + socket.inet_aton(self.address)
+            answer = (
+                b"\xc0\x0c"
+                + A_RECORD
+                + struct.pack(">IH", 3600, 4)
+                + socket.inet_aton(self.address)
+            )
         flags = 0x8180 if self.address else 0x8183
-        self._transport.sendto(data[:2] + struct.pack(">5H", flags, 1, bool(answer), 0, 0) + question + answer, addr)
+        self._transport.sendto(
+            data[:2] + struct.pack(">5H", flags, 1, bool(answer), 0, 0) + question + answer, addr
+        )
 
 
 @pytest.mark.parametrize(("first", "lookups"), [("127.0.0.2", 2), ("", 8)])
@@ -45,7 +52,9 @@ class NameServer(asyncio.DatagramProtocol):
 async def test_name_is_looked_up_again(tmp_path: Path, first: str, lookups: int) -> None:
     """gRPC alone keeps an address for 30 s, and needs longer than that for eight lookups of a missing name."""
     names = NameServer(first)
-    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: names, local_addr=("127.0.0.1", 0))
+    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
+        lambda: names, local_addr=("127.0.0.1", 0)
+    )
     try:
         async with MetaCluster(tmp_path, size=1) as cluster:
             await cluster.leader()
@@ -66,6 +75,10 @@ async def test_name_is_looked_up_again(tmp_path: Path, first: str, lookups: int)
 
 def test_links_log_a_missing_name_once(caplog: pytest.LogCaptureFixture) -> None:
     rejections = Rejections()
-    for failure in (ConnectionRefusedError(), socket.gaierror("no such name"), socket.gaierror("no such name")):
+    for failure in (
+        ConnectionRefusedError(),
+        socket.gaierror("no such name"),
+        socket.gaierror("no such name"),
+    ):
         rejections.report("meta1", failure)
     assert caplog.messages == ["cannot connect to meta1: no such name"]

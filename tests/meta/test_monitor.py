@@ -72,7 +72,12 @@ async def test_the_pages_show_the_state_of_a_node(pages: tuple[MetaCluster, Page
     assert shown.json("/")["pages"] == ["/healthz", "/raftz", "/metrics"]
     assert shown.json("/healthz") == {"status": "ok"}
     page = shown.json("/raftz")
-    assert (page["node"], page["leader"], page["role"], page["connected"]) == ("n0", "n0", "leader", [])
+    assert (page["node"], page["leader"], page["role"], page["connected"]) == (
+        "n0",
+        "n0",
+        "leader",
+        [],
+    )
     assert len(page["cluster_id"]) == 32
     assert shown.metric('mq9_meta_role{role="leader"}') == 1
     assert shown.metric('mq9_meta_brokers{state="alive"}') == 2
@@ -102,7 +107,9 @@ async def test_a_node_without_a_leader_is_unhealthy(tmp_path: Path) -> None:
 
 
 def test_every_field_of_the_status_is_shown() -> None:
-    page = raftz(meta.StatusReply(node="n", connected=["a", "b"], cluster_id=b"\x01\xff", term=1 << 60))
+    page = raftz(
+        meta.StatusReply(node="n", connected=["a", "b"], cluster_id=b"\x01\xff", term=1 << 60)
+    )
     assert page.keys() == {field.name for field in meta.StatusReply.DESCRIPTOR.fields}
     assert (page["connected"], page["cluster_id"], page["term"]) == (["a", "b"], "01ff", 1 << 60)
     json.dumps(page)

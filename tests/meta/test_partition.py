@@ -68,13 +68,17 @@ async def test_an_isolated_leader_is_replaced(network: Network, tmp_path: Path) 
             before = await term(cluster, successor)
             network.rejoin(leader)
             await has_caught_up(cluster, leader)
-            assert await term(cluster, successor) == before, "a node that is back does not replace the leader"
+            assert await term(cluster, successor) == before, (
+                "a node that is back does not replace the leader"
+            )
         judge(await load.check())
 
 
 @pytest.mark.slow
 @pytest.mark.anyio
-async def test_an_isolated_follower_starts_no_election_afterwards(network: Network, tmp_path: Path) -> None:
+async def test_an_isolated_follower_starts_no_election_afterwards(
+    network: Network, tmp_path: Path
+) -> None:
     async with cluster_on(network, tmp_path) as cluster:
         await bootstrapped(cluster)
         async with Load(cluster) as load:
@@ -91,7 +95,9 @@ async def test_an_isolated_follower_starts_no_election_afterwards(network: Netwo
 
 @pytest.mark.long
 @pytest.mark.anyio
-async def test_a_follower_without_heartbeats_wins_no_election(network: Network, tmp_path: Path) -> None:
+async def test_a_follower_without_heartbeats_wins_no_election(
+    network: Network, tmp_path: Path
+) -> None:
     """One follower receives no heartbeats. The other one does, and does not vote for it."""
     async with cluster_on(network, tmp_path) as cluster:
         await bootstrapped(cluster)

@@ -36,7 +36,13 @@ def program(*arguments: str) -> list[str]:
 def record(directory: Path, commits: int, *options: str) -> Trace:
     trace_file = directory / "trace"
     storm = program("storm", str(directory / "data"), str(commits), str(NODES), *options)
-    subprocess.run(powercut.strace_command(storm, trace_file), cwd=ROOT, check=True, stdout=subprocess.DEVNULL, timeout=600)
+    subprocess.run(
+        powercut.strace_command(storm, trace_file),
+        cwd=ROOT,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        timeout=600,
+    )
     return Trace.parse(trace_file, directory / "data")
 
 
@@ -51,7 +57,11 @@ class Checker:
         if self._process is None:
             self._process = subprocess.Popen(
                 program("check", str(NODES)),
-                cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
+                cwd=ROOT,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                text=True,
             )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -74,7 +84,9 @@ def replay(trace: Trace, directory: Path, cuts: int, seed: int) -> Counter[str]:
     checker = Checker()
     for cut in powercut.power_cuts(trace, directory / "data", cuts, seed):
         cut.write_to(directory / "after")
-        acknowledged = max((int(number) for number in re.findall(rb"ack (\d+)\n", cut.output())), default=0)
+        acknowledged = max(
+            (int(number) for number in re.findall(rb"ack (\d+)\n", cut.output())), default=0
+        )
         verdict, rest = checker.ask(directory / "after")
         if verdict == "ok":
             verdict = "intact" if int(rest) >= acknowledged else "lost"

@@ -86,9 +86,13 @@ def test_no_reachable_method_unpickles() -> None:
         "__parseChangeClusterRequest",
         "__onMessageReceived",  # only for append_entries, which raft.py handles itself
         # utility messages, which cannot be sent in frames
-        "setCodeVersion", "addNodeToCluster", "removeNodeFromCluster",
+        "setCodeVersion",
+        "addNodeToCluster",
+        "removeNodeFromCluster",
         # replicated methods, which the meta service does not have
-        "newFunc", "replicatedImpl", "replicated",
+        "newFunc",
+        "replicatedImpl",
+        "replicated",
     }
     tree = ast.parse(inspect.getsource(pysyncobj.syncobj))
     pickling = {

@@ -32,16 +32,31 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def run_many(
-    directory: Path, runs: int, size: int, kind: type[RaftNode] = RaftNode, *, steps: int = STEPS, first: int = 0
+    directory: Path,
+    runs: int,
+    size: int,
+    kind: type[RaftNode] = RaftNode,
+    *,
+    steps: int = STEPS,
+    first: int = 0,
 ) -> None:
     totals = [0] * 5
     for seed in range(first, first + runs):
         done = fleet.run(directory / "fleet", seed, steps, size, kind)
         shutil.rmtree(directory / "fleet")
-        counts = (done.proposed, len(done.acknowledged), len(done.leaders), done.crashes, done.wipes)
+        counts = (
+            done.proposed,
+            len(done.acknowledged),
+            len(done.leaders),
+            done.crashes,
+            done.wipes,
+        )
         totals = [total + each for total, each in zip(totals, counts, strict=True)]
     names = ("proposed", "acknowledged", "terms with a leader", "crashes", "wiped disks")
-    print(f"{size} nodes, {runs} schedules:", *(f"{name} {total}," for name, total in zip(names, totals, strict=True)))  # noqa: T201
+    print(  # noqa: T201
+        f"{size} nodes, {runs} schedules:",
+        *(f"{name} {total}," for name, total in zip(names, totals, strict=True)),
+    )
     assert totals[1] > runs * 5, "the schedules must commit something"
 
 
@@ -82,7 +97,9 @@ class AlwaysTruncates(RaftNode):
 class RepliesBeforeItsDisk(RaftNode):
     """It acknowledges entries that a crash can still delete."""
 
-    def _reply(self, node: Any, next_index: int, *, success: bool = False, reset: bool = False) -> None:
+    def _reply(
+        self, node: Any, next_index: int, *, success: bool = False, reset: bool = False
+    ) -> None:
         super()._reply(node, next_index, success=success, reset=reset)
         replies, self._replies = self._replies, []
         for each, message in replies:
@@ -174,15 +191,24 @@ class Bench:
         self.sent = [each for each in self.sent if each[1]["type"] != kind]
         return messages
 
-    def append(self, term: int, previous: tuple[int, int], *entries: tuple[int, bytes], commit: int = 1) -> Message:
+    def append(
+        self, term: int, previous: tuple[int, int], *entries: tuple[int, bytes], commit: int = 1
+    ) -> Message:
         """Deliver entries (term, command) after `previous` (index, term), and return the reply."""
         first = previous[0] + 1
         self.node.on_message(
             "p1",
             {
-                "type": "append_entries", "term": term, "commit_index": commit, "last_index": previous[0] + len(entries),
-                "prevLogIdx": previous[0], "prevLogTerm": previous[1],
-                "entries": [(b"\0" + command, first + place, each) for place, (each, command) in enumerate(entries)],
+                "type": "append_entries",
+                "term": term,
+                "commit_index": commit,
+                "last_index": previous[0] + len(entries),
+                "prevLogIdx": previous[0],
+                "prevLogTerm": previous[1],
+                "entries": [
+                    (b"\0" + command, first + place, each)
+                    for place, (each, command) in enumerate(entries)
+                ],
             },
         )
         self.node.tick()
@@ -254,7 +280,16 @@ def test_an_old_leader_gets_the_new_term(bench: Bench) -> None:
 def test_a_later_term_ends_the_leadership(bench: Bench) -> None:
     bench.lead()
     later = bench.node.term + 3
-    bench.node.on_message("p1", {"type": "next_node_idx", "term": later, "next_node_idx": 1, "reset": False, "success": False})
+    bench.node.on_message(
+        "p1",
+        {
+            "type": "next_node_idx",
+            "term": later,
+            "next_node_idx": 1,
+            "reset": False,
+            "success": False,
+        },
+    )
     assert (bench.node.is_leader, bench.node.term) == (False, later)
 
 
@@ -318,7 +353,13 @@ def test_peers_that_lack_nothing_get_fewer_heartbeats(bench: Bench) -> None:
 
 def test_an_impossible_acknowledgement_stops_the_node(bench: Bench) -> None:
     bench.lead()
-    message = {"type": "next_node_idx", "term": bench.node.term, "next_node_idx": 99, "reset": False, "success": True}
+    message = {
+        "type": "next_node_idx",
+        "term": bench.node.term,
+        "next_node_idx": 99,
+        "reset": False,
+        "success": True,
+    }
     with pytest.raises(RaftBroken, match="never sent"):
         bench.node.on_message("p1", message)
 
@@ -358,7 +399,9 @@ def test_a_node_with_a_leader_grants_no_pre_vote(bench: Bench) -> None:
 
 def test_a_pre_vote_request_with_an_old_term_gets_the_new_one(bench: Bench) -> None:
     bench.append(7, (1, 0))
-    bench.node.on_message("p2", {"type": "pre_vote", "term": 3, "last_log_index": 9, "last_log_term": 9})
+    bench.node.on_message(
+        "p2", {"type": "pre_vote", "term": 3, "last_log_index": 9, "last_log_term": 9}
+    )
     bench.node.tick()
     assert [each["term"] for each in bench.sent_messages("next_node_idx")] == [7]
 
@@ -367,8 +410,13 @@ def test_one_fsync_precedes_all_replies_of_a_turn(bench: Bench) -> None:
     before = bench.disk.commits
     for number in range(50):
         message = {
-            "type": "append_entries", "term": 1, "commit_index": 1, "last_index": number + 2, "prevLogIdx": number + 1,
-            "prevLogTerm": 1 if number else 0, "entries": [(b"\0x", number + 2, 1)],
+            "type": "append_entries",
+            "term": 1,
+            "commit_index": 1,
+            "last_index": number + 2,
+            "prevLogIdx": number + 1,
+            "prevLogTerm": 1 if number else 0,
+            "entries": [(b"\0x", number + 2, 1)],
         }
         bench.node.on_message("p1", message)
     assert bench.sent_messages("next_node_idx") == []
@@ -399,7 +447,12 @@ def test_a_proposal_to_a_follower_fails(bench: Bench) -> None:
 def test_entries_with_pickled_data_stop_the_node(bench: Bench) -> None:
     bench.append(1, (1, 0))
     message = {
-        "type": "append_entries", "term": 1, "commit_index": 2, "last_index": 2, "prevLogIdx": 1, "prevLogTerm": 0,
+        "type": "append_entries",
+        "term": 1,
+        "commit_index": 2,
+        "last_index": 2,
+        "prevLogIdx": 1,
+        "prevLogTerm": 0,
         "entries": [(b"\x03" + b"cos\nsystem\n(S'false'\ntR.", 2, 1)],
     }
     bench.node.on_message("p1", message)

@@ -21,7 +21,9 @@ def run_many(runs: int, broken: str = "") -> None:
         commits += world.commits
         elections += world.elections
         alters += world.alters
-    print(f"{runs} schedules: {commits} records acknowledged, {elections} elections, {alters} changes of in-sync sets")  # noqa: T201
+    print(  # noqa: T201
+        f"{runs} schedules: {commits} records acknowledged, {elections} elections, {alters} changes of in-sync sets"
+    )
     assert min(commits, elections, alters) > runs, "the schedules must cause changes"
 
 

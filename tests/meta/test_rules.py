@@ -30,7 +30,10 @@ class World:
     def __init__(self, brokers: int = 3, slots: int = 1, zones: int = 0) -> None:
         self.view = View()
         self.rev = 0
-        self.run(rules.bootstrap, pb.Found(cluster_id=b"id", slots=slots, replication_factor=3, min_in_sync=2))
+        self.run(
+            rules.bootstrap,
+            pb.Found(cluster_id=b"id", slots=slots, replication_factor=3, min_in_sync=2),
+        )
         for number in range(brokers):
             zone = f"z{number % zones}" if zones else ""
             self.run(rules.register, register("abcdefghij"[number], zone=zone))
@@ -66,9 +69,16 @@ class World:
         self.run(rules.fence, pb.Fence(node=name, incarnation=self.incarnation(name)))
 
     def alter(self, node: str, *isr: str, **more: object) -> meta.SlotResult:
-        fields = {**self.version(), "isr": isr, "incarnations": [self.incarnation(name) for name in isr], **more}
+        fields = {
+            **self.version(),
+            "isr": isr,
+            "incarnations": [self.incarnation(name) for name in isr],
+            **more,
+        }
         change = meta.IsrChange(**fields)  # type: ignore[arg-type]  # any field
-        request = meta.AlterIsrRequest(node=node, incarnation=self.incarnation(node), changes=[change])
+        request = meta.AlterIsrRequest(
+            node=node, incarnation=self.incarnation(node), changes=[change]
+        )
         return self.run(rules.alter_isr, request).slots[0]
 
 
@@ -91,12 +101,19 @@ def test_a_fenced_leader_is_replaced_by_an_in_sync_member(world: World) -> None:
 
 
 def demote(world: World, name: str, hold_ms: int = 1500) -> None:
-    world.run(rules.demote, pb.Depose(node=name, incarnation=world.incarnation(name), hold_ms=hold_ms))
+    world.run(
+        rules.demote, pb.Depose(node=name, incarnation=world.incarnation(name), hold_ms=hold_ms)
+    )
 
 
 def test_the_successor_of_a_demoted_leader_holds_deliveries(world: World) -> None:
     demote(world, "a")
-    assert (world.slot().primary, world.slot().epoch, list(world.slot().isr), world.slot().hold_ms) == ("b", 2, ["b", "c"], 1500)
+    assert (
+        world.slot().primary,
+        world.slot().epoch,
+        list(world.slot().isr),
+        world.slot().hold_ms,
+    ) == ("b", 2, ["b", "c"], 1500)
     assert world.view.brokers["a"].state == meta.ALIVE, "its session continues"
     world.alter("b", "a", "b", "c")  # it is alive
     world.run(rules.transfer, meta.TransferPrimary(**world.version(), to="a"))
@@ -111,7 +128,11 @@ def test_two_early_elections_keep_the_longer_hold(world: World) -> None:
 
 def test_a_demoted_follower_leaves_the_in_sync_set(world: World) -> None:
     demote(world, "b")
-    assert (world.slot().primary, world.slot().epoch, list(world.slot().isr)) == ("a", 1, ["a", "c"])
+    assert (world.slot().primary, world.slot().epoch, list(world.slot().isr)) == (
+        "a",
+        1,
+        ["a", "c"],
+    )
     demote(world, "c")
     with pytest.raises(Refused, match="no in-sync set that has another member"):
         demote(world, "a")
@@ -150,7 +171,11 @@ def test_a_restarted_leader_loses_its_epoch(world: World) -> None:
 def test_a_restarted_follower_gives_the_slot_a_new_version(world: World) -> None:
     before = world.slot()
     world.run(rules.register, register("b"))
-    assert (world.slot().epoch, world.slot().ver, list(world.slot().isr)) == (before.epoch, before.ver + 1, ["a", "b", "c"])
+    assert (world.slot().epoch, world.slot().ver, list(world.slot().isr)) == (
+        before.epoch,
+        before.ver + 1,
+        ["a", "b", "c"],
+    )
 
 
 def test_a_broker_with_a_new_disk_leaves_the_in_sync_set(world: World) -> None:
@@ -233,7 +258,12 @@ def test_a_move_ends_when_the_new_replica_is_in_sync(world: World) -> None:
     assert world.alter("a", "a", "b", "c", "d").outcome == meta.OK
     world.run(rules.finish_move, meta.FinishMove(**world.version()))
     slot = world.slot()
-    assert (list(slot.replicas), sorted(slot.isr), slot.primary, slot.epoch) == (["b", "c", "d"], ["b", "c", "d"], "b", 2)
+    assert (list(slot.replicas), sorted(slot.isr), slot.primary, slot.epoch) == (
+        ["b", "c", "d"],
+        ["b", "c", "d"],
+        "b",
+        2,
+    )
 
 
 def test_a_move_that_keeps_the_leader_keeps_the_epoch(world: World) -> None:
@@ -339,7 +369,10 @@ def test_no_sequence_of_commands_breaks_an_invariant(seed: int) -> None:
 
 
 def brokers(count: int, zones: int = 0) -> list[meta.Broker]:
-    return [meta.Broker(id=f"b{n}", weight=100, state=meta.ALIVE, zone=f"z{n % zones}" if zones else "") for n in range(count)]
+    return [
+        meta.Broker(id=f"b{n}", weight=100, state=meta.ALIVE, zone=f"z{n % zones}" if zones else "")
+        for n in range(count)
+    ]
 
 
 def test_few_slots_move_when_a_broker_joins() -> None:
@@ -348,7 +381,9 @@ def test_few_slots_move_when_a_broker_joins() -> None:
     assert all(0.85 < count / (1024 * 3 / 5) < 1.15 for count in counts), counts
     after = {slot: target(slot, places_of(brokers(6)), 3) for slot in range(1024)}
     moved = sum(len({*after[slot]} - {*before[slot]}) for slot in before)
-    assert moved == sum("b5" in names for names in after.values()), "only the new broker gets anything"
+    assert moved == sum("b5" in names for names in after.values()), (
+        "only the new broker gets anything"
+    )
     assert 0.85 < moved / (1024 * 3 / 6) < 1.15
 
 
@@ -389,10 +424,15 @@ def run_controller(world: World) -> int:
         for slot in in_flight:
             members = [*slot.isr, *(name for name in slot.adding if name not in slot.isr)]
             change = meta.IsrChange(
-                slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=members,
+                slot=slot.slot,
+                epoch=slot.epoch,
+                ver=slot.ver,
+                isr=members,
                 incarnations=[world.incarnation(name) for name in members],
             )
-            request = meta.AlterIsrRequest(node=slot.primary, incarnation=world.incarnation(slot.primary), changes=[change])
+            request = meta.AlterIsrRequest(
+                node=slot.primary, incarnation=world.incarnation(slot.primary), changes=[change]
+            )
             world.run(rules.alter_isr, request)
     raise AssertionError("the controller plans commands without end")
 
@@ -421,7 +461,9 @@ def test_a_drained_broker_loses_all_slots() -> None:
     run_controller(world)
     world.run(rules.drain, meta.Drain(node="b"))
     run_controller(world)
-    assert not any("b" in slot.replicas or slot.primary == "b" for slot in world.view.slots.values())
+    assert not any(
+        "b" in slot.replicas or slot.primary == "b" for slot in world.view.slots.values()
+    )
     world.fence("b")
     world.run(rules.forget, meta.ForgetBroker(node="b"))
 
@@ -449,7 +491,9 @@ def test_two_removed_replicas_do_not_take_turns_to_lead() -> None:
     world.alter("a", *"abcd")
     for name in "cd":
         world.run(rules.drain, meta.Drain(node=name))
-    assert [command.WhichOneof("op") for command in plan(world.view, Targets())] == ["finish_move"], "and no transfer to b"
+    assert [command.WhichOneof("op") for command in plan(world.view, Targets())] == [
+        "finish_move"
+    ], "and no transfer to b"
     run_controller(world)
     assert list(world.slot().replicas) == ["c", "d"]
     assert (world.slot().primary, world.slot().epoch) == ("c", 2)
@@ -460,7 +504,11 @@ def test_a_drained_leader_hands_over_to_the_best_ranked() -> None:
     first, second, *rest = target(0, places_of(world.view.brokers.values()), 4)
     world.assign(first, *reversed([second, *rest][:2]))
     world.run(rules.drain, meta.Drain(node=first))
-    (transfer,) = [command.transfer for command in plan(world.view, Targets()) if command.WhichOneof("op") == "transfer"]
+    (transfer,) = [
+        command.transfer
+        for command in plan(world.view, Targets())
+        if command.WhichOneof("op") == "transfer"
+    ]
     assert transfer.to == second
 
 

@@ -41,5 +41,7 @@ async def test_a_failed_start_releases_the_data(tmp_path: Path) -> None:
         other.bind(("127.0.0.1", 0))
         other.listen()
         with pytest.raises(OSError, match="cannot listen"):
-            await Server(settings(tmp_path, other.getsockname()[1]), SystemClock()).run(lambda: None)
+            await Server(settings(tmp_path, other.getsockname()[1]), SystemClock()).run(
+                lambda: None
+            )
     Disk(tmp_path).close()

@@ -72,13 +72,17 @@ class MetaModel:
 class World:
     """Three meta nodes and one broker."""
 
-    def __init__(self, seed: int, sessions: type[Sessions] = Sessions, rates: tuple[float, float] = RATES) -> None:
+    def __init__(
+        self, seed: int, sessions: type[Sessions] = Sessions, rates: tuple[float, float] = RATES
+    ) -> None:
         self.rng = random.Random(seed)
         self.rates = rates
         self.kind = sessions
         self.now_s = 0.0
         self.metas = [MetaModel(self.clock()) for _ in range(3)]
-        self.broker = BrokerModel(self.clock(), meta.Broker(id="b", incarnation=1, state=meta.ALIVE))
+        self.broker = BrokerModel(
+            self.clock(), meta.Broker(id="b", incarnation=1, state=meta.ALIVE)
+        )
         self.leader = -1
         self.mail: list[tuple[float, str, tuple[object, ...]]] = []
         self.fences = self.renewals = self.demotions = 0
@@ -114,8 +118,13 @@ class World:
             self.turn(number)
         broker = self.broker
         if broker.fenced_at_s <= self.now_s and broker.clock.at(self.now_s) < broker.lease_until_s:
-            raise LeaseBroken(f"fenced at {broker.fenced_at_s:.2f}, but the lease is valid at {self.now_s:.2f}")
-        if broker.replaced_at_s <= self.now_s and broker.clock.at(self.now_s) < broker.blind_lease_until_s:
+            raise LeaseBroken(
+                f"fenced at {broker.fenced_at_s:.2f}, but the lease is valid at {self.now_s:.2f}"
+            )
+        if (
+            broker.replaced_at_s <= self.now_s
+            and broker.clock.at(self.now_s) < broker.blind_lease_until_s
+        ):
             raise LeaseBroken(
                 f"another broker delivers since {broker.replaced_at_s:.2f}, but the lease is valid at {self.now_s:.2f}"
             )
@@ -123,13 +132,17 @@ class World:
             self.register()
 
     def register(self) -> None:
-        self.broker.row = meta.Broker(id="b", incarnation=self.broker.row.incarnation + 1, state=meta.ALIVE)
+        self.broker.row = meta.Broker(
+            id="b", incarnation=self.broker.row.incarnation + 1, state=meta.ALIVE
+        )
         self.broker.lease_until_s = float("-inf")
         self.broker.fenced_at_s = self.broker.replaced_at_s = float("inf")
         self.broker.blind_lease_until_s = float("-inf")
         leader = self.metas[self.leader]
         if leader.sessions is not None:
-            leader.sessions.on_heartbeat("b", self.broker.row.incarnation, leader.clock.at(self.now_s))
+            leader.sessions.on_heartbeat(
+                "b", self.broker.row.incarnation, leader.clock.at(self.now_s)
+            )
 
     def send_heartbeat(self) -> None:
         broker = self.broker
@@ -138,9 +151,13 @@ class World:
             return
         broker.next_heartbeat_s = local_s + LEASES.heartbeat_s
         if self.rng.random() < 0.9:
-            delay_s = self.rng.expovariate(10) if self.rng.random() < 0.9 else self.rng.uniform(0, 4)
+            delay_s = (
+                self.rng.expovariate(10) if self.rng.random() < 0.9 else self.rng.uniform(0, 4)
+            )
             to = self.rng.choice([self.leader, self.leader, self.rng.randrange(3)])
-            self.mail.append((self.now_s + delay_s, "heartbeat", (to, broker.row.incarnation, local_s)))
+            self.mail.append(
+                (self.now_s + delay_s, "heartbeat", (to, broker.row.incarnation, local_s))
+            )
 
     def on_heartbeat(self, number: int, incarnation: int, sent_s: float) -> None:
         node = self.metas[number]
@@ -165,7 +182,10 @@ class World:
             return
         while number == self.leader and node.log and node.log[0][0] <= self.now_s:
             _, kind, content = node.log.pop(0)
-            commit: dict[str, Callable[..., None]] = {"fence": self.commit_fence, "depose": self.commit_demotion}
+            commit: dict[str, Callable[..., None]] = {
+                "fence": self.commit_fence,
+                "depose": self.commit_demotion,
+            }
             if kind == "barrier":
                 self.commit_barrier(node, *content)  # type: ignore[arg-type]  # the arguments of the proposal
             else:
@@ -191,13 +211,21 @@ class World:
         after_s = max(self.now_s + delay_s, node.log[-1][0] if node.log else 0.0)
         node.log.append((after_s, kind, content))
 
-    def commit_barrier(self, node: MetaModel, proposed_s: float, waiting: list[tuple[int, float]]) -> None:
+    def commit_barrier(
+        self, node: MetaModel, proposed_s: float, waiting: list[tuple[int, float]]
+    ) -> None:
         assert node.sessions is not None
         node.barrier_in_flight = False
         node.sessions.on_barrier(proposed_s, node.clock.at(self.now_s))
         for incarnation, sent_s in waiting:
             if self.broker.row.incarnation == incarnation and self.broker.row.state != meta.FENCED:
-                self.mail.append((self.now_s + self.rng.expovariate(5), "answer", (incarnation, sent_s, self.demotions)))
+                self.mail.append(
+                    (
+                        self.now_s + self.rng.expovariate(5),
+                        "answer",
+                        (incarnation, sent_s, self.demotions),
+                    )
+                )
 
     def commit_fence(self, incarnation: int) -> None:
         if self.broker.row.incarnation == incarnation and self.broker.row.state != meta.FENCED:
@@ -260,7 +288,9 @@ class CountsFromSending(Sessions):
 class HoldsNothing(Sessions):
     """A leader that lets a broker deliver at once after an early election."""
 
-    def suspected(self, brokers: Iterable[meta.Broker], now_s: float) -> list[tuple[meta.Broker, int]]:
+    def suspected(
+        self, brokers: Iterable[meta.Broker], now_s: float
+    ) -> list[tuple[meta.Broker, int]]:
         return [(broker, 1) for broker, _ in super().suspected(brokers, now_s)]
 
 
@@ -326,7 +356,9 @@ def test_a_leader_that_cannot_commit_fences_no_broker() -> None:
 FOUR = [meta.Broker(id=name, incarnation=3, state=meta.ALIVE) for name in "abcd"]
 
 
-def suspect(*reporters: str, brokers: list[meta.Broker], silent_s: float, ago_s: float = 0.0) -> list[tuple[str, int]]:
+def suspect(
+    *reporters: str, brokers: list[meta.Broker], silent_s: float, ago_s: float = 0.0
+) -> list[tuple[str, int]]:
     """The brokers that a leader demotes, and the hold time. "a" is silent for `silent_s`, and the others have
     just sent a heartbeat."""
     sessions = Sessions(LEASES)
@@ -345,12 +377,18 @@ def suspect(*reporters: str, brokers: list[meta.Broker], silent_s: float, ago_s:
 def test_a_silent_broker_that_two_others_lost_is_demoted() -> None:
     ((name, hold_ms),) = suspect("b", "c", brokers=FOUR, silent_s=1.2)
     assert name == "a"
-    assert 1400 < hold_ms < 1600, "the rest of a lease of 2.5 s, on a clock that runs a tenth slower"
+    assert 1400 < hold_ms < 1600, (
+        "the rest of a lease of 2.5 s, on a clock that runs a tenth slower"
+    )
     assert suspect("b", "c", brokers=FOUR, silent_s=3.5) == [("a", 1)]
 
 
-@pytest.mark.parametrize(("leases_s", "demoted_s", "end_s"), [((1.1, 1.1), 0.8, 1.21), ((0.0, 1.1), 1.0, 2.25)])
-def test_successor_waits_for_the_longest_renewal(leases_s: tuple[float, float], demoted_s: float, end_s: float) -> None:
+@pytest.mark.parametrize(
+    ("leases_s", "demoted_s", "end_s"), [((1.1, 1.1), 0.8, 1.21), ((0.0, 1.1), 1.0, 2.25)]
+)
+def test_successor_waits_for_the_longest_renewal(
+    leases_s: tuple[float, float], demoted_s: float, end_s: float
+) -> None:
     sessions = Sessions(LEASES)
     run_until_expired(sessions, 0.0, 50.0)
     for sent_s, lease_s in zip((49.5, 50.0), leases_s, strict=True):
@@ -372,7 +410,9 @@ def test_new_leader_assumes_whole_leases() -> None:
 
 def test_a_broker_with_too_few_reports_is_not_demoted() -> None:
     assert suspect("b", brokers=FOUR, silent_s=1.2) == [], "one of three others"
-    assert suspect("b", "b", "a", brokers=FOUR, silent_s=1.2) == [], "the same one twice, and the broker itself"
+    assert suspect("b", "b", "a", brokers=FOUR, silent_s=1.2) == [], (
+        "the same one twice, and the broker itself"
+    )
     assert suspect("b", "z", brokers=FOUR, silent_s=1.2) == [], "one of them is unknown"
     assert suspect("b", "c", brokers=FOUR, silent_s=0.9) == [], "it sends heartbeats"
     assert suspect("b", "c", brokers=FOUR, silent_s=1.2, ago_s=4.5) == [], "the reports are old"
@@ -405,4 +445,7 @@ def test_a_fenced_broker_is_not_fenced_again() -> None:
     sessions = Sessions(LEASES)
     for tenth in range(100):
         sessions.on_barrier(tenth / 10, tenth / 10)
-        assert sessions.expired([meta.Broker(id="b", incarnation=3, state=meta.FENCED)], tenth / 10) == []
+        assert (
+            sessions.expired([meta.Broker(id="b", incarnation=3, state=meta.FENCED)], tenth / 10)
+            == []
+        )

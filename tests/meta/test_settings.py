@@ -13,8 +13,15 @@ from mq9.errors import Mq9Error
 def test_flags_precede_environment_file_and_default(tmp_path: Path) -> None:
     file = tmp_path / "meta.toml"
     file.write_text('node = "f"\ncluster = "f"\nlease_s = 2\n')
-    settings = resolve({"node": "flag", "port": None}, {"MQ9_META_NODE": "e", "MQ9_META_CLUSTER": "e"}, str(file))
-    assert (settings.node, settings.cluster, settings.lease_s, settings.port) == ("flag", "e", 2.0, 9323)
+    settings = resolve(
+        {"node": "flag", "port": None}, {"MQ9_META_NODE": "e", "MQ9_META_CLUSTER": "e"}, str(file)
+    )
+    assert (settings.node, settings.cluster, settings.lease_s, settings.port) == (
+        "flag",
+        "e",
+        2.0,
+        9323,
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,7 +54,10 @@ def test_the_error_names_the_wrong_setting(flags: dict[str, object], text: str) 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::", "example.org"])  # noqa: S104  # these must be rejected
 def test_listeners_for_other_machines_need_credentials(host: str) -> None:
     tls = {"tls_cert": "c", "tls_key": "k", "tls_ca": "a"}
-    for name, text, credential in (("host", "needs --token", "token"), ("raft_host", "needs --secret", "secret")):
+    for name, text, credential in (
+        ("host", "needs --token", "token"),
+        ("raft_host", "needs --secret", "secret"),
+    ):
         with pytest.raises(Mq9Error, match=text):
             resolve({name: host}, {})
         resolve({name: host, credential: "x"}, {})
@@ -57,7 +67,10 @@ def test_listeners_for_other_machines_need_credentials(host: str) -> None:
 
 
 def test_secrets_are_marked() -> None:
-    assert {name for name, field in FIELDS.items() if field.metadata["secret"]} == {"secret", "token"}
+    assert {name for name, field in FIELDS.items() if field.metadata["secret"]} == {
+        "secret",
+        "token",
+    }
 
 
 def test_members_have_default_ports_and_may_be_ipv6() -> None:

@@ -18,14 +18,25 @@ from tests.meta.planned import Planned, names
 
 def assert_at_rest(cluster: Planned) -> None:
     config, places = cluster.view.config, places_of(cluster.view.brokers.values())
-    copies, zones = config.replication_factor, {name: zone_of(name, place) for name, place in places.items()}
-    assert len(cluster.shards) <= (1 if len(places) == copies else SHARDS_PER_BROKER_MAX) * len(places)
+    copies, zones = (
+        config.replication_factor,
+        {name: zone_of(name, place) for name, place in places.items()},
+    )
+    assert len(cluster.shards) <= (1 if len(places) == copies else SHARDS_PER_BROKER_MAX) * len(
+        places
+    )
     for shard in cluster.view.shards():
-        assert (len(shard.replicas), len(shard.isr), shard.primary) == (copies, copies, shard.replicas[0])
+        assert (len(shard.replicas), len(shard.isr), shard.primary) == (
+            copies,
+            copies,
+            shard.replicas[0],
+        )
         assert len({zones[name] for name in shard.replicas}) == min(copies, len({*zones.values()}))
     led, held = leader_shares(places, config.slots), replica_shares(places, config.slots, copies)
     for counts, shares in ((cluster.led, led), (cluster.held, held)):
-        assert all(abs(counts[name] - share) <= TOLERANCE_MAX * share + 1 for name, share in shares.items()), (counts, shares)
+        assert all(
+            abs(counts[name] - share) <= TOLERANCE_MAX * share + 1 for name, share in shares.items()
+        ), (counts, shares)
     cluster.change_meta_leader()
     assert not cluster.settle(), "the next leader of the meta service agrees"
 
@@ -34,19 +45,30 @@ def test_shares_follow_weights_as_far_as_zones_allow() -> None:
     places = {"a": Place(100, "x"), "b": Place(300, "x"), "c": Place(100, "y"), "d": Place(100, "")}
     assert leader_shares(places, 60) == {"a": 10, "b": 30, "c": 10, "d": 10}
     assert replica_shares(places, 60, 2) == {"a": 15, "b": 45, "c": 30, "d": 30}
-    assert replica_shares({**places, "d": Place(100, "x")}, 60, 3) == {"a": 30, "b": 60, "c": 60, "d": 30}
+    assert replica_shares({**places, "d": Place(100, "x")}, 60, 3) == {
+        "a": 30,
+        "b": 60,
+        "c": 60,
+        "d": 30,
+    }
 
 
 @pytest.mark.parametrize("brokers", range(1, 13))
 def test_a_new_cluster_needs_one_command(brokers: int) -> None:
     cluster = Planned(brokers, min(3, brokers))
     assert cluster.done == {"assign": 1}
-    assert Counter(cluster.shards.values()) == dict.fromkeys(names(brokers), 1 if brokers < 6 else 2)
+    assert Counter(cluster.shards.values()) == dict.fromkeys(
+        names(brokers), 1 if brokers < 6 else 2
+    )
     assert_at_rest(cluster)
 
 
-@pytest.mark.parametrize(("before", "after", "shards"), [(3, 4, 9), (4, 3, 3), (3, 6, 12), (6, 12, 24)])
-def test_only_the_share_of_new_or_drained_brokers_is_copied(before: int, after: int, shards: int) -> None:
+@pytest.mark.parametrize(
+    ("before", "after", "shards"), [(3, 4, 9), (4, 3, 3), (3, 6, 12), (6, 12, 24)]
+)
+def test_only_the_share_of_new_or_drained_brokers_is_copied(
+    before: int, after: int, shards: int
+) -> None:
     cluster = Planned(before)
     cluster.start(*names(after, before))
     cluster.drain(*names(before, after))
@@ -56,13 +78,20 @@ def test_only_the_share_of_new_or_drained_brokers_is_copied(before: int, after: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("brokers", "copies", "copied_max"), [(1, 1, 0), (3, 3, 0), (6, 3, 0.45), (4, 1, 0.7)])
-def test_an_old_cluster_merges_after_its_upgrade(brokers: int, copies: int, copied_max: float) -> None:
+@pytest.mark.parametrize(
+    ("brokers", "copies", "copied_max"), [(1, 1, 0), (3, 3, 0), (6, 3, 0.45), (4, 1, 0.7)]
+)
+def test_an_old_cluster_merges_after_its_upgrade(
+    brokers: int, copies: int, copied_max: float
+) -> None:
     cluster = Planned(brokers, copies, level=SHARDS - 1)
     places = places_of(cluster.view.brokers.values())
     cluster.start(*names(brokers, 1))
     assert cluster.settle().keys() <= {"transfer"}
-    assert all(list(slot.replicas) == target(slot.slot, places, copies) for slot in cluster.view.slots.values())
+    assert all(
+        list(slot.replicas) == target(slot.slot, places, copies)
+        for slot in cluster.view.slots.values()
+    )
     cluster.start("b0")
     done = cluster.settle()
     assert done["copied"] <= copied_max * copies * 256
@@ -77,14 +106,22 @@ def test_shards_return_also_under_a_new_meta_leader(brokers: int, successors: in
     cluster.stop("b1")
     cluster.change_meta_leader()
     assert not cluster.settle()
-    assert len({leader for shard, leader in cluster.shards.items() if before[shard] == "b1"}) == successors
+    assert (
+        len({leader for shard, leader in cluster.shards.items() if before[shard] == "b1"})
+        == successors
+    )
     cluster.start("b1")
     cluster.change_meta_leader()
     assert (cluster.settle(), cluster.shards) == ({"transfer": successors}, before)
 
 
-@pytest.mark.parametrize(("kept", "staying", "shards"), [({100}, 1, 5), ({100, 103, 170}, 5, 6), ({*range(86, 171, 4)}, 85, 3)])
-def test_a_few_kept_slots_do_not_hold_their_shard(kept: set[int], staying: int, shards: int) -> None:
+@pytest.mark.parametrize(
+    ("kept", "staying", "shards"),
+    [({100}, 1, 5), ({100, 103, 170}, 5, 6), ({*range(86, 171, 4)}, 85, 3)],
+)
+def test_a_few_kept_slots_do_not_hold_their_shard(
+    kept: set[int], staying: int, shards: int
+) -> None:
     cluster = Planned(3)
     before = cluster.shards
     cluster.start("b1")
@@ -113,7 +150,10 @@ def test_a_split_is_offered_until_the_broker_can_do_it() -> None:
     cluster.turn()
     first = cluster.ask("b0")
     assert first.reshapes
-    assert ([cluster.turn() for _ in range(5)], cluster.ask("b0").reshapes) == ([False] * 5, first.reshapes)
+    assert ([cluster.turn() for _ in range(5)], cluster.ask("b0").reshapes) == (
+        [False] * 5,
+        first.reshapes,
+    )
 
 
 @pytest.mark.parametrize(("brokers", "copies"), [(3, 1), (4, 3), (5, 3)])
@@ -152,7 +192,10 @@ def test_a_planner_at_rest_does_not_read_the_view() -> None:
 
 def change_at_random(seed: int) -> None:
     rng = random.Random(seed)
-    copies, zones = rng.choice((1, 2, 3, 3)), rng.choice(([""], [""], ["x", "y"], ["x", "y", "z"], ["", "x", "y"]))
+    copies, zones = (
+        rng.choice((1, 2, 3, 3)),
+        rng.choice(([""], [""], ["x", "y"], ["x", "y", "z"], ["", "x", "y"])),
+    )
     cluster = Planned(rng.randint(copies, 6), copies, slots=rng.choice((3, 32, 100, 256)))
     for _ in range(8):
         places, kind = sorted(places_of(cluster.view.brokers.values())), rng.random()
@@ -162,9 +205,13 @@ def change_at_random(seed: int) -> None:
         elif kind < 0.8 and len(places) > cluster.view.config.replication_factor:
             cluster.drain(rng.choice(places))
         elif kind < 0.9:
-            cluster.apply("drain", meta.Drain(node=rng.choice(list(cluster.view.brokers)), cancel=True))
+            cluster.apply(
+                "drain", meta.Drain(node=rng.choice(list(cluster.view.brokers)), cancel=True)
+            )
         else:
-            cluster.apply("configure", meta.Configure(replication_factor=rng.randint(1, min(4, len(places)))))
+            cluster.apply(
+                "configure", meta.Configure(replication_factor=rng.randint(1, min(4, len(places))))
+            )
         if rng.random() < 0.3:  # the next change comes in the middle of this one
             for _ in range(rng.randrange(5)):
                 cluster.turn()
@@ -173,7 +220,9 @@ def change_at_random(seed: int) -> None:
             assert_at_rest(cluster)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))])
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
+)
 def test_random_changes_come_to_rest(seed: int) -> None:
     change_at_random(seed)
 

@@ -60,7 +60,13 @@ def bench(tmp_path: Path) -> Bench:
 
 
 def register(name: str, **more: object) -> meta.RegisterRequest:
-    fields = {"node": name, "disk_id": name.encode(), "peer_address": f"{name}:1", "client_address": f"{name}:2", **more}
+    fields = {
+        "node": name,
+        "disk_id": name.encode(),
+        "peer_address": f"{name}:1",
+        "client_address": f"{name}:2",
+        **more,
+    }
     return meta.RegisterRequest(**fields)  # type: ignore[arg-type]  # any field
 
 
@@ -87,32 +93,75 @@ def random_command(rng: random.Random, view: View) -> pb.MetaCommand:
     """A random command of a broker, an operator or a leader, valid or not."""
     name = rng.choice(BROKERS)
     slot = view.slots.get(rng.randrange(5)) or meta.Slot(slot=rng.randrange(5))
-    place = {"slot": slot.slot, "epoch": slot.epoch - (rng.random() < 0.1 and slot.epoch > 0), "ver": slot.ver}
+    place = {
+        "slot": slot.slot,
+        "epoch": slot.epoch - (rng.random() < 0.1 and slot.epoch > 0),
+        "ver": slot.ver,
+    }
     broker = view.brokers.get(name) or meta.Broker(id=name)
     members = rng.sample(BROKERS, rng.randint(1, 3))
-    incarnations = [view.brokers[each].incarnation if each in view.brokers else 0 for each in members]
-    isr = meta.IsrChange(**place, isr=members, incarnations=incarnations, eligible=rng.sample(BROKERS, rng.random() < 0.2))
+    incarnations = [
+        view.brokers[each].incarnation if each in view.brokers else 0 for each in members
+    ]
+    isr = meta.IsrChange(
+        **place,
+        isr=members,
+        incarnations=incarnations,
+        eligible=rng.sample(BROKERS, rng.random() < 0.2),
+    )
     primary = view.brokers.get(slot.primary, broker)
-    floors = meta.SlotFloors(slot=slot.slot, epoch=slot.epoch, forget=[rng.randrange(9)] if rng.random() < 0.1 else [])
+    floors = meta.SlotFloors(
+        slot=slot.slot, epoch=slot.epoch, forget=[rng.randrange(9)] if rng.random() < 0.1 else []
+    )
     for _ in range(rng.randint(0, 4)):
-        floors.floors.add(mailbox=rng.randrange(9), consumer=rng.randrange(3), tier=rng.randrange(3), floor=rng.randrange(1000))
+        floors.floors.add(
+            mailbox=rng.randrange(9),
+            consumer=rng.randrange(3),
+            tier=rng.randrange(3),
+            floor=rng.randrange(1000),
+        )
     disk = name.encode() + (b"new%d" % rng.randrange(3) if rng.random() < 0.2 else b"")
     # the cluster is upgraded at some time
     level = FEATURE_LEVEL if view.config.feature_level or rng.random() < 0.5 else 0
     waited_ms = rng.randrange(30_000)
     positions = [
-        meta.SlotPosition(slot=each.slot, epoch=each.epoch, position={"offset": rng.randrange(3)}, waited_ms=waited_ms)
+        meta.SlotPosition(
+            slot=each.slot,
+            epoch=each.epoch,
+            position={"offset": rng.randrange(3)},
+            waited_ms=waited_ms,
+        )
         for each in view.slots.values()
     ]
     choices: list[dict[str, object]] = [
-        {"register": register(name, disk_id=disk, feature_level=level, has_lost_data=rng.random() < 0.1)},
-        {"positions": meta.PositionsRequest(node=name, incarnation=broker.incarnation, slots=positions)},
+        {
+            "register": register(
+                name, disk_id=disk, feature_level=level, has_lost_data=rng.random() < 0.1
+            )
+        },
+        {
+            "positions": meta.PositionsRequest(
+                node=name, incarnation=broker.incarnation, slots=positions
+            )
+        },
         {"fence": pb.Fence(node=name, incarnation=broker.incarnation)},
-        {"depose": pb.Depose(node=name, incarnation=broker.incarnation, hold_ms=rng.randrange(3) * 1000)},
-        {"alter_isr": meta.AlterIsrRequest(node=primary.id, incarnation=primary.incarnation, changes=[isr])},
+        {
+            "depose": pb.Depose(
+                node=name, incarnation=broker.incarnation, hold_ms=rng.randrange(3) * 1000
+            )
+        },
+        {
+            "alter_isr": meta.AlterIsrRequest(
+                node=primary.id, incarnation=primary.incarnation, changes=[isr]
+            )
+        },
         {"elect": pb.Elect(**place, hold_ms=rng.randrange(100))},
         {"transfer": meta.TransferPrimary(**place, to=name)},
-        {"start_move": meta.StartMove(**place, add=rng.sample(BROKERS, rng.randint(0, 1)), remove=rng.sample(BROKERS, 1))},
+        {
+            "start_move": meta.StartMove(
+                **place, add=rng.sample(BROKERS, rng.randint(0, 1)), remove=rng.sample(BROKERS, 1)
+            )
+        },
         {"finish_move": meta.FinishMove(**place)},
         {"cancel_move": meta.CancelMove(**place)},
         {"unclean_elect": meta.UncleanElect(**place, to=name)},
@@ -123,7 +172,9 @@ def random_command(rng: random.Random, view: View) -> pb.MetaCommand:
         {"forget": meta.ForgetBroker(node=name)},
         {"barrier": pb.Barrier()},
     ]
-    command = pb.MetaCommand(version=COMMAND_VERSION, now_ms=rng.getrandbits(40), **rng.choice(choices))  # type: ignore[arg-type]
+    command = pb.MetaCommand(
+        version=COMMAND_VERSION, now_ms=rng.getrandbits(40), **rng.choice(choices)
+    )  # type: ignore[arg-type]
     if rng.random() < 0.3:
         command.client, command.seq = rng.choice("xyz"), rng.randrange(40)
     return command
@@ -221,11 +272,15 @@ def test_an_unreadable_command_gets_an_error_result(bench: Bench, command: bytes
 
 def test_a_command_of_a_newer_version_stops_the_node(bench: Bench) -> None:
     with pytest.raises(Mq9Error, match="use a newer mq9"):
-        bench.raw(pb.MetaCommand(version=COMMAND_VERSION + 1, barrier=pb.Barrier()).SerializeToString())
+        bench.raw(
+            pb.MetaCommand(version=COMMAND_VERSION + 1, barrier=pb.Barrier()).SerializeToString()
+        )
 
 
 @pytest.mark.parametrize("client", ["", "x"])
-def test_a_command_that_breaks_an_invariant_changes_no_row(bench: Bench, caplog: pytest.LogCaptureFixture, client: str) -> None:
+def test_a_command_that_breaks_an_invariant_changes_no_row(
+    bench: Bench, caplog: pytest.LogCaptureFixture, client: str
+) -> None:
     """This happens if a rule has a bug. The command fails, the log has the reason, and the node continues."""
     bootstrap(bench)
     before, change_count = bench.dump(), len(bench.changes)
@@ -233,22 +288,35 @@ def test_a_command_that_breaks_an_invariant_changes_no_row(bench: Bench, caplog:
     broken.CopyFrom(valid)
     broken.isr.append("d")  # d is no replica
     bench.state.view.slots[0] = broken
-    result = bench.do(client=client, seq=1, transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="d"))
-    assert (result.outcome, result.text) == (meta.REFUSED, "transfer failed; the log of the meta service has the reason")
+    result = bench.do(
+        client=client, seq=1, transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="d")
+    )
+    assert (result.outcome, result.text) == (
+        meta.REFUSED,
+        "transfer failed; the log of the meta service has the reason",
+    )
     assert "replicas without an in-sync set, or a member that is no replica; slot 0" in caplog.text
     assert bench.slot(0) is broken
     assert bench.dump() == before
     assert len(bench.changes) == change_count
     bench.state.view.slots[0] = valid
-    again = bench.do(client=client, seq=1, transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="b"))
+    again = bench.do(
+        client=client, seq=1, transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="b")
+    )
     assert again.outcome == meta.OK, "the result of the failed command was not stored"
 
 
 def test_a_rejected_command_changes_no_row(bench: Bench) -> None:
     bootstrap(bench)
     before, change_count = bench.dump(), len(bench.changes)
-    assert bench.do(transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="d")).outcome == meta.REFUSED
-    assert bench.do(transfer=meta.TransferPrimary(slot=0, epoch=9, ver=2, to="b")).outcome == meta.STALE
+    assert (
+        bench.do(transfer=meta.TransferPrimary(slot=0, epoch=1, ver=2, to="d")).outcome
+        == meta.REFUSED
+    )
+    assert (
+        bench.do(transfer=meta.TransferPrimary(slot=0, epoch=9, ver=2, to="b")).outcome
+        == meta.STALE
+    )
     assert bench.do(forget=meta.ForgetBroker(node="a")).outcome == meta.REFUSED
     assert bench.do(drain=meta.Drain(node="nobody")).outcome == meta.INVALID
     assert bench.do(configure=meta.Configure(min_in_sync=9)).outcome == meta.INVALID
@@ -266,7 +334,11 @@ def test_floors_only_grow_until_their_mailbox_is_deleted(bench: Bench) -> None:
     bootstrap(bench)
 
     def floor(mailbox: int, value: int, epoch: int = 1) -> pb.CommandResult:
-        slot = meta.SlotFloors(slot=1, epoch=epoch, floors=[meta.Floor(mailbox=mailbox, consumer=1, tier=2, floor=value)])
+        slot = meta.SlotFloors(
+            slot=1,
+            epoch=epoch,
+            floors=[meta.Floor(mailbox=mailbox, consumer=1, tier=2, floor=value)],
+        )
         return bench.do(offsets=meta.CommitOffsetsRequest(slots=[slot]))
 
     floor(7, 10)
@@ -277,7 +349,9 @@ def test_floors_only_grow_until_their_mailbox_is_deleted(bench: Bench) -> None:
     with bench.disk.snapshot() as snapshot:
         assert [(each.mailbox, each.floor) for each in floors(snapshot, 1)] == [(7, 10), (8, 1)]
         assert list(floors(snapshot, 0)) == []
-    bench.do(offsets=meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=1, epoch=1, forget=[7])]))
+    bench.do(
+        offsets=meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=1, epoch=1, forget=[7])])
+    )
     bench.flush()
     with bench.disk.snapshot() as snapshot:
         assert [each.mailbox for each in floors(snapshot, 1)] == [8]
@@ -327,13 +401,19 @@ def test_a_snapshot_deletes_old_rows(bench: Bench, tmp_path: Path) -> None:
     for each in (bench, behind):
         bootstrap(each)
         each.do(register=register("gone"))
-        each.do(fence=pb.Fence(node="gone", incarnation=each.state.view.brokers["gone"].incarnation))
-        floors_ = meta.SlotFloors(slot=0, epoch=1, floors=[meta.Floor(mailbox=7, consumer=1, tier=0, floor=5)])
+        each.do(
+            fence=pb.Fence(node="gone", incarnation=each.state.view.brokers["gone"].incarnation)
+        )
+        floors_ = meta.SlotFloors(
+            slot=0, epoch=1, floors=[meta.Floor(mailbox=7, consumer=1, tier=0, floor=5)]
+        )
         each.do(offsets=meta.CommitOffsetsRequest(slots=[floors_]))
     assert behind.dump() == bench.dump()
     behind.do(client="long ago", seq=1, drain=meta.Drain(node="d", cancel=True))
     bench.do(forget=meta.ForgetBroker(node="gone"))
-    bench.do(offsets=meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=0, epoch=1, forget=[7])]))
+    bench.do(
+        offsets=meta.CommitOffsetsRequest(slots=[meta.SlotFloors(slot=0, epoch=1, forget=[7])])
+    )
     installed(bench, tmp_path, behind)
     assert behind.dump() == bench.dump()
     assert "gone" not in behind.state.view.brokers
@@ -342,8 +422,12 @@ def test_a_snapshot_deletes_old_rows(bench: Bench, tmp_path: Path) -> None:
     assert last.full, "watchers get the whole state, so that they notice deleted rows"
     assert {broker.id for broker in last.brokers} == set(BROKERS)
     index = bench.state.applied + 1
-    command = pb.MetaCommand(version=COMMAND_VERSION, client="long ago", seq=1, drain=meta.Drain(node="d")).SerializeToString()
-    assert behind.state.apply(index, command) == bench.state.apply(index, command), "no node has the result of the old request"
+    command = pb.MetaCommand(
+        version=COMMAND_VERSION, client="long ago", seq=1, drain=meta.Drain(node="d")
+    ).SerializeToString()
+    assert behind.state.apply(index, command) == bench.state.apply(index, command), (
+        "no node has the result of the old request"
+    )
     assert behind.state.view.brokers["d"].drain
 
 

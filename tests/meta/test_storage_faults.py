@@ -32,7 +32,9 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
 
 
-def run_many(directory: Path, runs: int, size: int, kind: type[RaftNode] = RaftNode, first_seed: int = 0) -> None:
+def run_many(
+    directory: Path, runs: int, size: int, kind: type[RaftNode] = RaftNode, first_seed: int = 0
+) -> None:
     totals: Counter[str] = Counter()
     for seed in range(first_seed, first_seed + runs):
         try:
@@ -41,10 +43,14 @@ def run_many(directory: Path, runs: int, size: int, kind: type[RaftNode] = RaftN
             failure.add_note(f"seed {seed}, {size} nodes")
             raise
         repairs = len(list(directory.glob("fleet/*/damaged/*")))
-        totals += done.faults + Counter(acknowledged=len(done.acknowledged), crashes=done.crashes, repairs=repairs)
+        totals += done.faults + Counter(
+            acknowledged=len(done.acknowledged), crashes=done.crashes, repairs=repairs
+        )
         shutil.rmtree(directory / "fleet")
     print(f"{size} nodes, {runs} schedules: {dict(totals)}")  # noqa: T201
-    assert min(totals["acknowledged"], totals["old directory"], 4 * totals["repairs"]) > runs // 2, totals
+    assert (
+        min(totals["acknowledged"], totals["old directory"], 4 * totals["repairs"]) > runs // 2
+    ), totals
 
 
 @pytest.mark.parametrize(("size", "runs"), [(3, 6), pytest.param(5, 4, marks=pytest.mark.slow)])
@@ -93,7 +99,13 @@ class KeepsAcknowledgements(RaftNode):
 
 @pytest.mark.parametrize(
     ("kind", "seed"),
-    [(DoesNotWait, 5), (IgnoresLongerLogs, 4), (IgnoresLaterTerms, 154), (KeepsAcknowledgements, 1), (VotesWithAnEmptyDisk, 85)],
+    [
+        (DoesNotWait, 5),
+        (IgnoresLongerLogs, 4),
+        (IgnoresLaterTerms, 154),
+        (KeepsAcknowledgements, 1),
+        (VotesWithAnEmptyDisk, 85),
+    ],
 )
 def test_the_schedules_find_a_missing_rule(ram: Path, kind: type[RaftNode], seed: int) -> None:
     """The search begins at a seed that is known to find it, to save time."""

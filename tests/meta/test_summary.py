@@ -9,7 +9,9 @@ from mq9.v1 import meta_pb2 as meta
 
 
 def brokers(**weights: int) -> list[meta.Broker]:
-    return [meta.Broker(id=name, weight=weight, state=meta.ALIVE) for name, weight in weights.items()]
+    return [
+        meta.Broker(id=name, weight=weight, state=meta.ALIVE) for name, weight in weights.items()
+    ]
 
 
 def slot(number: int, primary: str, isr: str, replicas: str = "abc", **more: object) -> meta.Slot:
@@ -41,13 +43,27 @@ def led(slots: list[meta.Slot], changes: list[tuple[meta.Slot, str]]) -> Counter
 
 def test_leaders_are_balanced_by_weight_once() -> None:
     slots = [slot(number, "a", "abc") for number in range(60)]
-    assert led(slots, balancing_transfers(brokers(a=100, b=100, c=100), slots)) == {"a": 20, "b": 20, "c": 20}
-    assert led(slots, balancing_transfers(brokers(a=100, b=100, c=400), slots)) == {"a": 10, "b": 10, "c": 40}
+    assert led(slots, balancing_transfers(brokers(a=100, b=100, c=100), slots)) == {
+        "a": 20,
+        "b": 20,
+        "c": 20,
+    }
+    assert led(slots, balancing_transfers(brokers(a=100, b=100, c=400), slots)) == {
+        "a": 10,
+        "b": 10,
+        "c": 40,
+    }
     spread = [slot(number, "abc"[number % 3], "abc") for number in range(61)]
     assert balancing_transfers(brokers(a=100, b=100, c=100), spread) == []
 
 
 def test_only_in_sync_brokers_that_stay_become_leaders() -> None:
     draining = [*brokers(a=1, b=1), meta.Broker(id="c", weight=1, state=meta.DRAINING, drain=True)]
-    slots = [slot(0, "a", "ac"), slot(1, "a", "ac"), slot(2, "a", "abc", adding=["d"]), slot(3, "a", "ac"), slot(4, "c", "abc")]
+    slots = [
+        slot(0, "a", "ac"),
+        slot(1, "a", "ac"),
+        slot(2, "a", "abc", adding=["d"]),
+        slot(3, "a", "ac"),
+        slot(4, "c", "abc"),
+    ]
     assert balancing_transfers(draining, slots) == []

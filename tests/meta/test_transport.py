@@ -42,7 +42,9 @@ VOTE: Message = {"type": "response_vote", "term": 3}
 class Node:
     """A transport that records its events. It implements TransportEvents."""
 
-    def __init__(self, identity: Identity, peers: dict[str, int], port: int = 0, *, feature_level: int = 1) -> None:
+    def __init__(
+        self, identity: Identity, peers: dict[str, int], port: int = 0, *, feature_level: int = 1
+    ) -> None:
         """`peers`: the port of each peer."""
         self.identity = identity
         self.port = port
@@ -51,7 +53,9 @@ class Node:
         self.hellos: list[tuple[str, NodeInfo]] = []
         self.rejection = ""
         self._info = NodeInfo(True, b"", feature_level)
-        self.transport = Transport(identity, {peer: ("127.0.0.1", port) for peer, port in peers.items()}, self)
+        self.transport = Transport(
+            identity, {peer: ("127.0.0.1", port) for peer, port in peers.items()}, self
+        )
 
     def node_info(self) -> NodeInfo:
         return self._info
@@ -97,7 +101,9 @@ async def pair() -> AsyncIterator[Couple]:
 
 async def connected(nodes: Couple) -> None:
     async def both() -> bool:
-        return nodes[0].connected == {nodes[1].identity.node} and nodes[1].connected == {nodes[0].identity.node}
+        return nodes[0].connected == {nodes[1].identity.node} and nodes[1].connected == {
+            nodes[0].identity.node
+        }
 
     await until("a connection each way", both)
 
@@ -145,7 +151,12 @@ def frame(body: bytes) -> bytes:
 async def test_messages_arrive_unchanged(pair: Couple) -> None:
     entries = [(b"\0" + os.urandom(number), number + 8, 3) for number in range(200)]
     message = {
-        "type": "append_entries", "term": 3, "commit_index": 5, "last_index": 900, "prevLogIdx": 7, "prevLogTerm": 2,
+        "type": "append_entries",
+        "term": 3,
+        "commit_index": 5,
+        "last_index": 900,
+        "prevLogIdx": 7,
+        "prevLogTerm": 2,
         "entries": entries,
     }
     pair[0].transport.send("b", message)
@@ -192,7 +203,14 @@ async def test_a_hello_with_a_wrong_length_is_not_read(pair: Couple, length: int
 
 
 def hello(challenge: pb.Challenge, secret: bytes, **more: object) -> pb.Hello:
-    fields: dict[str, object] = {"version": 1, "cluster": "mq9", "sender": "b", "receiver": "a", "nonce": b"n" * 16, **more}
+    fields: dict[str, object] = {
+        "version": 1,
+        "cluster": "mq9",
+        "sender": "b",
+        "receiver": "a",
+        "nonce": b"n" * 16,
+        **more,
+    }
     message = pb.Hello(**fields)  # type: ignore[arg-type]  # any field
     message.mac = hello_mac(secret, challenge.nonce, message)
     return message
@@ -209,7 +227,9 @@ def hello(challenge: pb.Challenge, secret: bytes, **more: object) -> pb.Hello:
         (SECRET, {"version": 2}),
     ],
 )
-async def test_a_hello_with_a_wrong_value_is_rejected(pair: Couple, secret: bytes, more: dict[str, object]) -> None:
+async def test_a_hello_with_a_wrong_value_is_rejected(
+    pair: Couple, secret: bytes, more: dict[str, object]
+) -> None:
     stranger = await Stranger.to(pair[0])
     stranger.send(frame(hello(await stranger.challenge(), secret, **more).SerializeToString()))
     assert await stranger.is_closed()
@@ -243,7 +263,13 @@ class Impostor:
         writer.write(frame(pb.Challenge(version=1, nonce=self.nonce).SerializeToString()))
         length = LENGTH.unpack(await reader.readexactly(LENGTH.size))[0]
         message = pb.Hello.FromString(await reader.readexactly(length))
-        writer.write(frame(pb.Welcome(version=1, mac=welcome_mac(self.secret, self.nonce, message)).SerializeToString()))
+        writer.write(
+            frame(
+                pb.Welcome(
+                    version=1, mac=welcome_mac(self.secret, self.nonce, message)
+                ).SerializeToString()
+            )
+        )
         try:
             while data := await reader.read(65536):
                 self.received += data
@@ -348,12 +374,20 @@ async def test_messages_for_a_peer_that_does_not_read_are_dropped(pair: Couple) 
     connection.transport.set_write_buffer_limits(high=1 << 30)
     command = b"\0" + os.urandom(limits.META_COMMAND_BYTES_MAX)
     message = {
-        "type": "append_entries", "term": 1, "commit_index": 1, "last_index": 2, "prevLogIdx": 1, "prevLogTerm": 0,
+        "type": "append_entries",
+        "term": 1,
+        "commit_index": 1,
+        "last_index": 2,
+        "prevLogIdx": 1,
+        "prevLogTerm": 0,
         "entries": [(command, 2, 1)],
     }
     for _ in range(80):  # the event loop does not run between these calls, so nothing is written
         pair[0].transport.send("b", message)
-    assert connection.transport.get_write_buffer_size() < limits.META_PEER_PENDING_BYTES_MAX + 2 * len(command)
+    assert (
+        connection.transport.get_write_buffer_size()
+        < limits.META_PEER_PENDING_BYTES_MAX + 2 * len(command)
+    )
     assert not pair[0].transport.has_room("b")
     assert pair[0].transport.dropped > 0
 
@@ -362,12 +396,16 @@ async def test_messages_for_a_peer_that_does_not_read_are_dropped(pair: Couple) 
 
 
 def tls(node: str, files: Pair, secret: bytes = b"") -> Identity:
-    return Identity(node, "mq9", secret, cluster_tls(Files(str(files.cert), str(files.key), str(files.ca))))
+    return Identity(
+        node, "mq9", secret, cluster_tls(Files(str(files.cert), str(files.key), str(files.ca)))
+    )
 
 
 async def test_peers_with_certificates_for_their_hosts_connect(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    nodes = make_pair(tls("a", authority.issue("a"), SECRET), tls("b", authority.issue("b"), SECRET))
+    nodes = make_pair(
+        tls("a", authority.issue("a"), SECRET), tls("b", authority.issue("b"), SECRET)
+    )
     async with running(*nodes):
         await connected(nodes)
 
@@ -422,10 +460,22 @@ def test_other_kinds_of_pysyncobj_messages_cannot_be_sent() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", ["next_node_idx", "request_vote", "response_vote", "pre_vote", "pre_vote_granted", "timeout_now"]
+    "kind",
+    [
+        "next_node_idx",
+        "request_vote",
+        "response_vote",
+        "pre_vote",
+        "pre_vote_granted",
+        "timeout_now",
+    ],
 )
 def test_every_kind_of_message_survives_encoding(kind: str) -> None:
     log_end = {"last_log_index": 0, "last_log_term": 2}
-    more = {"next_node_idx": {"next_node_idx": 1, "reset": False, "success": True}, "request_vote": log_end, "pre_vote": log_end}
+    more = {
+        "next_node_idx": {"next_node_idx": 1, "reset": False, "success": True},
+        "request_vote": log_end,
+        "pre_vote": log_end,
+    }
     message = {"type": kind, "term": 0, **more.get(kind, {})}
     assert decode(encode(message)) == message

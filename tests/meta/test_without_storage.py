@@ -22,7 +22,9 @@ from tests.meta.test_state import register
 
 
 def without_storage(name: str, **more: object) -> meta.RegisterRequest:
-    return register(name, **{"disk_id": b"", "without_storage": True, "feature_level": FEATURE_LEVEL, **more})
+    return register(
+        name, **{"disk_id": b"", "without_storage": True, "feature_level": FEATURE_LEVEL, **more}
+    )
 
 
 def test_they_do_not_complete_the_replicas_of_a_new_cluster() -> None:
@@ -50,7 +52,10 @@ def test_no_command_treats_them_as_brokers_with_slots() -> None:
     world.run(rules.register, without_storage("x"))
     for command in (
         lambda: world.assign("a", "b", "x", slot=1),
-        lambda: world.run(rules.start_move, meta.StartMove(add=["x"], slot=0, epoch=world.slot().epoch, ver=world.slot().ver)),
+        lambda: world.run(
+            rules.start_move,
+            meta.StartMove(add=["x"], slot=0, epoch=world.slot().epoch, ver=world.slot().ver),
+        ),
         lambda: world.run(rules.drain, meta.Drain(node="x")),
         lambda: world.run(rules.forget, meta.ForgetBroker(node="x")),
     ):
@@ -81,7 +86,10 @@ def test_a_replica_cannot_return_without_storage() -> None:
 
 
 def test_they_neither_accuse_nor_are_demoted() -> None:
-    brokers = [meta.Broker(id=name, incarnation=1, state=meta.ALIVE, without_storage=name in "xy") for name in "abcxy"]
+    brokers = [
+        meta.Broker(id=name, incarnation=1, state=meta.ALIVE, without_storage=name in "xy")
+        for name in "abcxy"
+    ]
     sessions = Sessions(Leases())
     sessions.on_barrier(0.0, 0.0)
     sessions.on_barrier(2.0, 2.0)

@@ -24,17 +24,29 @@ from tests.mixed.run import FAULTS, SABOTAGE, Options, run
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser("python -m tests.mixed", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m tests.mixed", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument(
-        "--seconds", type=float, default=300, help="no fault begins later; each of --faults happens at least once"
+        "--seconds",
+        type=float,
+        default=300,
+        help="no fault begins later; each of --faults happens at least once",
     )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--load", type=float, default=1, help="multiplies the rates of all senders")
     parser.add_argument(
-        "--faults", type=lambda text: text.split(","), default=[],
-        help="only these, in this order, again and again:\n" + "\n".join([*FAULTS, f"{SABOTAGE} (must cause violations)"]),
+        "--faults",
+        type=lambda text: text.split(","),
+        default=[],
+        help="only these, in this order, again and again:\n"
+        + "\n".join([*FAULTS, f"{SABOTAGE} (must cause violations)"]),
     )
-    parser.add_argument("--keep", type=Path, help="a new directory for the logs, the history, and the data after a violation")
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        help="a new directory for the logs, the history, and the data after a violation",
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.faults) - {*FAULTS, SABOTAGE}:
         parser.error(f"no such faults: {', '.join(sorted(unknown))}")
@@ -45,9 +57,14 @@ def _arguments() -> argparse.Namespace:
 
 async def _main(arguments: argparse.Namespace) -> None:
     with ExitStack() as stack:
-        directory = (arguments.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-mixed-")))).absolute()
+        directory = (
+            arguments.keep
+            or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-mixed-")))
+        ).absolute()
         directory.mkdir(parents=True, exist_ok=True)
-        logging.basicConfig(filename=directory / "clients.log", format="%(asctime)s %(name)s %(message)s")
+        logging.basicConfig(
+            filename=directory / "clients.log", format="%(asctime)s %(name)s %(message)s"
+        )
         options = Options(arguments.seconds, arguments.seed, arguments.faults, arguments.load)
         running = asyncio.ensure_future(run(options, directory, sys.stdout))
         for number in (signal.SIGINT, signal.SIGTERM):

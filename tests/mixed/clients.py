@@ -17,8 +17,12 @@ TIMEOUT_S: Final = 30
 CLOSE_S: Final = 10
 # With frequent pings, nats-py leaves a broker that stands still.
 NATS_OPTIONS: Final = {
-    "max_reconnect_attempts": -1, "reconnect_time_wait": 0.25, "ping_interval": 2, "max_outstanding_pings": 3,
-    "connect_timeout": 3, "dont_randomize": True,
+    "max_reconnect_attempts": -1,
+    "reconnect_time_wait": 0.25,
+    "ping_interval": 2,
+    "max_outstanding_pings": 3,
+    "connect_timeout": 3,
+    "dont_randomize": True,
 }
 
 
@@ -42,7 +46,9 @@ class Clients:
 
     async def connect(self, urls: list[str], **options: Any) -> mq9.Client:
         """A new client of mq9."""
-        client = await mq9.connect(urls, timeout_s=TIMEOUT_S, connect_timeout_s=PATIENCE_S, **options)
+        client = await mq9.connect(
+            urls, timeout_s=TIMEOUT_S, connect_timeout_s=PATIENCE_S, **options
+        )
         self._connections.append(client)
         return client
 
@@ -64,7 +70,11 @@ class Clients:
         return task
 
     def _on_done(self, task: asyncio.Future[Any]) -> None:
-        if not task.cancelled() and (failure := task.exception()) is not None and task in self._tasks:
+        if (
+            not task.cancelled()
+            and (failure := task.exception()) is not None
+            and task in self._tasks
+        ):
             self._history.failed("clients", "a task has ended with an error", repr(failure))
         self._tasks.discard(task)
 

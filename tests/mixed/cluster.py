@@ -36,7 +36,12 @@ REPLICAS: Final = 3
 SLOTS: Final = 16
 POLL_S: Final = 0.5
 STARTS_MAX: Final = 3  # of a process with damaged files, which may end when it finds the damage
-SETTINGS: Final[dict[str, Any]] = {"embedding": "none", "dedup_window_s": 86_400, "lame_duck_grace_s": 1, "lame_duck_close_s": 1}
+SETTINGS: Final[dict[str, Any]] = {
+    "embedding": "none",
+    "dedup_window_s": 86_400,
+    "lame_duck_grace_s": 1,
+    "lame_duck_close_s": 1,
+}
 
 
 class Stuck(Exception):
@@ -55,8 +60,16 @@ async def wait_until(what: str, is_reached: Callable[[], Awaitable[bool]]) -> No
 class MixedCluster(Cluster):
     """`members` are the brokers that belong to the cluster. All methods also accept the name of the peer."""
 
-    def __init__(self, directory: Path, network: Network | None, disks: Disks | None, history: History) -> None:
-        super().__init__(directory, brokers=0, network=network, meta_settings={"slots": SLOTS, **DEFAULT_TIMES}, **SETTINGS)
+    def __init__(
+        self, directory: Path, network: Network | None, disks: Disks | None, history: History
+    ) -> None:
+        super().__init__(
+            directory,
+            brokers=0,
+            network=network,
+            meta_settings={"slots": SLOTS, **DEFAULT_TIMES},
+            **SETTINGS,
+        )
         self.disks = disks
         self.members = list(BROKERS[:REPLICAS])
         self.damaged: set[str] = set()  # these may still have damage that they have not found
@@ -70,14 +83,31 @@ class MixedCluster(Cluster):
         hosts = network.hosts if network is not None else dict.fromkeys(HOSTS, HOST)
         port = free_ports(1)[0]
         self.peer = ServerProcess(
-            directory / PEER, command=[*self._wrap(PEER), *COMMAND], host=hosts[PEER], port=port, cluster_name=PEER,
-            peers="us", token=self.token, access_file=access, **SETTINGS,
+            directory / PEER,
+            command=[*self._wrap(PEER), *COMMAND],
+            host=hosts[PEER],
+            port=port,
+            cluster_name=PEER,
+            peers="us",
+            token=self.token,
+            access_file=access,
+            **SETTINGS,
         )
-        link = {"cluster_name": "us", "peers": f"{PEER}=nats://{hosts[PEER]}:{port}", "peer_key": key}
+        link = {
+            "cluster_name": "us",
+            "peers": f"{PEER}=nats://{hosts[PEER]}:{port}",
+            "peer_key": key,
+        }
         for name in BROKERS:
             ports = {f"{each}_port": free_ports(1)[0] for each in PROTOCOLS}
-            disk = {"data_dir": str(disks.data(name)), "disk_reserve": RESERVE_BYTES} if disks is not None else {}
-            self.add(name, **{f"{each}_host": hosts[name] for each in PROTOCOLS}, **ports, **link, **disk)
+            disk = (
+                {"data_dir": str(disks.data(name)), "disk_reserve": RESERVE_BYTES}
+                if disks is not None
+                else {}
+            )
+            self.add(
+                name, **{f"{each}_host": hosts[name] for each in PROTOCOLS}, **ports, **link, **disk
+            )
         self._servers = {**self.brokers, PEER: self.peer}
 
     @property
@@ -94,7 +124,9 @@ class MixedCluster(Cluster):
     def addresses(self, first: int, port: str = "port") -> list[tuple[str, int]]:
         """Of all brokers, also of the spare one. Clients that begin with different ones use different brokers."""
         names = [*BROKERS[first % len(BROKERS) :], *BROKERS[: first % len(BROKERS)]]
-        return [(self.brokers[name].host, int(str(self.brokers[name].values[port]))) for name in names]
+        return [
+            (self.brokers[name].host, int(str(self.brokers[name].values[port]))) for name in names
+        ]
 
     def urls(self, first: int) -> list[str]:
         return [f"nats://{host}:{port}" for host, port in self.addresses(first)]
@@ -116,7 +148,10 @@ class MixedCluster(Cluster):
                 self._history.say(f"  {name} has ended during its start, {reason}")
                 if attempt == STARTS_MAX:  # with an empty disk, the run can continue
                     self._history.failed(name, "it does not start without a person", reason)
-                    move_directory(self.data(name), self.directory / f"{name}.fault{self._history.faults.total()}")
+                    move_directory(
+                        self.data(name),
+                        self.directory / f"{name}.fault{self._history.faults.total()}",
+                    )
                     self.damaged.remove(name)
             else:
                 self._expected.add(name)
@@ -136,7 +171,9 @@ class MixedCluster(Cluster):
         for name in names:
             self.process(name).signal(number)
         for name in names:
-            code = await asyncio.get_running_loop().run_in_executor(self._threads, self.process(name).wait, PATIENCE_S)
+            code = await asyncio.get_running_loop().run_in_executor(
+                self._threads, self.process(name).wait, PATIENCE_S
+            )
             if code not in (0, -signal.SIGKILL):
                 self._on_exit(name, code)
 
@@ -151,7 +188,9 @@ class MixedCluster(Cluster):
         if name in self.damaged:
             self._history.say(f"  {name}, which had damaged files, has ended with {code}")
         else:
-            self._history.failed(name, "the process has ended", f"exit code {code}, process {self.process(name).pid}")
+            self._history.failed(
+                name, "the process has ended", f"exit code {code}, process {self.process(name).pid}"
+            )
 
     # --- State ----------------------------------------------------------------------------------------------------
 
@@ -172,7 +211,9 @@ class MixedCluster(Cluster):
         except Mq9Error:
             return False
         alive = {broker.id for broker in view.brokers if broker.state == meta.ALIVE}
-        is_whole = all(slot.primary and len(alive.intersection(slot.isr)) >= REPLICAS for slot in view.slots)
+        is_whole = all(
+            slot.primary and len(alive.intersection(slot.isr)) >= REPLICAS for slot in view.slots
+        )
         if not (view.slots and is_whole and alive.issuperset(self.members)):
             return False
         pages = [await self.varz(name) for name in self.members]
@@ -180,7 +221,10 @@ class MixedCluster(Cluster):
             return False
         async with self.client() as client:
             try:
-                roles = [(await client.status(address, timeout_s=5)).role for address in self.metas.addresses]
+                roles = [
+                    (await client.status(address, timeout_s=5)).role
+                    for address in self.metas.addresses
+                ]
             except Mq9Error:
                 return False
         return sorted(roles) == ["follower", "follower", "leader"]
@@ -205,7 +249,14 @@ class MixedCluster(Cluster):
     async def meta_leader(self) -> str:
         """During an election, any node."""
         statuses = {name: await self.metas.status(name) for name in METAS}
-        return next((name for name, status in statuses.items() if status is not None and status.role == "leader"), METAS[0])
+        return next(
+            (
+                name
+                for name, status in statuses.items()
+                if status is not None and status.role == "leader"
+            ),
+            METAS[0],
+        )
 
     async def leader_of(self, mailbox: str) -> str:
         """If its slot has no leader, any member."""
@@ -216,7 +267,11 @@ class MixedCluster(Cluster):
     def check_logs(self) -> None:
         """A traceback is a bug, even if all clients got correct replies."""
         logs = {name: server.log for name, server in self._servers.items()}
-        for name, log in (logs | {name: process.log for name, process in self.metas.processes.items()}).items():
+        for name, log in (
+            logs | {name: process.log for name, process in self.metas.processes.items()}
+        ).items():
             for traceback in log.split("Traceback (most recent call last):\n")[1:]:
-                cause = next((line for line in traceback.splitlines() if not line.startswith(" ")), "")
+                cause = next(
+                    (line for line in traceback.splitlines() if not line.startswith(" ")), ""
+                )
                 self._history.failed(name, "traceback in the log", cause)

@@ -39,7 +39,9 @@ def choose_files(directory: Path, rng: Random) -> list[Path]:
     files = sorted(path for path in directory.iterdir() if path.is_file() and path.stat().st_size)
     if rng.random() < 0.2:
         return files
-    return rng.choices(files, [8 if path.name in (DATA_FILE, JOURNAL_FILE) else 1 for path in files])
+    return rng.choices(
+        files, [8 if path.name in (DATA_FILE, JOURNAL_FILE) else 1 for path in files]
+    )
 
 
 def _read(path: Path, block: int) -> bytes:
@@ -66,19 +68,26 @@ def _used_blocks(path: Path) -> dict[int, int]:
 def _recent_blocks(path: Path, old: Path) -> list[int]:
     """Those that were written since the copy. If there are none, the first one."""
     before = _used_blocks(old)
-    return [number for number, content in _used_blocks(path).items() if before.get(number) != content] or [0]
+    return [
+        number for number, content in _used_blocks(path).items() if before.get(number) != content
+    ] or [0]
 
 
 def _choose_block(path: Path, old: Path, rng: Random) -> int:
     """A header, a recent write, or any block with content. Most blocks of a file are none of these, and are never read."""
     used = list(_used_blocks(path)) or [0]
-    return rng.choice(rng.choices([used[:HEAD_BLOCKS], _recent_blocks(path, old), used], [1, 3, 2])[0])
+    return rng.choice(
+        rng.choices([used[:HEAD_BLOCKS], _recent_blocks(path, old), used], [1, 3, 2])[0]
+    )
 
 
 def changed_bit(path: Path, old: Path, rng: Random) -> str:
     block = _choose_block(path, old, rng)
     data = _read(path, block)
-    place, bit = rng.choice([place for place, byte in enumerate(data) if byte] or [0]), rng.randrange(8)
+    place, bit = (
+        rng.choice([place for place, byte in enumerate(data) if byte] or [0]),
+        rng.randrange(8),
+    )
     _write(path, block * BLOCK_BYTES + place, bytes([data[place] ^ 1 << bit]))
     return f"bit {bit} of byte {block * BLOCK_BYTES + place} is changed"
 
@@ -115,4 +124,10 @@ def missing_file(path: Path, old: Path, rng: Random) -> str:
     return "it is deleted"
 
 
-DAMAGES: Final[tuple[Damage, ...]] = (changed_bit, lost_end, lost_write, misplaced_write, missing_file)
+DAMAGES: Final[tuple[Damage, ...]] = (
+    changed_bit,
+    lost_end,
+    lost_write,
+    misplaced_write,
+    missing_file,
+)

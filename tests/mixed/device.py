@@ -48,7 +48,11 @@ class Device:
     """It is online while `run` runs, and tries one address after the other."""
 
     def __init__(
-        self, name: str, addresses: list[tuple[str, int]], history: History, on_message: Callable[[Publish], None]
+        self,
+        name: str,
+        addresses: list[tuple[str, int]],
+        history: History,
+        on_message: Callable[[Publish], None],
     ) -> None:
         self.name = name
         self.sessions_lost = 0
@@ -99,7 +103,11 @@ class Device:
             reader, writer = await asyncio.open_connection(*next(self._addresses))
         pings = asyncio.ensure_future(self._ping())
         try:
-            writer.write(written(Connect(VERSION, self.name, is_clean=False, keep_alive_s=KEEP_ALIVE_S), VERSION))
+            writer.write(
+                written(
+                    Connect(VERSION, self.name, is_clean=False, keep_alive_s=KEEP_ALIVE_S), VERSION
+                )
+            )
             reply = await _receive(reader)
             if not isinstance(reply, ConnAck) or reply.reason:
                 raise ConnectionRefusedError(reply)
@@ -132,7 +140,10 @@ class Device:
                 self._unreleased.discard(packet.packet_id)
                 self._send(Ack(AckKind.PUBCOMP, packet.packet_id))
             case Ack(kind=AckKind.PUBREC) if packet.packet_id in self._unconfirmed:
-                release, confirmed = Ack(AckKind.PUBREL, packet.packet_id), self._unconfirmed[packet.packet_id][1]
+                release, confirmed = (
+                    Ack(AckKind.PUBREL, packet.packet_id),
+                    self._unconfirmed[packet.packet_id][1],
+                )
                 self._unconfirmed[packet.packet_id] = release, confirmed
                 self._send(release)
                 confirmed.set()

@@ -79,7 +79,9 @@ async def return_in_any_order(scene: Scene, names: Sequence[str]) -> None:
     """Some processes return much later than the others."""
     delays = {name: scene.rng.choice((0, 0, 1, 3, AFTER_SESSION_S + 2)) for name in names}
     if delays:
-        scene.say("return after " + ", ".join(f"{name} {delay_s} s" for name, delay_s in delays.items()))
+        scene.say(
+            "return after " + ", ".join(f"{name} {delay_s} s" for name, delay_s in delays.items())
+        )
 
     async def launch(name: str) -> None:
         await pause(delays[name])
@@ -177,11 +179,18 @@ def _network(scene: Scene) -> Network:
 
 
 async def _block(
-    scene: Scene, senders: Iterable[str], receivers: Iterable[str], *, both_ways: bool = True, seconds: float = 0
+    scene: Scene,
+    senders: Iterable[str],
+    receivers: Iterable[str],
+    *,
+    both_ways: bool = True,
+    seconds: float = 0,
 ) -> None:
     """The clients still reach all brokers."""
     one, other, seconds = list(senders), list(receivers), seconds or scene.rng.choice(DURATIONS_S)
-    scene.say(f"no packets from {' '.join(one)} to {' '.join(other)}{' and back' if both_ways else ''} for {seconds} s")
+    scene.say(
+        f"no packets from {' '.join(one)} to {' '.join(other)}{' and back' if both_ways else ''} for {seconds} s"
+    )
     pairs = [*product(one, other), *(product(other, one) if both_ways else ())]
     for pair in pairs:
         await asyncio.to_thread(_network(scene).block, *pair)
@@ -196,7 +205,9 @@ def _others(*names: str) -> list[str]:
 
 async def unplug(scene: Scene) -> None:
     """A broker or the leader of the meta service loses all packets, also those of clients."""
-    name = scene.rng.choice([scene.broker(), await scene.register_leader(), await scene.cluster.meta_leader()])
+    name = scene.rng.choice(
+        [scene.broker(), await scene.register_leader(), await scene.cluster.meta_leader()]
+    )
     seconds = scene.rng.choice(DURATIONS_S)
     scene.say(f"unplug {name} for {seconds} s")
     _network(scene).isolate(name)
@@ -206,7 +217,9 @@ async def unplug(scene: Scene) -> None:
 
 async def partition(scene: Scene) -> None:
     """The smaller part has a leader of slots, and sometimes that of the meta service."""
-    part = [await scene.register_leader(), await scene.cluster.meta_leader()][: scene.rng.randint(1, 2)]
+    part = [await scene.register_leader(), await scene.cluster.meta_leader()][
+        : scene.rng.randint(1, 2)
+    ]
     await _block(scene, part, _others(*part))
 
 
@@ -246,7 +259,9 @@ async def copy_while_links_break(scene: Scene) -> None:
     await crash(scene, [name], 0, wipe=True)
     copying = asyncio.ensure_future(scene.cluster.in_sync())
     while not copying.done():
-        await _block(scene, senders, receivers, both_ways=False, seconds=scene.rng.choice(DURATIONS_S[:2]))
+        await _block(
+            scene, senders, receivers, both_ways=False, seconds=scene.rng.choice(DURATIONS_S[:2])
+        )
         await asyncio.wait([copying], timeout=BETWEEN_BREAKS_S)
     await copying
 
@@ -276,7 +291,15 @@ def _go_back(directory: Path, copy: Path) -> None:
 async def damage_disk(damage: Damage | None, scene: Scene, *, is_crash_of_all: bool) -> None:
     """Damage the files of one broker or meta node. Without `damage`, it returns with an old copy of its directory."""
     cluster, rng = scene.cluster, scene.rng
-    name = rng.choice([scene.broker(), scene.broker(), scene.broker(), await cluster.meta_leader(), rng.choice(METAS)])
+    name = rng.choice(
+        [
+            scene.broker(),
+            scene.broker(),
+            scene.broker(),
+            await cluster.meta_leader(),
+            rng.choice(METAS),
+        ]
+    )
     directory, copy = cluster.data(name), await _snapshot(scene, name)
     await pause(rng.uniform(1, 4))
     names = cluster.everything if is_crash_of_all else [name]
@@ -290,7 +313,9 @@ async def damage_disk(damage: Damage | None, scene: Scene, *, is_crash_of_all: b
     else:
         for path in choose_files(directory, rng):
             # The content of a file must not change the later choices of the fault.
-            scene.say(f"{name}/{path.name}: {await asyncio.to_thread(damage, path, copy / path.name, Random(rng.random()))}")
+            scene.say(
+                f"{name}/{path.name}: {await asyncio.to_thread(damage, path, copy / path.name, Random(rng.random()))}"
+            )
         shutil.rmtree(copy)
     await return_in_any_order(scene, names)
 
@@ -316,14 +341,35 @@ def named(*faults: Fault) -> dict[str, Fault]:
 
 
 PROCESS_FAULTS: Final = named(
-    kill_broker, kill_kv_leader, kill_meta, kill_peer, kill_all, kill_two, pause_then_kill, pause_broker, pause_kv_leader,
-    pause_meta, pause_all, restart, empty_disk, empty_meta_disk,
+    kill_broker,
+    kill_kv_leader,
+    kill_meta,
+    kill_peer,
+    kill_all,
+    kill_two,
+    pause_then_kill,
+    pause_broker,
+    pause_kv_leader,
+    pause_meta,
+    pause_all,
+    restart,
+    empty_disk,
+    empty_meta_disk,
 )
 NETWORK_FAULTS: Final = named(
-    unplug, partition, cut_from_meta, cut_two_brokers, cut_one_way, slow_one_way, copy_while_links_break, cut_peer
+    unplug,
+    partition,
+    cut_from_meta,
+    cut_two_brokers,
+    cut_one_way,
+    slow_one_way,
+    copy_while_links_break,
+    cut_peer,
 )
 DISK_FAULTS: Final[dict[str, Fault]] = {
     f"{name}{suffix}": partial(damage_disk, damage, is_crash_of_all=bool(suffix))
-    for name, damage in ({each.__name__.replace("_", "-"): each for each in DAMAGES} | {"old-copy": None}).items()
+    for name, damage in (
+        {each.__name__.replace("_", "-"): each for each in DAMAGES} | {"old-copy": None}
+    ).items()
     for suffix in ("", "-and-crash")
 }

@@ -51,14 +51,20 @@ async def _filled(scene: Scene, names: Sequence[str]) -> AsyncIterator[None]:
         return len(refusing) == len(MAILBOXES) or all(map(disks.is_at_reserve, names))
 
     for address in MAILBOXES:
-        await _patiently(scene, "create before the disks fill", partial(client.mailbox_create, address, exist_ok=True))
+        await _patiently(
+            scene,
+            "create before the disks fill",
+            partial(client.mailbox_create, address, exist_ok=True),
+        )
     for name in names:
         room_mib = scene.rng.choice(ROOMS_MIB)
         scene.say(f"the disk of {name} has {room_mib} MiB above its reserve")
         disks.shrink(name, room_mib << 20)
     await wait_until("the disks are full", is_full)
     await is_full()  # the leaders must not write further into the reserve
-    scene.say(f"{sum(map(len, confirmed.values()))} large messages are stored, and {len(refusing)} mailboxes refuse more")
+    scene.say(
+        f"{sum(map(len, confirmed.values()))} large messages are stored, and {len(refusing)} mailboxes refuse more"
+    )
     yield
     for address, ids in confirmed.items():
         await _patiently(scene, "read on full disks", partial(_check, scene, client, address, ids))
@@ -69,7 +75,9 @@ async def _filled(scene: Scene, names: Sequence[str]) -> AsyncIterator[None]:
 
 async def _check(scene: Scene, client: mq9.Client, address: str, ids: list[int]) -> None:
     for msg_id in ids:
-        found = await client.fetch(address, deliver="from_id", from_id=msg_id, num_msgs=1, max_wait_s=0)
+        found = await client.fetch(
+            address, deliver="from_id", from_id=msg_id, num_msgs=1, max_wait_s=0
+        )
         scene.history.expect(address, [msg_id], [message.msg_id for message in found])
 
 
@@ -93,7 +101,9 @@ async def fill_disks(scene: Scene) -> None:
     async def has_data() -> bool:
         return any(spare in slot.isr for slot in (await cluster.patient_view()).slots)
 
-    async with _filled(scene, scene.rng.sample(cluster.members, scene.rng.choice((2, len(cluster.members))))):
+    async with _filled(
+        scene, scene.rng.sample(cluster.members, scene.rng.choice((2, len(cluster.members))))
+    ):
         if spare:
             await join_or_drain(scene)
             await wait_until(f"{spare} has got a shard", has_data)

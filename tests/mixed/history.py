@@ -42,12 +42,19 @@ class History:
         self._longest_wait = (0.0, "none")
 
     def record(self, event: str, **fields: object) -> None:
-        self._events.write(json.dumps({"time": round(time.time(), 3), "event": event, **fields}, default=str) + "\n")
+        self._events.write(
+            json.dumps({"time": round(time.time(), 3), "event": event, **fields}, default=str)
+            + "\n"
+        )
 
     def say(self, text: str) -> None:
         self.record("line", text=text)
         self._events.flush()
-        print(f"{time.strftime('%H:%M:%S')} {now() - self._begin_s:6.1f} {text}", file=self._output, flush=True)
+        print(
+            f"{time.strftime('%H:%M:%S')} {now() - self._begin_s:6.1f} {text}",
+            file=self._output,
+            flush=True,
+        )
 
     def confirmed(self, operation: str, begin_s: float, **fields: object) -> None:
         wait_s = now() - begin_s
@@ -56,7 +63,9 @@ class History:
         self.record(operation, wait_s=round(wait_s, 3), **fields)
 
     def error(self, operation: str, failure: BaseException) -> None:
-        self.errors[f"{operation}: {type(failure).__name__} {re.sub(r'[0-9]+', 'N', str(failure))[:100]}"] += 1
+        self.errors[
+            f"{operation}: {type(failure).__name__} {re.sub(r'[0-9]+', 'N', str(failure))[:100]}"
+        ] += 1
         self.record("error", operation=operation, failure=repr(failure))
 
     async def insist(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:

@@ -25,7 +25,18 @@ from tests.mixed.workloads.streams import Watch, WorkQueue
 from tests.mixed.workloads.workers import FairKeys, Files, Groups, Tasks
 
 WORKLOADS: Final[list[type[Workload]]] = [
-    Pipeline, Transfers, Schedules, Federation, Tasks, Steps, Groups, Files, FairKeys, Moving, Watch, WorkQueue,
+    Pipeline,
+    Transfers,
+    Schedules,
+    Federation,
+    Tasks,
+    Steps,
+    Groups,
+    Files,
+    FairKeys,
+    Moving,
+    Watch,
+    WorkQueue,
     *(each for each in (Amqp, Http, Kafka) if f"protocols.{each.__name__.lower()}" in FOLDERS),
 ]
 if "protocols.mqtt" in FOLDERS:
@@ -66,7 +77,9 @@ class Load:
 
     async def progress(self) -> None:
         """Wait until one more operation of each kind is confirmed. Raises Stuck."""
-        waiting = [(ledger, len(ledger)) for workload in self._workloads for ledger in workload.ledgers]
+        waiting = [
+            (ledger, len(ledger)) for workload in self._workloads for ledger in workload.ledgers
+        ]
 
         async def has_progressed() -> bool:
             waiting[:] = [(ledger, size) for ledger, size in waiting if len(ledger) == size]
@@ -75,7 +88,9 @@ class Load:
         try:
             await wait_until("a confirmation", has_progressed)
         except Stuck as failure:
-            raise Stuck(f"{failure} of: {'; '.join(ledger.operation for ledger, _ in waiting)}") from None
+            raise Stuck(
+                f"{failure} of: {'; '.join(ledger.operation for ledger, _ in waiting)}"
+            ) from None
 
     async def inspect(self) -> None:
         """Report the violations that are certain while the load continues."""
@@ -96,7 +111,10 @@ class Load:
     async def check(self, arrival_s: float) -> None:
         """Report all violations. Wait for what is missing, as long as some of it arrives within `arrival_s`."""
         await self.inspect()
-        history, open_checks = self.context.history, [workload.check for workload in self._workloads]
+        history, open_checks = (
+            self.context.history,
+            [workload.check for workload in self._workloads],
+        )
         fewest, end_s = None, 0.0
         while True:
             verdicts = [await self._judge(check) for check in open_checks]
@@ -108,7 +126,11 @@ class Load:
                 history.accept(verdict, Kind if is_over else set(Kind) - {Kind.LOST})
             if is_over:
                 return
-            open_checks = [check for check, verdict in zip(open_checks, verdicts, strict=True) if verdict.count(Kind.LOST)]
+            open_checks = [
+                check
+                for check, verdict in zip(open_checks, verdicts, strict=True)
+                if verdict.count(Kind.LOST)
+            ]
             await pause(RECHECK_S)
 
     async def _judge(self, check: Callable[[Verdict], Awaitable[None]]) -> Verdict:

@@ -21,7 +21,14 @@ from mq9.meta.jobs import HAND_OVER
 from mq9.meta.shards import shard_of
 from tests.cluster.load import pause
 from tests.mixed.cluster import BROKERS, METAS, MixedCluster, Stuck, wait_until
-from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, crash, return_in_any_order
+from tests.mixed.faults import (
+    DISK_FAULTS,
+    NETWORK_FAULTS,
+    PROCESS_FAULTS,
+    Scene,
+    crash,
+    return_in_any_order,
+)
 from tests.mixed.history import PATIENCE_S, now
 from tests.support.server import environment
 
@@ -38,7 +45,9 @@ async def _change(cluster: MixedCluster, **operation: Any) -> None:
             async with cluster.client() as client:
                 await change_cluster(client, **operation)
         except Mq9Error:  # a request whose reply was lost may have removed the broker
-            return "forget" in operation and not await _is_known(cluster, operation["forget"]["node"])
+            return "forget" in operation and not await _is_known(
+                cluster, operation["forget"]["node"]
+            )
         return True
 
     await wait_until(str(operation), is_accepted)
@@ -49,7 +58,9 @@ async def _is_known(cluster: MixedCluster, name: str) -> bool:
 
 
 async def _holds_slots(cluster: MixedCluster, name: str) -> bool:
-    return any(name in (*slot.replicas, *slot.adding) for slot in (await cluster.patient_view()).slots)
+    return any(
+        name in (*slot.replicas, *slot.adding) for slot in (await cluster.patient_view()).slots
+    )
 
 
 async def _join(scene: Scene, name: str) -> None:
@@ -90,7 +101,9 @@ async def join_or_drain(scene: Scene, other_fault: str = "") -> None:
     async def disturb() -> None:
         await pause(max(0, -lead_s))
         scene.say(f"meanwhile: {other_fault}")
-        await (PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS)[other_fault](replace(scene, rng=Random(rng.random())))
+        await (PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS)[other_fault](
+            replace(scene, rng=Random(rng.random()))
+        )
 
     await asyncio.gather(change(), *([disturb()] if other_fault else []))
     if spare:
@@ -116,7 +129,11 @@ async def crash_at_split(scene: Scene) -> None:
 
     async def kill() -> None:
         with suppress(TimeoutError):  # the shards of an earlier join can still fit
-            async with asyncio.timeout(SPLIT_S), cluster.client() as client, aclosing(client.watch()) as deltas:
+            async with (
+                asyncio.timeout(SPLIT_S),
+                cluster.client() as client,
+                aclosing(client.watch()) as deltas,
+            ):
                 async for delta in deltas:
                     if any(len(shard_of(slot)) < sizes[slot.slot] for slot in delta.slots):
                         scene.say("a shard is split")
@@ -153,9 +170,16 @@ async def finish_jobs(cluster: MixedCluster) -> None:
 
 async def _mq9(scene: Scene, *arguments: str | Path) -> str:
     """Run the command line. Returns its error; nothing after a success."""
-    env = environment({"meta": ",".join(scene.cluster.metas.addresses), "cluster_token": scene.cluster.token})
+    env = environment(
+        {"meta": ",".join(scene.cluster.metas.addresses), "cluster_token": scene.cluster.token}
+    )
     done = await asyncio.to_thread(
-        subprocess.run, [*MQ9, *arguments], env=env, capture_output=True, text=True, timeout=PATIENCE_S
+        subprocess.run,
+        [*MQ9, *arguments],
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
     )
     if not done.returncode:
         return ""
@@ -166,7 +190,10 @@ async def _mq9(scene: Scene, *arguments: str | Path) -> str:
 async def _back_up(scene: Scene, backup: Path) -> float:
     """As docs/run/operate.md describes it for several machines. Returns when the successful attempt began."""
     cluster, begins_s = scene.cluster, []
-    commands = [shlex.join([*MQ9, "backup", str(cluster.data(name)), str(_part(backup, name))]) for name in cluster.everything]
+    commands = [
+        shlex.join([*MQ9, "backup", str(cluster.data(name)), str(_part(backup, name))])
+        for name in cluster.everything
+    ]
 
     async def has_succeeded() -> bool:  # on a busy machine, the brokers may fail to pause together
         shutil.rmtree(backup, ignore_errors=True)
@@ -208,7 +235,11 @@ async def restore(scene: Scene) -> None:
     await cluster.end(*names)
     for name in names:
         shutil.rmtree(cluster.data(name))
-    if any(await asyncio.gather(*(_mq9(scene, "restore", _part(backup, name), cluster.data(name)) for name in names))):
+    if any(
+        await asyncio.gather(
+            *(_mq9(scene, "restore", _part(backup, name), cluster.data(name)) for name in names)
+        )
+    ):
         raise Stuck("the backup cannot be restored")
     cluster.damaged.clear()
     shutil.rmtree(backup)
@@ -223,7 +254,9 @@ async def restore(scene: Scene) -> None:
 async def _back_up_meta(scene: Scene, backup: Path) -> None:
     async def has_succeeded() -> bool:
         shutil.rmtree(backup, ignore_errors=True)
-        error = await _mq9(scene, "backup", scene.cluster.data(await scene.cluster.meta_leader()), backup)
+        error = await _mq9(
+            scene, "backup", scene.cluster.data(await scene.cluster.meta_leader()), backup
+        )
         if "DATA_DAMAGED" in error:
             await _replace_damaged_disks(scene)
         return not error
@@ -251,7 +284,11 @@ async def restore_meta(scene: Scene) -> None:
     await join_or_drain(scene)
     await pause(scene.rng.uniform(0, 15))
     brokers = await _lose_meta(scene)
-    if any(await asyncio.gather(*(_mq9(scene, "restore", backup, cluster.data(name)) for name in METAS))):
+    if any(
+        await asyncio.gather(
+            *(_mq9(scene, "restore", backup, cluster.data(name)) for name in METAS)
+        )
+    ):
         raise Stuck("the backup of the meta service cannot be restored")
     if scene.rng.random() < 0.5:
         shutil.rmtree(backup)

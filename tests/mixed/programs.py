@@ -21,7 +21,15 @@ from tests.cluster.load import pause
 from tests.mixed.verdict import Kind, Verdict
 
 # with their weights
-KINDS: Final = {"step": 6, "retried": 1, "ask": 2, "call": 2, "sleep": 2, "signal": 4, "parallel": 2}
+KINDS: Final = {
+    "step": 6,
+    "retried": 1,
+    "ask": 2,
+    "call": 2,
+    "sleep": 2,
+    "signal": 4,
+    "parallel": 2,
+}
 NAMES: Final = ("a", "b")  # so few that calls share them
 SLEEPS_S: Final = (0, 0.05, 1.2)  # only the last one is long enough to end a run
 PAUSES_S: Final = (0, 0, 0.3, 1.3)  # of the caller before a signal
@@ -57,7 +65,9 @@ def random_program(seed: object) -> list[Operation]:
         left_out |= {"call", "parallel"} if depth == DEPTH_MAX else set()
         weights = [0 if kind in left_out else weight for kind, weight in KINDS.items()]
         own, operations = next(numbers), []
-        for kind in rng.choices(list(KINDS), weights, k=rng.randint(1, 3) if depth else rng.randint(2, 6)):
+        for kind in rng.choices(
+            list(KINDS), weights, k=rng.randint(1, 3) if depth else rng.randint(2, 6)
+        ):
             operations.append(operation := Operation(kind, next(numbers), rng.choice(NAMES)))
             # they have no input, so only their names tell branches apart
             if kind in ("sleep", "signal"):
@@ -70,7 +80,9 @@ def random_program(seed: object) -> list[Operation]:
                 operation.branches = [sequence(depth + 1, is_subtask=True, is_branch=False)]
             if kind == "parallel":
                 branches = range(rng.randint(2, 3))
-                operation.branches = [sequence(depth + 1, is_subtask=is_subtask, is_branch=True) for _ in branches]
+                operation.branches = [
+                    sequence(depth + 1, is_subtask=is_subtask, is_branch=True) for _ in branches
+                ]
         return operations
 
     return sequence(0, is_subtask=False, is_branch=False)
@@ -86,7 +98,11 @@ def operations_of(program: list[Operation]) -> Iterator[Operation]:
 
 def signals_of(program: list[Operation]) -> list[tuple[str, str]]:
     """The name and the value of each signal that the program waits for. Those with the same name are in their order."""
-    return [(each.name, f"signal {each.number}") for each in operations_of(program) if each.kind == "signal"]
+    return [
+        (each.name, f"signal {each.number}")
+        for each in operations_of(program)
+        if each.kind == "signal"
+    ]
 
 
 def new_text(prefix: object) -> str:
@@ -114,9 +130,13 @@ class Journal:
         for operation in operations_of(job.program):
             key = (job.label, operation.number)
             for kind, text in self._faults(operation, key, messages):
-                verdict.report(subject, kind, text, [(*key, operation.kind, sorted(self.values[key]))])
+                verdict.report(
+                    subject, kind, text, [(*key, operation.kind, sorted(self.values[key]))]
+                )
 
-    def _faults(self, operation: Operation, key: tuple[str, int], messages: Counter) -> Iterator[tuple[Kind, str]]:
+    def _faults(
+        self, operation: Operation, key: tuple[str, int], messages: Counter
+    ) -> Iterator[tuple[Kind, str]]:
         values, number = self.values[key], operation.number
         if not values:
             yield Kind.LOST, "an operation was skipped"
@@ -131,7 +151,12 @@ class Journal:
         if any(value.partition(" <")[0].split()[-1] != str(number) for value in values):
             yield Kind.WRONG, "the value of another operation"
         if operation.kind == "step":
-            texts = [text for (each, text), times in messages.items() if each == number for _ in range(times)]
+            texts = [
+                text
+                for (each, text), times in messages.items()
+                if each == number
+                for _ in range(times)
+            ]
             if not values.issubset(texts):
                 yield Kind.LOST, "the message of a step"
             if len(texts) > 1:
@@ -154,7 +179,9 @@ class Interpreter:
         text = await self._sequence(label, job.program, job.text, task)
         return f"result {number or label} <{text.rpartition('<')[2].rstrip('>')}>"
 
-    async def _sequence(self, label: str, program: list[Operation], text: str, task: mq9.RunningTask) -> str:
+    async def _sequence(
+        self, label: str, program: list[Operation], text: str, task: mq9.RunningTask
+    ) -> str:
         for operation in program:
             self.on_point()
             text = await self._perform(label, operation, text, task)
@@ -162,7 +189,9 @@ class Interpreter:
         self.on_point()
         return text
 
-    async def _perform(self, label: str, operation: Operation, text: str, task: mq9.RunningTask) -> str:
+    async def _perform(
+        self, label: str, operation: Operation, text: str, task: mq9.RunningTask
+    ) -> str:
         number, name = operation.number, operation.name
         match operation.kind:
             case "step" | "retried":
@@ -177,11 +206,17 @@ class Interpreter:
                 return f"sleep {number}"
             case "signal":
                 # A wait that has given up must not swallow the signal.
-                return await task.wait_for(name, timeout_s=operation.seconds) or await task.wait_for(name)
-        texts = await asyncio.gather(*(self._sequence(label, branch, text, task) for branch in operation.branches))
+                return await task.wait_for(
+                    name, timeout_s=operation.seconds
+                ) or await task.wait_for(name)
+        texts = await asyncio.gather(
+            *(self._sequence(label, branch, text, task) for branch in operation.branches)
+        )
         return f"branches {number} <{''.join(each.partition('<')[2][:4] for each in texts)}>"
 
-    async def _step(self, label: str, operation: Operation, text: str, task: mq9.RunningTask) -> str:
+    async def _step(
+        self, label: str, operation: Operation, text: str, task: mq9.RunningTask
+    ) -> str:
         key, was_stored = (label, operation.number), False
 
         async def think(number: int, _text: str) -> str:
@@ -198,7 +233,11 @@ class Interpreter:
 
         options = {"attempts": 100, "retry_delay_s": 0.01} if operation.kind == "retried" else {}
         result = await task.step(
-            operation.name, think, operation.number, new_text("") if operation.has_new_input else text, **options
+            operation.name,
+            think,
+            operation.number,
+            new_text("") if operation.has_new_input else text,
+            **options,
         )
         # only here, because a run that has lost its lease may begin a step, but cannot store it
         if was_stored:
@@ -206,7 +245,9 @@ class Interpreter:
         return result
 
 
-async def attend(task: mq9.Task, job: Job, journal: Journal, rng: Random, pauses_s: tuple[float, ...] = PAUSES_S) -> str:
+async def attend(
+    task: mq9.Task, job: Job, journal: Journal, rng: Random, pauses_s: tuple[float, ...] = PAUSES_S
+) -> str:
     """Be the caller of a task until it has its result. After an error of a request, it is safe to call this again."""
 
     async def send_signals() -> None:

@@ -34,7 +34,9 @@ from tests.mixed.maintenance import (
 from tests.mixed.workloads.base import Context
 from tests.support.process import running_processes
 
-MAINTENANCE: Final = named(join_or_drain, join_or_drain_in_fault, crash_at_split, restore, restore_meta, rebuild_meta)
+MAINTENANCE: Final = named(
+    join_or_drain, join_or_drain_in_fault, crash_at_split, restore, restore_meta, rebuild_meta
+)
 FAULTS: Final = PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | FULL_DISK_FAULTS | MAINTENANCE
 SABOTAGE: Final = "sabotage"  # the name of a fault that must cause violations
 # these have many forms, so they occur more often
@@ -56,7 +58,11 @@ def plan(options: Options, skipped: Container[str]) -> Iterator[str]:
     """The names of the faults, until the time is over."""
     names = [name for name in options.faults or (*FAULTS, *EXTRA) if name not in skipped]
     rng, end_s = Random(options.seed), now() + options.seconds
-    order = cycle(names) if options.faults else chain.from_iterable(rng.sample(names, len(names)) for _ in count())
+    order = (
+        cycle(names)
+        if options.faults
+        else chain.from_iterable(rng.sample(names, len(names)) for _ in count())
+    )
     for number, name in enumerate(order):
         if now() >= end_s and number >= (len(names) if options.faults else 1):
             return
@@ -75,7 +81,10 @@ class Run:
         try:
             await self._cluster.launch(PEER, *self._cluster.everything)
             await self._cluster.in_sync()
-            skipped = [*(() if self._cluster.network else NETWORK_FAULTS), *(() if self._cluster.disks else FULL_DISK_FAULTS)]
+            skipped = [
+                *(() if self._cluster.network else NETWORK_FAULTS),
+                *(() if self._cluster.disks else FULL_DISK_FAULTS),
+            ]
             faults = plan(self._options, skipped)
             for first in faults:
                 await self._round(chain([first], islice(faults, ROUND_FAULTS - 1)))
@@ -86,8 +95,21 @@ class Run:
 
     async def _round(self, faults: Iterator[str]) -> None:
         number = len(self._rounds)
-        unaware, is_sabotaged = Clients(self._cluster, self._history), SABOTAGE in self._options.faults
-        load = Load(Context(number, self._cluster, self._clients, unaware, self._history, is_sabotaged, self._options.load))
+        unaware, is_sabotaged = (
+            Clients(self._cluster, self._history),
+            SABOTAGE in self._options.faults,
+        )
+        load = Load(
+            Context(
+                number,
+                self._cluster,
+                self._clients,
+                unaware,
+                self._history,
+                is_sabotaged,
+                self._options.load,
+            )
+        )
         self._rounds.append(load)
         await load.begin()
         for fault in faults:
@@ -98,7 +120,9 @@ class Run:
         await load.end()
         self._cluster.check_logs()
         moves = self._history.operations["connection move"]
-        self._history.say(f"round {number} is checked; {moves} moves of connections; {self._history.summary()}")
+        self._history.say(
+            f"round {number} is checked; {moves} moves of connections; {self._history.summary()}"
+        )
 
     async def _fault(self, name: str, load: Load) -> None:
         history, begin_s = self._history, now()
@@ -111,7 +135,9 @@ class Run:
         in_sync_s = now() - begin_s
         await load.progress()
         await load.inspect()
-        scene.say(f"in sync after {in_sync_s:.0f} s; longest wait {history.take_longest_wait()}; load {os.getloadavg()[0]:.1f}")
+        scene.say(
+            f"in sync after {in_sync_s:.0f} s; longest wait {history.take_longest_wait()}; load {os.getloadavg()[0]:.1f}"
+        )
 
     async def _check_earlier_rounds(self) -> None:
         """Later faults must not have changed their data."""
@@ -151,6 +177,10 @@ async def run(options: Options, directory: Path, output: TextIO) -> History:
                 process.kill()
         for name in () if history.verdict.found else HOSTS:
             shutil.rmtree(cluster.data(name), ignore_errors=True)
-        (directory / "errors.txt").write_text("".join(f"{times} {text}\n" for text, times in history.errors.most_common()))
-        history.say(f"RESULT {'VIOLATIONS' if history.verdict.found else 'ok'}, seed {options.seed}: {history.summary()}")
+        (directory / "errors.txt").write_text(
+            "".join(f"{times} {text}\n" for text, times in history.errors.most_common())
+        )
+        history.say(
+            f"RESULT {'VIOLATIONS' if history.verdict.found else 'ok'}, seed {options.seed}: {history.summary()}"
+        )
     return history

@@ -36,7 +36,14 @@ def ledger(times: dict[int, float]) -> Ledger:
 
 @pytest.mark.parametrize(
     ("found", "expected"),
-    [([1, 2], set()), ([1, 2, 3], set()), ([2], {LOST}), ([1, 2, 1], {REPEATED}), ([1, 2, 3, 3], {REPEATED}), ([2, 1], {WRONG})],
+    [
+        ([1, 2], set()),
+        ([1, 2, 3], set()),
+        ([2], {LOST}),
+        ([1, 2, 1], {REPEATED}),
+        ([1, 2, 3, 3], {REPEATED}),
+        ([2, 1], {WRONG}),
+    ],
 )
 def test_mailbox(found: list[int], expected: set[Kind]) -> None:
     assert kinds(Verdict.once_in_order, "box", [1, 2], found) == expected
@@ -60,7 +67,9 @@ FIRST, SECOND = Attempt(1, 10), Attempt(1, 11)
         (Attempts(), [FIRST, Attempt(2, 12)], [FIRST, Attempt(2, 12)], {WRONG}),
     ],
 )
-def test_outputs(attempts: Attempts, left: list[Attempt], right: list[Attempt], expected: set[Kind]) -> None:
+def test_outputs(
+    attempts: Attempts, left: list[Attempt], right: list[Attempt], expected: set[Kind]
+) -> None:
     assert kinds(attempts.check, [1], {"left": left, "right": right}) == expected
 
 
@@ -111,7 +120,9 @@ def read(begin_s: float, revision: int, value: str) -> Operation:
     return Operation(begin_s, begin_s + 1, value, revision)
 
 
-def write(begin_s: float, value: str, expected: int, revision: int | None, duration_s: float = 1) -> Operation:
+def write(
+    begin_s: float, value: str, expected: int, revision: int | None, duration_s: float = 1
+) -> Operation:
     return Operation(begin_s, begin_s + duration_s, value, revision, expected)
 
 
@@ -131,7 +142,10 @@ def write(begin_s: float, value: str, expected: int, revision: int | None, durat
     ],
 )
 def test_register(later: list[Operation], expected: set[Kind]) -> None:
-    assert kinds(check_register, "register", [read(0, 1, "first"), write(2, "a", 1, 2), *later]) == expected
+    assert (
+        kinds(check_register, "register", [read(0, 1, "first"), write(2, "a", 1, 2), *later])
+        == expected
+    )
 
 
 def test_register_after_a_restore_has_earlier_writes() -> None:
@@ -159,7 +173,9 @@ def test_violation_is_printed_and_counted_once() -> None:
 
 def test_plan_has_every_fault_that_the_machine_can_cause() -> None:
     def first(seed: int, *skipped: str) -> list[str]:
-        return [name for name, _ in zip(plan(Options(3600, seed), skipped), range(60), strict=False)]
+        return [
+            name for name, _ in zip(plan(Options(3600, seed), skipped), range(60), strict=False)
+        ]
 
     assert set(first(1)) == set(FAULTS)
     assert "partition" not in first(1, "partition")

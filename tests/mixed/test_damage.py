@@ -45,4 +45,6 @@ def test_lost_write_leaves_the_old_content(tmp_path: Path, seed: int) -> None:
 
 
 def test_misplaced_write_replaces_another_block(tmp_path: Path, seed: int) -> None:
-    assert damaged(tmp_path, damage.misplaced_write, seed) in map(whole, (b"BbC\0\0", b"abB\0\0", b"CB\0\0\0", b"aC\0\0\0"))
+    assert damaged(tmp_path, damage.misplaced_write, seed) in map(
+        whole, (b"BbC\0\0", b"abB\0\0", b"CB\0\0\0", b"aC\0\0\0")
+    )

@@ -27,9 +27,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("make_server")]
 
 
 @pytest.fixture(scope="module")
-def small(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+def small(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ServerProcess]:
     folder = tmp_path_factory.mktemp("small")
-    server = _server(request.config, folder, max_mailbox_bytes=MAILBOX_BYTES, http_port=0, monitor_port=0).start()
+    server = _server(
+        request.config, folder, max_mailbox_bytes=MAILBOX_BYTES, http_port=0, monitor_port=0
+    ).start()
     yield server
     _finish(server)
 
@@ -47,7 +51,10 @@ def ids(small: ServerProcess) -> dict[str, str]:
 
 @pytest.mark.parametrize("verb", ["show", "watch", "stream"])
 def test_commands(small: ServerProcess, ids: dict[str, str], verb: str) -> None:
-    trimmed, evicted = Cli(small.url).ok("task", verb, ids["trimmed"]), Cli(small.url)("task", verb, ids["evicted"])
+    trimmed, evicted = (
+        Cli(small.url).ok("task", verb, ids["trimmed"]),
+        Cli(small.url)("task", verb, ids["evicted"]),
+    )
     assert ("old" in trimmed.out, trimmed.err.count("has evicted")) == (True, 1)
     assert (evicted.code != 0, "has evicted" in evicted.err) == (True, True)
 
@@ -75,7 +82,10 @@ async def test_a2a(small: ServerProcess, ids: dict[str, str]) -> None:
 
 
 def test_console(small: ServerProcess, ids: dict[str, str], chromium: Browser) -> None:
-    for state, texts in (("trimmed", ("has evicted the steps", "old")), ("evicted", ("has evicted its",))):
+    for state, texts in (
+        ("trimmed", ("has evicted the steps", "old")),
+        ("evicted", ("has evicted its",)),
+    ):
         chromium.open("about:blank")
         chromium.open(f"{small.monitor_url}/console/#/task/{ids[state]}")
         for text in texts:
@@ -104,13 +114,18 @@ def test_operator_finds_and_empties_a_full_mailbox(small: ServerProcess, chromiu
         pass  # the reports of the brokers are some seconds old
     assert (check.code, check.out.count("% full"), "mailbox kept is 9" in check.out) == (1, 1, True)
     metrics = "".join(map(metrics_of, small.monitor_urls))
-    assert (metrics.count("mq9_mailboxes_almost_full 1.0"), "mq9_quotas_almost_full 0.0" in metrics) == (1, True)
+    assert (
+        metrics.count("mq9_mailboxes_almost_full 1.0"),
+        "mq9_quotas_almost_full 0.0" in metrics,
+    ) == (1, True)
     chromium.open("about:blank")
     chromium.open(f"{small.monitor_url}/console/")
     chromium.wait_for(_text_has("kept is 9"))
     assert "idle_task_groups, tasks" in cli.ok("mailbox", "purge", "kept").err
     assert cli.ok("mailbox", "purge", "kept", "--what", "tasks").out == "removed 19 tasks\n"
-    changed = cli.ok("mailbox", "update", "kept", "--task-keep", "0", "--retention", "until_acked", "--json").json
+    changed = cli.ok(
+        "mailbox", "update", "kept", "--task-keep", "0", "--retention", "until_acked", "--json"
+    ).json
     assert (changed["task_keep"], changed["retention"]) == (0, "until_acked")
 
 
@@ -127,5 +142,8 @@ async def test_batch_names_its_evicted_tasks(small: ServerProcess) -> None:
         await client.send(box, PIECE)  # the mailbox has made room by now
         with pytest.raises(mq9.NotFound, match="has evicted"):
             await group.results()
-    states = [each["state"] for each in Cli(small.url).ok("task", "group", "wait", group.id, "--json").json_lines]
+    states = [
+        each["state"]
+        for each in Cli(small.url).ok("task", "group", "wait", group.id, "--json").json_lines
+    ]
     assert (len(states), set(states)) == (count, {"evicted", "completed"})

@@ -11,7 +11,15 @@ import pytest
 import mq9
 from mq9.client.runtime.background import call_on
 from tests.cluster.load import pause
-from tests.mixed.programs import Interpreter, Job, Journal, Operation, attend, operations_of, random_program
+from tests.mixed.programs import (
+    Interpreter,
+    Job,
+    Journal,
+    Operation,
+    attend,
+    operations_of,
+    random_program,
+)
 from tests.mixed.verdict import Kind, Verdict
 
 LEASE_S = 1  # so the tasks of a crashed worker return soon
@@ -28,7 +36,9 @@ class Trial:
     """Two workers for both mailboxes. A new one replaces each that crashes."""
 
     def __init__(self, server, seed, programs):
-        self.jobs = [Job(str(number), random_program(f"{seed} {number}")) for number in range(programs)]
+        self.jobs = [
+            Job(str(number), random_program(f"{seed} {number}")) for number in range(programs)
+        ]
         self.agent = Interpreter(("agent", "helper"), "outbox", on_point=self._on_point)
         self.crashes = []
         self._server, self._rng = server, Random(seed)
@@ -36,7 +46,9 @@ class Trial:
         # Each operation has at least one point, so all these crashes happen.
         operations = sum(len(list(operations_of(job.program))) for job in self.jobs)
         victims = ["worker"] * (programs // 2) + ["broker"] * (1 + programs // 20)
-        self._victims = dict(zip(self._rng.sample(range(operations), len(victims)), victims, strict=True))
+        self._victims = dict(
+            zip(self._rng.sample(range(operations), len(victims)), victims, strict=True)
+        )
         self._restarts = asyncio.Queue()
 
     def _on_point(self):
@@ -58,7 +70,12 @@ class Trial:
 
     async def _keep_worker(self, concurrency):
         while True:
-            client = await mq9.connect(self._server.url, reconnect_attempts=1000, reconnect_delay_s=0.05, connect_timeout_s=60)
+            client = await mq9.connect(
+                self._server.url,
+                reconnect_attempts=1000,
+                reconnect_delay_s=0.05,
+                connect_timeout_s=60,
+            )
             try:
                 for address in self.agent.addresses:
                     client.work(address, self.agent.work, ack_wait_s=LEASE_S, **concurrency).start()
@@ -78,13 +95,23 @@ class Trial:
     async def run(self):
         """Returns the violations."""
         verdict = Verdict()
-        async with mq9.connect(self._server.url, timeout_s=60) as client, asyncio.TaskGroup() as group:
+        async with (
+            mq9.connect(self._server.url, timeout_s=60) as client,
+            asyncio.TaskGroup() as group,
+        ):
             for address in (*self.agent.addresses, self.agent.outbox):
                 await client.mailbox_create(address, retry_delay_s=0.01)
-            keepers = [self._keep_broker(), self._keep_worker({}), self._keep_worker({"concurrency": 8})]
+            keepers = [
+                self._keep_broker(),
+                self._keep_worker({}),
+                self._keep_worker({"concurrency": 8}),
+            ]
             keepers = list(map(group.create_task, keepers))
             await asyncio.gather(*(self._call(client, job) for job in self.jobs))
-            sent = [message.value for message in await client.fetch("outbox", num_msgs=1000, max_wait_s=0)]
+            sent = [
+                message.value
+                for message in await client.fetch("outbox", num_msgs=1000, max_wait_s=0)
+            ]
             for keeper in keepers:
                 keeper.cancel()
         for job in self.jobs:
@@ -134,7 +161,11 @@ MESSAGE = ["0", 1, "step 1 <a>"]
 )
 def test_checker(table, number, value, sent, expected):
     journal, verdict = Journal(), Verdict()
-    journal.values["0", 1], journal.values["0", 2], journal.subtasks["0", 2] = {"step 1 <a>"}, {"answer to 2 <b>"}, {"one"}
+    journal.values["0", 1], journal.values["0", 2], journal.subtasks["0", 2] = (
+        {"step 1 <a>"},
+        {"answer to 2 <b>"},
+        {"one"},
+    )
     getattr(journal, table)["0", number].add(value)
     journal.check(verdict, "agent", Job("0", [STEP, ASK]), sent)
     assert {finding.kind for finding in verdict.found} == expected

@@ -18,13 +18,21 @@ from tests.support.server import ROOT, environment
 from tests.support.small_disk import mounted_disk
 
 CLEAN: Final = "0 lost, 0 repeated, 0 wrongly confirmed, 0 other failures"
-SHORT: Final = ("kill-kv-leader", "partition", "restore", "changed-bit-and-crash", "join-or-drain-in-fault")
+SHORT: Final = (
+    "kill-kv-leader",
+    "partition",
+    "restore",
+    "changed-bit-and-crash",
+    "join-or-drain-in-fault",
+)
 
 
 def mixed(directory: Path, *arguments: str) -> tuple[int, str]:
     """The exit code and the output."""
     command = [sys.executable, "-m", "tests.mixed", "--keep", str(directory), *arguments]
-    with subprocess.Popen(command, cwd=ROOT, env=environment({}), stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, cwd=ROOT, env=environment({}), stdout=subprocess.PIPE, text=True
+    ) as process:
         try:
             output, _ = process.communicate()
         finally:
@@ -36,8 +44,13 @@ def mixed(directory: Path, *arguments: str) -> tuple[int, str]:
 
 def survive(directory: Path, faults: list[str], seed: int = 1) -> None:
     """Each of the faults happens once."""
-    code, output = mixed(directory, "--seconds", "0", "--seed", str(seed), "--faults", ",".join(faults))
-    assert re.search(rf"RESULT ok, seed {seed}: \d{{3,}} operations, {len(faults)} faults in \d+ s: {CLEAN}\n$", output)
+    code, output = mixed(
+        directory, "--seconds", "0", "--seed", str(seed), "--faults", ",".join(faults)
+    )
+    assert re.search(
+        rf"RESULT ok, seed {seed}: \d{{3,}} operations, {len(faults)} faults in \d+ s: {CLEAN}\n$",
+        output,
+    )
     assert code == 0
 
 
@@ -66,7 +79,10 @@ def test_all_features_survive_faults_of_disks(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_all_features_survive_maintenance(tmp_path: Path) -> None:
-    survive(tmp_path, ["join-or-drain", "restore", "join-or-drain", *["join-or-drain-in-fault"] * 6, "restore"])
+    survive(
+        tmp_path,
+        ["join-or-drain", "restore", "join-or-drain", *["join-or-drain-in-fault"] * 6, "restore"],
+    )
 
 
 @pytest.mark.long
@@ -85,15 +101,30 @@ def test_all_features_survive_full_disks(tmp_path: Path) -> None:
 def test_every_checker_notices_sabotage(tmp_path: Path) -> None:
     """The clients send some messages twice, and all disks return to an earlier state."""
     code, output = mixed(tmp_path, "--seconds", "0", "--faults", "sabotage")
-    found = set(re.findall(r"VIOLATION ([\w.$]+)0\b[^:]*: \d+ (lost|repeated|wrongly confirmed)", output))
-    lost = {"pipe.in", "session", "dead", "tasks.in", "groups", "files.kept", "$js.KV_watched", "robot", "DEVICES", "offline"}
+    found = set(
+        re.findall(r"VIOLATION ([\w.$]+)0\b[^:]*: \d+ (lost|repeated|wrongly confirmed)", output)
+    )
+    lost = {
+        "pipe.in",
+        "session",
+        "dead",
+        "tasks.in",
+        "groups",
+        "files.kept",
+        "$js.KV_watched",
+        "robot",
+        "DEVICES",
+        "offline",
+    }
     repeated = {
         "pipe.in", "pipe.left", "pipe.far", "session", "dead", "ticks.every", "ticks.cron", "far",
         "near", "tasks.out", "groups", "files.kept", "watched", "COPY", "JOBS", "robot", "online",
         "offline",
     }  # fmt: skip
     if "protocols.mqtt" not in FOLDERS:
-        lost, repeated = (names - {"robot", "DEVICES", "online", "offline"} for names in (lost, repeated))
+        lost, repeated = (
+            names - {"robot", "DEVICES", "online", "offline"} for names in (lost, repeated)
+        )
     for protocol, name in {"amqp": "fan.left", "http": "web.in", "kafka": "records"}.items():
         if f"protocols.{protocol}" in FOLDERS:
             lost.add(name)

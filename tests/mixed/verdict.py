@@ -37,7 +37,9 @@ class Verdict:
         for item in items:
             self.found.setdefault(Finding(subject, kind, text), {})[str(item)] = None
 
-    def present(self, subject: str, expected: Iterable[Hashable], found: Iterable[Hashable]) -> None:
+    def present(
+        self, subject: str, expected: Iterable[Hashable], found: Iterable[Hashable]
+    ) -> None:
         have = set(found)
         self.report(subject, Kind.LOST, "missing", (each for each in expected if each not in have))
 
@@ -45,11 +47,21 @@ class Verdict:
         """All expected values are found. Others may be found too, because an operation without a reply can have happened."""
         counts = Counter(found)
         self.present(subject, expected, counts)
-        self.report(subject, Kind.REPEATED, "more than once", (each for each, count in counts.items() if count > 1))
+        self.report(
+            subject,
+            Kind.REPEATED,
+            "more than once",
+            (each for each, count in counts.items() if count > 1),
+        )
 
     def in_order(self, subject: str, found: Iterable[int]) -> None:
         """The numbers rise. Only the first occurrence of each one matters."""
-        self.report(subject, Kind.WRONG, "out of order", ((a, b) for a, b in pairwise(dict.fromkeys(found)) if b < a))
+        self.report(
+            subject,
+            Kind.WRONG,
+            "out of order",
+            ((a, b) for a, b in pairwise(dict.fromkeys(found)) if b < a),
+        )
 
     def once_in_order(self, subject: str, expected: Iterable[int], found: list[int]) -> None:
         self.once(subject, expected, found)

@@ -19,14 +19,23 @@ def test_defaults_match_nats_server() -> None:
 
 
 def test_null_means_absent_and_unknown_fields_are_ignored() -> None:
-    options = connect.decode(b'{"verbose":null,"user":null,"pass":null,"unknown":"x","deep":[[{}]],"protocol":1}')
+    options = connect.decode(
+        b'{"verbose":null,"user":null,"pass":null,"unknown":"x","deep":[[{}]],"protocol":1}'
+    )
     assert options == ConnectOptions(protocol=1)
 
 
 def test_all_options_are_decoded() -> None:
-    options = connect.decode(b'{"verbose":false,"pedantic":false,"echo":false,"user":"u","pass":"p","auth_token":"t","name":"n"}')
+    options = connect.decode(
+        b'{"verbose":false,"pedantic":false,"echo":false,"user":"u","pass":"p","auth_token":"t","name":"n"}'
+    )
     assert (options.is_verbose, options.is_pedantic, options.wants_echo) == (False, False, False)
-    assert (options.user, options.password, options.auth_token, options.name) == ("u", "p", "t", "n")
+    assert (options.user, options.password, options.auth_token, options.name) == (
+        "u",
+        "p",
+        "t",
+        "n",
+    )
     options = connect.decode(b'{"nkey":"U","sig":"s"}')
     assert (options.nkey, options.sig) == ("U", "s")
 

@@ -15,7 +15,9 @@ SECONDS = int(os.environ.get("MQ9_TEST_FUZZ_SECONDS", "120"))
 
 
 @pytest.mark.long
-@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed (pip install atheris)")
+@pytest.mark.skipif(
+    find_spec("atheris") is None, reason="atheris is not installed (pip install atheris)"
+)
 def test_parser_survives_coverage_guided_fuzzing(tmp_path: Path) -> None:
     seeds = tmp_path / "corpus"
     seeds.mkdir()

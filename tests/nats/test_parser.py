@@ -101,7 +101,15 @@ def test_invalid_frame_raises_its_error(data: bytes, error: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "data", [b"PING\r\n", b"SUB a 1\r\n", b"PUB a 1\r\nx\r\n", b"PUB a 9999999\r\n", b"\r\n", b"GET / HTTP/1.1\r\n"]
+    "data",
+    [
+        b"PING\r\n",
+        b"SUB a 1\r\n",
+        b"PUB a 1\r\nx\r\n",
+        b"PUB a 9999999\r\n",
+        b"\r\n",
+        b"GET / HTTP/1.1\r\n",
+    ],
 )
 def test_first_frame_must_be_connect(data: bytes) -> None:
     assert read([data]) == ([], "Authorization Violation")
@@ -118,7 +126,10 @@ def test_payload_before_connect_is_not_buffered() -> None:
 
 
 def test_frames_before_an_error_are_returned() -> None:
-    assert connected(b"PING\r\nPUB a 1\r\nx\r\nBAD\r\nPING\r\n") == ([Ping(), Publish(b"a", b"", b"", b"x")], UNKNOWN)
+    assert connected(b"PING\r\nPUB a 1\r\nx\r\nBAD\r\nPING\r\n") == (
+        [Ping(), Publish(b"a", b"", b"", b"x")],
+        UNKNOWN,
+    )
 
 
 @pytest.mark.parametrize("end", [b"\r\n", b"\n"])

@@ -27,7 +27,9 @@ def test_frames_do_not_depend_on_chunks(pieces: list[Piece], positions: list[int
 @pytest.mark.fuzz
 @FEW_EXAMPLES
 @given(strategies.JUNK, POSITIONS)
-def test_result_for_random_bytes_does_not_depend_on_chunks(junk: bytes, positions: list[int]) -> None:
+def test_result_for_random_bytes_does_not_depend_on_chunks(
+    junk: bytes, positions: list[int]
+) -> None:
     """Fuzz target: the parser raises only ProtocolError, and the same one for all chunks."""
     for data in (junk, b"CONNECT {}\r\n" + junk):
         whole = read([data])
@@ -39,7 +41,9 @@ def test_result_for_random_bytes_does_not_depend_on_chunks(junk: bytes, position
 @FEW_EXAMPLES
 @given(strategies.CONVERSATIONS, st.integers(0, 1 << 30), st.integers(0, 255))
 @pytest.mark.slow
-def test_result_for_one_wrong_byte_does_not_depend_on_chunks(pieces: list[Piece], position: int, value: int) -> None:
+def test_result_for_one_wrong_byte_does_not_depend_on_chunks(
+    pieces: list[Piece], position: int, value: int
+) -> None:
     """Fuzz target: a valid stream with one changed byte."""
     data = bytearray(b"".join(data for data, _ in pieces))
     data[position % len(data)] = value

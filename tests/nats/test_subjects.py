@@ -13,7 +13,19 @@ LONGEST = b"a" * CONTROL_LINE_BYTES_MAX
 
 
 @pytest.mark.parametrize(
-    "subject", [b"a", b"a.b", b"$mq9.AI.x", "é.b".encode(), b"foo*", b"*foo.b", b"a.>b", b"a>.b", DEEPEST, LONGEST]
+    "subject",
+    [
+        b"a",
+        b"a.b",
+        b"$mq9.AI.x",
+        "é.b".encode(),
+        b"foo*",
+        b"*foo.b",
+        b"a.>b",
+        b"a>.b",
+        DEEPEST,
+        LONGEST,
+    ],
 )
 def test_valid_subject_for_publish_and_subscribe(subject: bytes) -> None:
     assert subjects.is_valid_publication(subject)

@@ -14,7 +14,13 @@ from mq9.nats.frames import Ping, Publish, Subscribe
 from mq9.testing.broker import InProcessBroker
 
 PAYLOAD_MAX: Final = 16_384  # so that a small file has several parts
-_INFO: Final = {"server_id": "test", "version": "2.10.0", "proto": 1, "headers": True, "max_payload": PAYLOAD_MAX}
+_INFO: Final = {
+    "server_id": "test",
+    "version": "2.10.0",
+    "proto": 1,
+    "headers": True,
+    "max_payload": PAYLOAD_MAX,
+}
 
 
 class Bridge:
@@ -51,11 +57,15 @@ class Bridge:
                         sid = frame.sid
                     elif isinstance(frame, Publish):
                         await self._announce(frame)
-                        broker.on_command(client, frame.subject, frame.reply, frame.header, frame.payload)
+                        broker.on_command(
+                            client, frame.subject, frame.reply, frame.header, frame.payload
+                        )
                 self._run()
                 for subject, header, payload in client.received:
                     writer.write(
-                        encoder.hmsg(subject, sid, b"", header, payload) if header else encoder.msg(subject, sid, b"", payload)
+                        encoder.hmsg(subject, sid, b"", header, payload)
+                        if header
+                        else encoder.msg(subject, sid, b"", payload)
                     )
                 client.received.clear()
         if broker is self._node.broker:

@@ -22,7 +22,19 @@ from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.world import Wire
-from tests.options.scene import GROUP, MESSAGE, PAUSE_S, PLAIN, SESSION, TASK, WORK, Scene, Sending, options_of, payload_of
+from tests.options.scene import (
+    GROUP,
+    MESSAGE,
+    PAUSE_S,
+    PLAIN,
+    SESSION,
+    TASK,
+    WORK,
+    Scene,
+    Sending,
+    options_of,
+    payload_of,
+)
 from tests.protocols.speakers import Letter
 from tests.protocols.visit import visit
 
@@ -50,12 +62,21 @@ async def _update(scene: Scene, **fields: object) -> str:
     scene.is_continued = "wait" in fields
     # the id of a sealed task has a further part
     task = message.task.rpartition("/")[2].partition(".")[0]
-    await scene.worker.command("TASK.UPDATE", scene.box, task, fields={"fence": message.fence, **fields})
+    await scene.worker.command(
+        "TASK.UPDATE", scene.box, task, fields={"fence": message.fence, **fields}
+    )
     return task
 
 
 async def sleep(scene: Scene) -> None:
-    await _update(scene, wait={"until_ms": round((scene.now_s + scene.sending.options.get("delay_s", 0) + _SHORT_S) * 1000)})
+    await _update(
+        scene,
+        wait={
+            "until_ms": round(
+                (scene.now_s + scene.sending.options.get("delay_s", 0) + _SHORT_S) * 1000
+            )
+        },
+    )
     scene.advance(PAUSE_S)
 
 
@@ -63,7 +84,9 @@ async def signal(scene: Scene) -> None:
     task = await _update(scene, wait={"signals": ["paid"]})
     scene.advance(PAUSE_S)
     value = {"$sealed": "AAAA"} if "seal_for" in scene.sending.options else True
-    await scene.sender.command("TASK.SIGNAL", scene.box, task, fields={"name": "paid", "value": value})
+    await scene.sender.command(
+        "TASK.SIGNAL", scene.box, task, fields={"name": "paid", "value": value}
+    )
 
 
 async def cleanup(scene: Scene) -> None:
@@ -137,15 +160,22 @@ async def redrive(scene: Scene) -> None:
     await _begin(scene)
     await scene.report(await scene.take(), "dead")
     scene.advance(PAUSE_S)
-    assert await output_of(dlq.redrive(MailboxSession(server=scene.url), "jobs.dead", all_=True)) == "1\n"
+    assert (
+        await output_of(dlq.redrive(MailboxSession(server=scene.url), "jobs.dead", all_=True))
+        == "1\n"
+    )
 
 
 async def schedule(scene: Scene) -> None:
     async def run(name: str, sending: Sending) -> None:
         options = options_of(name, sending)
         seal: dict[str, Any] = {"seal_for": options["seal_for"]} if "seal_for" in options else {}
-        headers = send_headers(options) | ({"mq9-task-group": "GROUP.0"} if sending.is_in_group else {})
-        await scene.sender.schedule(scene.to, 1, payload_of(name, sending), task=scene.kind == TASK, headers=headers, **seal)
+        headers = send_headers(options) | (
+            {"mq9-task-group": "GROUP.0"} if sending.is_in_group else {}
+        )
+        await scene.sender.schedule(
+            scene.to, 1, payload_of(name, sending), task=scene.kind == TASK, headers=headers, **seal
+        )
         scene.advance(1.5)
         await scene.sender.schedule_remove(scene.to)
 
@@ -157,12 +187,21 @@ async def export_and_import(scene: Scene) -> None:
     """The mailbox and its session move to a new broker."""
     await scene.send()
     scene.advance(PAUSE_S)
-    files: dict[str, Any] = {"files": str(scene.directory / "files")} if scene.sending.content else {}
+    files: dict[str, Any] = (
+        {"files": str(scene.directory / "files")} if scene.sending.content else {}
+    )
     session = MailboxSession(server=scene.url)
-    exported = {each: await output_of(mailbox.export(session, each, **files)) for each in (SESSION, scene.box)}
+    exported = {
+        each: await output_of(mailbox.export(session, each, **files))
+        for each in (SESSION, scene.box)
+    }
     await scene.open_site("new")
     for address, lines in exported.items():
-        await output_of(mailbox.import_(MailboxSession(server=scene.url), address, **files), lines, scene.directory)
+        await output_of(
+            mailbox.import_(MailboxSession(server=scene.url), address, **files),
+            lines,
+            scene.directory,
+        )
     scene.kind = MESSAGE
 
 
@@ -207,7 +246,12 @@ async def next_agent(scene: Scene) -> None:
     """The first agent does not start the task in time."""
     await scene.create("first")
     scene.to = "first"
-    await scene.send(WORK, scene.sending.plus(headers={"mq9-alternatives": scene.box, "mq9-start-within": str(PAUSE_S)}))
+    await scene.send(
+        WORK,
+        scene.sending.plus(
+            headers={"mq9-alternatives": scene.box, "mq9-start-within": str(PAUSE_S)}
+        ),
+    )
     scene.to = scene.box
     scene.wait_until_due()
     scene.advance(PAUSE_S + 1)
@@ -258,7 +302,9 @@ async def written_and_returned(protocol: str, scene: Scene) -> None:
     scene.advance(PAUSE_S)
 
 
-async def output_of(command: Awaitable[None] | None, stdin: str = "", directory: Path | None = None) -> str:
+async def output_of(
+    command: Awaitable[None] | None, stdin: str = "", directory: Path | None = None
+) -> str:
     """Run a command of `mq9` in this process. With a `directory`, it has a standard input."""
     assert command is not None, "the commands for mailboxes are asynchronous"
     out, own_stdin = io.TextIOWrapper(io.BytesIO(), "utf-8"), sys.stdin
@@ -286,12 +332,18 @@ class Event:
 
 
 EVENTS: Final = {
-    "question": Event(question, "TASK.UPDATE TASK.ANSWER input-required auth-required if-generation if_generation", (TASK,)),
+    "question": Event(
+        question,
+        "TASK.UPDATE TASK.ANSWER input-required auth-required if-generation if_generation",
+        (TASK,),
+    ),
     "sleep": Event(sleep, kinds=(TASK,)),
     "signal": Event(signal, "TASK.SIGNAL", (TASK,)),
     "compensation": Event(cleanup, kinds=(TASK,)),
     "retry": Event(retry, "retry release"),
-    "cancellation": Event(cancellation, "TASK.CANCEL TASKGROUP.CANCEL MSG.CANCEL MSG.DELETE MAILBOX.DELETE canceled"),
+    "cancellation": Event(
+        cancellation, "TASK.CANCEL TASKGROUP.CANCEL MSG.CANCEL MSG.DELETE MAILBOX.DELETE canceled"
+    ),
     "time limit": Event(time_limit, "MAILBOX.UPDATE"),
     "lost lease": Event(lost_lease),
     "frozen worker": Event(frozen_worker),
@@ -302,7 +354,11 @@ EVENTS: Final = {
     "federation": Event(federation, "PEER.DATA", peers="eu"),
     "restart": Event(restart),
     "new leader": Event(change_of_leader, is_cluster=True),
-    "next agent": Event(next_agent, "AGENT.SEND rejected capability alternatives start-within start_within_ms", (TASK,)),
+    "next agent": Event(
+        next_agent,
+        "AGENT.SEND rejected capability alternatives start-within start_within_ms",
+        (TASK,),
+    ),
     "rerun": Event(rerun, "TASK.RETRY", (TASK,)),
     "other protocol": Event(other_protocol, is_slow=True),
     "AMQP": Event(partial(written_and_returned, "amqp"), is_slow=True),

@@ -12,7 +12,19 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tests.options.bridge import PAYLOAD_MAX
-from tests.options.scene import GROUP, MARGIN_S, MESSAGE, PAUSE_S, PLAIN, SESSION, TASK, WORK, Scene, Sending, names
+from tests.options.scene import (
+    GROUP,
+    MARGIN_S,
+    MESSAGE,
+    PAUSE_S,
+    PLAIN,
+    SESSION,
+    TASK,
+    WORK,
+    Scene,
+    Sending,
+    names,
+)
 
 TTL_S: Final = 600
 DELAY_S: Final = 300
@@ -68,7 +80,9 @@ async def lifetime_ends(scene: Scene) -> bool:
     if await scene.is_waiting():
         return False
     return (
-        scene.kind == MESSAGE or (await scene.worker.task_list(scene.box, limit=1)).tasks[0].reason == "the deadline has passed"
+        scene.kind == MESSAGE
+        or (await scene.worker.task_list(scene.box, limit=1)).tasks[0].reason
+        == "the deadline has passed"
     )
 
 
@@ -121,13 +135,17 @@ async def group_counts(scene: Scene) -> bool:
 async def session_records(scene: Scene) -> bool:
     """The worker knows the session, which has the message, and the end of each task."""
     message = await scene.take()
-    is_known = (await scene.running(message)).message.headers.get("mq9-session", "").partition("@")[0] == SESSION
+    is_known = (await scene.running(message)).message.headers.get("mq9-session", "").partition("@")[
+        0
+    ] == SESSION
     await scene.report(message, "done")
     scene.interrupt()
     record = await scene.sender.query(SESSION)
     events = [each.json() for each in record if each.tags == ["task"]]
     tasks = (await scene.worker.task_list(scene.box)).tasks
-    has_ends = {(task.id.rpartition("/")[2], task.state) for task in tasks} <= {(each["task"], each["state"]) for each in events}
+    has_ends = {(task.id.rpartition("/")[2], task.state) for task in tasks} <= {
+        (each["task"], each["state"]) for each in events
+    }
     return is_known and has_ends and [each.text for each in record].count(WORK) == scene.copies
 
 
@@ -148,7 +166,10 @@ async def only_recipient_reads(scene: Scene) -> bool:
     if scene.is_continued:
         assert stored.pop().payload == b""
     task = await scene.running(await scene.take())
-    return all(each.seal_error for each in stored) and (task.message.sender, task.message.value) == ("planner", WORK)
+    return all(each.seal_error for each in stored) and (
+        task.message.sender,
+        task.message.value,
+    ) == ("planner", WORK)
 
 
 async def archive_keeps(scene: Scene) -> bool:
@@ -183,16 +204,39 @@ OPTIONS: Final = {
     "priority": Option(Sending({"priority": "low"}), others_overtake, "priority", "tier"),
     "tags": Option(Sending({"tags": ["red", "round"]}), tags_select, "tags", "tags"),
     "key": Option(Sending({"key": "state"}), key_replaces, "key", "key", kinds=(MESSAGE,)),
-    "fair key": Option(Sending({"fair_key": "acme"}), fair_key_limits, "fair-key", "fair_key", {"key_limit": 1}),
+    "fair key": Option(
+        Sending({"fair_key": "acme"}), fair_key_limits, "fair-key", "fair_key", {"key_limit": 1}
+    ),
     "time to live": Option(Sending({"ttl_s": TTL_S}), lifetime_ends, "ttl", "ttl_ms"),
     "delay": Option(Sending({"delay_s": DELAY_S}), delay_holds_back, "delay", "delay_ms"),
-    "time limit": Option(Sending({"attempt_timeout_s": LIMIT_S}), attempt_ends, "attempt-timeout", "timeout_ms"),
-    "attempts": Option(Sending({"max_deliver": ATTEMPTS}), attempts_end, "max-deliver", "max_deliver"),
-    "retry delay": Option(Sending({"retry_delay_s": RETRY_S}), retry_waits, "retry-delay", "retry_delay_ms"),
-    "group": Option(Sending(is_in_group=True), group_counts, "task-group", "task_group task_index", kinds=(TASK,)),
+    "time limit": Option(
+        Sending({"attempt_timeout_s": LIMIT_S}), attempt_ends, "attempt-timeout", "timeout_ms"
+    ),
+    "attempts": Option(
+        Sending({"max_deliver": ATTEMPTS}), attempts_end, "max-deliver", "max_deliver"
+    ),
+    "retry delay": Option(
+        Sending({"retry_delay_s": RETRY_S}), retry_waits, "retry-delay", "retry_delay_ms"
+    ),
+    "group": Option(
+        Sending(is_in_group=True),
+        group_counts,
+        "task-group",
+        "task_group task_index",
+        kinds=(TASK,),
+    ),
     "session": Option(Sending({"session": SESSION}), session_records, "session", "session"),
-    "context": Option(Sending({"session": SESSION, "context": 1024}), context_arrives, "context", "context_bytes session_hash"),
-    "file": Option(Sending(content=CONTENT), file_arrives, "object files", "reference files", _UNTIL_ACKED),
+    "context": Option(
+        Sending({"session": SESSION, "context": 1024}),
+        context_arrives,
+        "context",
+        "context_bytes session_hash",
+    ),
+    "file": Option(
+        Sending(content=CONTENT), file_arrives, "object files", "reference files", _UNTIL_ACKED
+    ),
     "seal": Option(Sending({"seal_for": "translator"}), only_recipient_reads, "sealed", ""),
-    "storage": Option(Sending({"storage": "archive"}), archive_keeps, "storage", "storage", _UNTIL_ACKED),
+    "storage": Option(
+        Sending({"storage": "archive"}), archive_keeps, "storage", "storage", _UNTIL_ACKED
+    ),
 }

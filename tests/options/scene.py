@@ -50,7 +50,14 @@ PLAIN: Final = Sending()
 class Scene:
     """`sending` has the option, except in a control. An event changes the other attributes."""
 
-    def __init__(self, stack: AsyncExitStack, kind: str, sending: Sending, settings: dict[str, Any], directory: Path) -> None:
+    def __init__(
+        self,
+        stack: AsyncExitStack,
+        kind: str,
+        sending: Sending,
+        settings: dict[str, Any],
+        directory: Path,
+    ) -> None:
         self.kind = kind
         self.sending = sending
         self.option = sending  # also in a control
@@ -98,7 +105,9 @@ class Scene:
 
     async def connect(self, agent: str = "") -> mq9.Client:
         """A client with the key of this agent, or without keys."""
-        keys: dict[str, Any] = {"key": _KEYS[agent].private_line(), "agents": _AGENTS} if agent else {}
+        keys: dict[str, Any] = (
+            {"key": _KEYS[agent].private_line(), "agents": _AGENTS} if agent else {}
+        )
         return await self._stack.enter_async_context(mq9.connect(self.url, timeout_s=30, **keys))
 
     def at_end(self, call: Callable[[], None]) -> None:
@@ -156,7 +165,9 @@ class Scene:
     async def fetch(self, lease_s: float = LEASE_S, **options: Any) -> list[mq9.Message]:
         """All messages that the group can get now."""
         options = {"fence": True, **options}
-        return await self.worker.fetch(self.box, group_name=GROUP, max_wait_s=0, hold=True, ack_wait_s=lease_s, **options)
+        return await self.worker.fetch(
+            self.box, group_name=GROUP, max_wait_s=0, hold=True, ack_wait_s=lease_s, **options
+        )
 
     async def take(self, lease_s: float = LEASE_S, **options: Any) -> mq9.Message:
         """Begin an attempt for the only message that waits."""
@@ -175,7 +186,9 @@ class Scene:
 
     async def report(self, message: mq9.Message, outcome: str) -> None:
         lease: dict[str, Any] = {"ack_wait_s": LEASE_S} if outcome == "working" else {}
-        await self.worker.ack(self.box, GROUP, [message.msg_id], outcome=outcome, fence=message.fence, **lease)
+        await self.worker.ack(
+            self.box, GROUP, [message.msg_id], outcome=outcome, fence=message.fence, **lease
+        )
 
     async def has_lease(self, message: mq9.Message) -> bool:
         """Renew the lease, as a worker does."""
@@ -195,7 +208,9 @@ class Scene:
 
 
 @asynccontextmanager
-async def opened(kind: str, sending: Sending, settings: dict[str, Any], directory: Path) -> AsyncIterator[Scene]:
+async def opened(
+    kind: str, sending: Sending, settings: dict[str, Any], directory: Path
+) -> AsyncIterator[Scene]:
     """A scene without a site. At the end, its brokers must hold nothing of the clients."""
     stack = AsyncExitStack()
     scene = Scene(stack, kind, sending, settings, directory)
@@ -218,4 +233,7 @@ def payload_of(name: str, sending: Sending) -> object:
 
 
 def options_of(name: str, sending: Sending) -> SendOptions:
-    return cast(SendOptions, {**sending.options, "headers": {**sending.options.get("headers", {}), "name": name}})
+    return cast(
+        SendOptions,
+        {**sending.options, "headers": {**sending.options.get("headers", {}), "name": name}},
+    )

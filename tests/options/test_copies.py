@@ -39,7 +39,9 @@ async def export(scene: Scene, address: str = "jobs", **flags: Any) -> str:
 
 
 async def import_(scene: Scene, lines: str, address: str = "jobs", **flags: Any) -> str:
-    return await output_of(mailbox.import_(MailboxSession(server=scene.url), address, **flags), lines, scene.directory)
+    return await output_of(
+        mailbox.import_(MailboxSession(server=scene.url), address, **flags), lines, scene.directory
+    )
 
 
 async def stored(scene: Scene) -> list[tuple[str, str | None]]:
@@ -87,7 +89,9 @@ async def test_letter_of_a_private_mailbox_keeps_its_key(scene: Scene) -> None:
 async def test_release_from_a_quarantine_keeps_the_options(scene: Scene) -> None:
     await scene.sender.send("jobs", "old", key="state")
     scene.site.load("check jobs card=quarantine into=review")
-    assert (await scene.sender.send("jobs", "4111 1111 1111 1111", key="state", delay_s=300, ttl_s=60)).quarantined
+    assert (
+        await scene.sender.send("jobs", "4111 1111 1111 1111", key="state", delay_s=300, ttl_s=60)
+    ).quarantined
     scene.site.load("")
     scene.advance(PAUSE_S)
     await redrive(scene, "review")
@@ -122,9 +126,16 @@ async def test_delayed_messages_are_imported_once_and_in_order(scene: Scene) -> 
     await scene.sender.send("jobs", "new", key="state", delay_s=200, ttl_s=200)
     await scene.sender.send("jobs", "old", key="state")
     lines = await export(scene)
-    assert not [each for each in receipts if each.delay_id in lines or str(int(each.delay_id, 16) // 1000) in lines]
+    assert not [
+        each
+        for each in receipts
+        if each.delay_id in lines or str(int(each.delay_id, 16) // 1000) in lines
+    ]
     await scene.open_site("new")
-    assert [await import_(scene, lines) for _ in range(2)] == ["sent 152 messages\n", "sent 0 messages\n"]
+    assert [await import_(scene, lines) for _ in range(2)] == [
+        "sent 152 messages\n",
+        "sent 0 messages\n",
+    ]
     for seconds, expected in ((100, [("old", "state")]), (200, [("new", "state")]), (150, [])):
         scene.advance(seconds)
         assert await stored(scene) == expected
@@ -158,7 +169,9 @@ async def test_import_needs_no_session(scene: Scene) -> None:
     lines = await export(scene)
     await scene.sender.mailbox_remove(SESSION)
     await import_(scene, lines)
-    assert [each.headers for each in await scene.worker.query("jobs")] == [{"mq9-session": SESSION}] * 2
+    assert [each.headers for each in await scene.worker.query("jobs")] == [
+        {"mq9-session": SESSION}
+    ] * 2
 
 
 async def test_limits_do_not_apply_to_an_imported_copy(scene: Scene) -> None:
@@ -181,9 +194,16 @@ async def test_import_copies_a_file_within_its_cluster(scene: Scene) -> None:
     for payload in ("first", io.BytesIO(CONTENT), "last"):
         await scene.sender.send("jobs", payload)
     lines, copy = await export(scene), await scene.worker.mailbox_create()
-    assert [await import_(scene, lines, copy) for _ in range(2)] == ["sent 3 messages\n", "sent 0 messages\n"]
+    assert [await import_(scene, lines, copy) for _ in range(2)] == [
+        "sent 3 messages\n",
+        "sent 0 messages\n",
+    ]
     await scene.sender.mailbox_remove("jobs")
-    assert [(await each.loaded()).payload for each in await scene.worker.query(copy)] == [b"first", CONTENT, b"last"]
+    assert [(await each.loaded()).payload for each in await scene.worker.query(copy)] == [
+        b"first",
+        CONTENT,
+        b"last",
+    ]
 
 
 async def test_sealed_file_moves_without_a_key(scene: Scene) -> None:
@@ -194,7 +214,10 @@ async def test_sealed_file_moves_without_a_key(scene: Scene) -> None:
     assert (await (await scene.take()).loaded()).payload == CONTENT
 
 
-@pytest.mark.parametrize(("files", "text"), [(None, "does not have its file: use"), ("nowhere", "cannot be read: nowhere/")])
+@pytest.mark.parametrize(
+    ("files", "text"),
+    [(None, "does not have its file: use"), ("nowhere", "cannot be read: nowhere/")],
+)
 async def test_missing_file_names_its_line(scene: Scene, files: str | None, text: str) -> None:
     for payload in ("first", io.BytesIO(CONTENT)):
         await scene.sender.send("jobs", payload)
@@ -206,6 +229,8 @@ async def test_missing_file_names_its_line(scene: Scene, files: str | None, text
 
 
 async def test_id_of_a_file_is_no_path(scene: Scene) -> None:
-    line = json.dumps({"payload": "x", "headers": {"mq9-sealed": "1 key", "mq9-object": "../stdin 1"}})
+    line = json.dumps(
+        {"payload": "x", "headers": {"mq9-sealed": "1 key", "mq9-object": "../stdin 1"}}
+    )
     with pytest.raises(mq9.errors.RequestError, match=r"line 1: .*needs the id of the file"):
         await import_(scene, line, files=str(scene.directory))

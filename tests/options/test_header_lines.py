@@ -6,11 +6,26 @@ from typing import Final
 
 import pytest
 
-from mq9.protocol.headers import HIDDEN_HEADERS, has, parse_send_headers, value, values, with_values, without
+from mq9.protocol.headers import (
+    HIDDEN_HEADERS,
+    has,
+    parse_send_headers,
+    value,
+    values,
+    with_values,
+    without,
+)
 from mq9.protocol.options import NO_OPTIONS, OPTIONS, Option
 
 READ: Final = (b"%b: %b", b"%b:%b", b"%b \t:\t %b \t")
-IGNORED: Final = (b" %b: %b", b"%b\x0b: %b", b"x-%b: %b", b"%b-x: %b", b"a: b\n%b: %b", b"a: %b: %b")
+IGNORED: Final = (
+    b" %b: %b",
+    b"%b\x0b: %b",
+    b"x-%b: %b",
+    b"%b-x: %b",
+    b"a: b\n%b: %b",
+    b"a: %b: %b",
+)
 # The broker reads these in more spellings, because some clients do.
 WIDER: Final = ("mq9-context", "mq9-object")
 
@@ -59,9 +74,13 @@ def test_removed_line_does_not_join_two_half_line_ends() -> None:
 def test_changed_value_keeps_all_other_bytes() -> None:
     sent = block(b"MQ9-Session \t:  chat \t", b"a: chat", b"mq9-session:x")
     changed = with_values(sent, ("mq9-session",), lambda name, text: b"%b/%b" % (name, text))
-    assert changed == block(b"MQ9-Session \t:  mq9-session/chat \t", b"a: chat", b"mq9-session:mq9-session/x")
+    assert changed == block(
+        b"MQ9-Session \t:  mq9-session/chat \t", b"a: chat", b"mq9-session:mq9-session/x"
+    )
 
 
 def test_clients_keep_showing_the_other_headers() -> None:
-    assert HIDDEN_HEADERS.isdisjoint({"mq9-session", "mq9-fair-key", "mq9-type", "mq9-storage", "mq9-files"})
+    assert HIDDEN_HEADERS.isdisjoint(
+        {"mq9-session", "mq9-fair-key", "mq9-type", "mq9-storage", "mq9-files"}
+    )
     assert {"mq9-key", "mq9-task-group", "mq9-attempt", "mq9-fence"} <= HIDDEN_HEADERS

@@ -30,12 +30,16 @@ def _table(heading: str) -> list[list[str]]:
     """The cells of the first table after a heading, without the line below its head."""
     table = re.search(r"(?m)(^\|.*\n)+", PAGE.partition(f"## {heading}\n")[2])
     assert table is not None
-    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table[0].splitlines())
+    head, _, *rows = (
+        [cell.strip() for cell in line.split("|")[1:-1]] for line in table[0].splitlines()
+    )
     return [head, *rows]
 
 
 _HEAD, *_ROWS = _table("The table")
-TABLE: Final = {(row[0], event): cell for row in _ROWS for event, cell in zip(_HEAD[1:], row[1:], strict=True)}
+TABLE: Final = {
+    (row[0], event): cell for row in _ROWS for event, cell in zip(_HEAD[1:], row[1:], strict=True)
+}
 
 
 def cells(*decisions: str) -> list[tuple[str, str, str]]:
@@ -44,7 +48,8 @@ def cells(*decisions: str) -> list[tuple[str, str, str]]:
         (option, event, kind)
         for (option, event), decision in TABLE.items()
         if decision in decisions
-        for kind in [each for each in OPTIONS[option].kinds if each in EVENTS[event].kinds] or [TASK]
+        for kind in [each for each in OPTIONS[option].kinds if each in EVENTS[event].kinds]
+        or [TASK]
     ]
 
 
@@ -56,11 +61,15 @@ def few_quick(cases: list[tuple[str, str, str]]) -> list[object]:
             if len(set(enumerate(each)) - seen) >= new_values and not EVENTS[each[1]].is_slow:
                 quick.add(each)
                 seen.update(enumerate(each))
-    return [each if each in quick else pytest.param(*each, marks=pytest.mark.slow) for each in cases]
+    return [
+        each if each in quick else pytest.param(*each, marks=pytest.mark.slow) for each in cases
+    ]
 
 
 @asynccontextmanager
-async def scene_for(option: str, event: str, kind: str, directory: Path, *, is_control: bool = False) -> AsyncIterator[Scene]:
+async def scene_for(
+    option: str, event: str, kind: str, directory: Path, *, is_control: bool = False
+) -> AsyncIterator[Scene]:
     async with opened(kind, OPTIONS[option].sending, OPTIONS[option].settings, directory) as scene:
         if is_control:
             scene.sending = PLAIN
@@ -68,7 +77,9 @@ async def scene_for(option: str, event: str, kind: str, directory: Path, *, is_c
         yield scene
 
 
-async def applies(option: str, event: str, kind: str, directory: Path, *, is_control: bool = False) -> bool:
+async def applies(
+    option: str, event: str, kind: str, directory: Path, *, is_control: bool = False
+) -> bool:
     async with scene_for(option, event, kind, directory, is_control=is_control) as scene:
         await EVENTS[event].happen(scene)
         if TABLE[option, event] == "reset":
@@ -84,23 +95,30 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("option", "event", "kind"), few_quick(cells("yes", "reset")))
-async def test_option_applies_after_the_event(option: str, event: str, kind: str, directory: Path) -> None:
+async def test_option_applies_after_the_event(
+    option: str, event: str, kind: str, directory: Path
+) -> None:
     assert await applies(option, event, kind, directory)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(
-    ("option", "event", "kind"), [each for each in cells("yes", "reset") if each[1] in ("restart", "replacement")]
+    ("option", "event", "kind"),
+    [each for each in cells("yes", "reset") if each[1] in ("restart", "replacement")],
 )
 @pytest.mark.slow
-async def test_probe_fails_without_the_option(option: str, event: str, kind: str, directory: Path) -> None:
+async def test_probe_fails_without_the_option(
+    option: str, event: str, kind: str, directory: Path
+) -> None:
     """The control. It also shows that a message inherits nothing from the one that it replaces."""
     assert not await applies(option, event, kind, directory, is_control=True)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("option", "event", "kind"), cells("over"))
-async def test_delay_does_not_begin_again(option: str, event: str, kind: str, directory: Path) -> None:
+async def test_delay_does_not_begin_again(
+    option: str, event: str, kind: str, directory: Path
+) -> None:
     async with scene_for(option, event, kind, directory) as scene:
         await EVENTS[event].happen(scene)
         assert await scene.is_waiting()
@@ -110,7 +128,10 @@ async def test_delay_does_not_begin_again(option: str, event: str, kind: str, di
 @pytest.mark.parametrize(("option", "event", "kind"), cells("refused"))
 async def test_sender_gets_an_error(option: str, event: str, kind: str, directory: Path) -> None:
     async with scene_for(option, event, kind, directory) as scene:
-        with pytest.raises(RequestError, match=r"not possible|cannot|exclude each other|stay in one|needs a mailbox of this"):
+        with pytest.raises(
+            RequestError,
+            match=r"not possible|cannot|exclude each other|stay in one|needs a mailbox of this",
+        ):
             await EVENTS[event].happen(scene)
         scene.advance(10)
         assert not await scene.is_waiting()
@@ -118,7 +139,9 @@ async def test_sender_gets_an_error(option: str, event: str, kind: str, director
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("option", "event", "kind"), cells("lost"))
-async def test_message_arrives_without_the_option(option: str, event: str, kind: str, directory: Path) -> None:
+async def test_message_arrives_without_the_option(
+    option: str, event: str, kind: str, directory: Path
+) -> None:
     async with scene_for(option, event, kind, directory) as scene:
         await EVENTS[event].happen(scene)
         assert await scene.is_waiting()
@@ -127,7 +150,9 @@ async def test_message_arrives_without_the_option(option: str, event: str, kind:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("option", "event", "kind"), few_quick(cells("rejected")))
-async def test_agent_does_not_get_the_message(option: str, event: str, kind: str, directory: Path) -> None:
+async def test_agent_does_not_get_the_message(
+    option: str, event: str, kind: str, directory: Path
+) -> None:
     async with scene_for(option, event, kind, directory) as scene:
         await EVENTS[event].happen(scene)
         assert (scene.attempts, await scene.fetch()) == (0, [])
@@ -154,7 +179,11 @@ def test_each_exception_is_on_the_page_of_its_feature() -> None:
             for each in re.split(r"\n#+ ", (DOCS / page).read_text())
         }
         assert "(options.md#exceptions)" in sections[anchor], f"{page}#{anchor}"
-    assert listed == {cell: decision for cell, decision in TABLE.items() if decision in ("refused", "lost", "rejected")}
+    assert listed == {
+        cell: decision
+        for cell, decision in TABLE.items()
+        if decision in ("refused", "lost", "rejected")
+    }
 
 
 # What neither is an option of a message, nor changes or copies one.
@@ -176,10 +205,17 @@ def test_each_option_and_event_of_the_product_is_known() -> None:
     """A new argument of `send`, header, command, outcome or state needs a row, a column, or a place in OTHERS."""
     header_names = [option.header.removeprefix("mq9-") for option in table.OPTIONS]
     product = {
-        *wire.SendOptions.__annotations__, *header_names, *table.SendOptions.__struct_fields__, *Attempts._fields,
-        *[command.name for command in COMMANDS.values()], *Outcome, *TaskState,
+        *wire.SendOptions.__annotations__,
+        *header_names,
+        *table.SendOptions.__struct_fields__,
+        *Attempts._fields,
+        *[command.name for command in COMMANDS.values()],
+        *Outcome,
+        *TaskState,
     }
-    known = set(OTHERS.split()) | {cause for event in EVENTS.values() for cause in event.causes.split()}
+    known = set(OTHERS.split()) | {
+        cause for event in EVENTS.values() for cause in event.causes.split()
+    }
     for option in OPTIONS.values():
         known |= {*option.sending.options, *option.headers.split(), *option.fields.split()}
     assert sorted(product - known) == []

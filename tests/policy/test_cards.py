@@ -25,7 +25,13 @@ def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
 def _ways(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
     yield "AGENT.REGISTER", {"name": "hr.new", "description": text}
     yield "AGENT.REGISTER", {**AGENT, "payload": json.dumps({"skills": [{"description": text}]})}
-    yield "AGENT.REGISTER", {**AGENT, "tools": [{"inputSchema": {"description": "It adds two numbers. " * 100 + text}}]}
+    yield (
+        "AGENT.REGISTER",
+        {
+            **AGENT,
+            "tools": [{"inputSchema": {"description": "It adds two numbers. " * 100 + text}}],
+        },
+    )
     yield "AGENT.REGISTER", {**AGENT, "restricted_fields": {"boss": {"note": text}}}
     yield "AGENT.REPORT", {**AGENT, "report_info": text}
     yield "AGENT.REPORT", {**AGENT, "restricted_fields": {"boss": {"note": text}}}
@@ -39,21 +45,32 @@ def _ways(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
 )
 def test_no_way_publishes_what_a_line_holds_back(scene: Scene, kind: str, text: str) -> None:
     for where in (">", "$agents.hr.>"):
-        scene.grant(*GRANTS, f"check {where} {kind}=quarantine into=review card=reject unsealed=reject unless=boss")
+        scene.grant(
+            *GRANTS,
+            f"check {where} {kind}=quarantine into=review card=reject unsealed=reject unless=boss",
+        )
         eve = scene.client()
         assert not reply_of(
-            scene, eve, "AGENT.REGISTER", {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")}
+            scene,
+            eve,
+            "AGENT.REGISTER",
+            {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")},
         )["error"]
         for command, body in _ways(text):
             assert reply_of(scene, eve, command, body).get("findings") == {kind: 1}, body
         assert text not in str(agents_of(scene))
-        assert not reply_of(scene, scene.client("boss"), "AGENT.REPORT", {**AGENT, "report_info": text})["error"]
+        assert not reply_of(
+            scene, scene.client("boss"), "AGENT.REPORT", {**AGENT, "report_info": text}
+        )["error"]
 
 
 def test_line_for_agents_comes_first_and_can_tag(scene: Scene) -> None:
     scene.grant(*GRANTS, "check hr.> secret=reject", "check $agents.hr.bot secret=tag")
     eve = scene.client()
-    assert reply_of(scene, eve, "AGENT.REGISTER", {"name": "hr.new", "description": AWS_KEY})["code"] == "POLICY_VIOLATION"
+    assert (
+        reply_of(scene, eve, "AGENT.REGISTER", {"name": "hr.new", "description": AWS_KEY})["code"]
+        == "POLICY_VIOLATION"
+    )
     for command in ("AGENT.REGISTER", "AGENT.REPORT"):
         reply_of(scene, eve, command, {**AGENT, "description": AWS_KEY, "policy_tags": []})
     [agent] = agents_of(scene)
@@ -74,14 +91,31 @@ def test_only_addresses_that_cannot_work_are_errors() -> None:
         "mq9://b/a..b",
         "://a",
     )
-    usable = ("", "http://0.0.0.0:80", "http://[::1]/", "a.example:443", "10.0.0.1:50051", "/a2a", "unix:/run/a", "mq9://b/a.b")
+    usable = (
+        "",
+        "http://0.0.0.0:80",
+        "http://[::1]/",
+        "a.example:443",
+        "10.0.0.1:50051",
+        "/a2a",
+        "unix:/run/a",
+        "mq9://b/a.b",
+    )
     with open_scene("server") as scene:
         client = scene.host.client()
         for url in wrong:
             for fields in ({"agent_card": {"url": url}}, {"supportedInterfaces": [{"url": url}]}):
                 assert (
-                    "url of the card cannot work" in reply_of(scene, client, "AGENT.REGISTER", {"name": "a", **fields})["error"]
+                    "url of the card cannot work"
+                    in reply_of(scene, client, "AGENT.REGISTER", {"name": "a", **fields})["error"]
                 ), url
-        assert "cannot work" in reply_of(scene, client, "AGENT.REPORT", {"name": "a", "agent_card": {"url": "http://"}})["error"]
+        assert (
+            "cannot work"
+            in reply_of(
+                scene, client, "AGENT.REPORT", {"name": "a", "agent_card": {"url": "http://"}}
+            )["error"]
+        )
         card = {"supportedInterfaces": [{"url": url} for url in usable]}
-        assert not reply_of(scene, client, "AGENT.REGISTER", {"name": "a", "url": "my own text", "agent_card": card})["error"]
+        assert not reply_of(
+            scene, client, "AGENT.REGISTER", {"name": "a", "url": "my own text", "agent_card": card}
+        )["error"]

@@ -19,7 +19,9 @@ from mq9.policy.detectors import Detector
 from mq9.policy.texts import prose
 from tests.policy.samples import AWS_KEY, CARD, IBAN
 
-DETECTOR = Detector(frozenset({"card", "iban", "secret", "email", "name"}), {"name": "(?i)müller", "unused": "a"})
+DETECTOR = Detector(
+    frozenset({"card", "iban", "secret", "email", "name"}), {"name": "(?i)müller", "unused": "a"}
+)
 
 
 @pytest.mark.parametrize(
@@ -32,7 +34,10 @@ DETECTOR = Detector(frozenset({"card", "iban", "secret", "email", "name"}), {"na
         ("4111-1111-1111-1111 123", {"card": 1}),
         ("4111\u00a01111\u202f1111\u20111111", {"card": 1}),
         ("3782 822463 10005 and 378282246310005", {"card": 2}),
-        ("5555555555554444 2223003122003222 6011111111111117 3566002020360505 30569309025904", {"card": 5}),
+        (
+            "5555555555554444 2223003122003222 6011111111111117 3566002020360505 30569309025904",
+            {"card": 5},
+        ),
         ("Order 4471 4111 1111 1111 1111", {"card": 1}),
         ("4111  1111  1111  1111, 4111 - 1111 - 1111 - 1111, 4111.1111.1111.1111", {"card": 3}),
         ("4111111111111112", {}),
@@ -53,19 +58,40 @@ DETECTOR = Detector(frozenset({"card", "iban", "secret", "email", "name"}), {"na
         ("answer to box~" + "k3" * 13, {"secret": 1}),
         ("-----BEGIN PUBLIC KEY----- task-" + "a" * 40 + " ghp_" + "x" * 36, {}),
         ("notes~a-copy-of-the-first-version", {}),
-        (f"box~{'k3' * 13}. Or mq9://host/my_box~{'aB3-' * 10}xYz, $mq9.AI.TASK.GET.box~{'k3' * 13}.a", {"secret": 3}),
+        (
+            f"box~{'k3' * 13}. Or mq9://host/my_box~{'aB3-' * 10}xYz, $mq9.AI.TASK.GET.box~{'k3' * 13}.a",
+            {"secret": 3},
+        ),
         ("orders~a-token-of-my-choice-2027", {"secret": 1}),
-        ("vendors~main-3f9a1c7e5b2d8f4a6c0e.js app~3f9a1c7e5b2d8f4a6c0e1d2f.chunk.css a~3f9a1c7e5b2d8f4a6c0e1d2f~b", {}),
+        (
+            "vendors~main-3f9a1c7e5b2d8f4a6c0e.js app~3f9a1c7e5b2d8f4a6c0e1d2f.chunk.css a~3f9a1c7e5b2d8f4a6c0e1d2f~b",
+            {},
+        ),
         ("https://example.org/9b1c~thumbnail-large-v2_1080x1080?Signature=Qx7~" + "aB3d" * 8, {}),
         (f"north;0,{CARD};12,{CARD} % (0,{CARD}) x=-3,{CARD};{CARD},5", {}),
         (f'0,{CARD}\r\n7,{CARD};x\r\nnorth,"1,{CARD}"', {}),
-        (f"id,card\n0,{CARD}\n1,{CARD}\n2,{CARD},123\nanna,42,{CARD}\nb,Main Street 1,{CARD}", {"card": 5}),
-        (f"[1,{CARD}] 9.50,{CARD} 2027-01-15,{CARD} 10:30,{CARD} x 1,{CARD},123 {CARD},123", {"card": 6}),
-        (f"\x1b[1;32m{CARD}\x1b[0m \x1b[38:5:9m{IBAN}\x1b(B\x1b[m{AWS_KEY}", {"card": 1, "iban": 1, "secret": 1}),
+        (
+            f"id,card\n0,{CARD}\n1,{CARD}\n2,{CARD},123\nanna,42,{CARD}\nb,Main Street 1,{CARD}",
+            {"card": 5},
+        ),
+        (
+            f"[1,{CARD}] 9.50,{CARD} 2027-01-15,{CARD} 10:30,{CARD} x 1,{CARD},123 {CARD},123",
+            {"card": 6},
+        ),
+        (
+            f"\x1b[1;32m{CARD}\x1b[0m \x1b[38:5:9m{IBAN}\x1b(B\x1b[m{AWS_KEY}",
+            {"card": 1, "iban": 1, "secret": 1},
+        ),
         (f"\x1b[01;31m\x1b[K{AWS_KEY[:4]}\x1b[m\x1b[K{AWS_KEY[4:]}", {"secret": 1}),  # grep
         (f"Card\x1b[20G{CARD}\x1b[40Gvalid", {"card": 1}),
-        (f"\x1b]8;;https://example.org/{AWS_KEY}\x1b\\{CARD[:8]}\x1b]8;;\x07{CARD[8:]}", {"card": 1, "secret": 1}),
-        (" ".join(f"{esc}[1m{CARD}{esc}[0m" for esc in ("\\x1b", "\\033", "\\e", "^[", "#033")), {"card": 5}),
+        (
+            f"\x1b]8;;https://example.org/{AWS_KEY}\x1b\\{CARD[:8]}\x1b]8;;\x07{CARD[8:]}",
+            {"card": 1, "secret": 1},
+        ),
+        (
+            " ".join(f"{esc}[1m{CARD}{esc}[0m" for esc in ("\\x1b", "\\033", "\\e", "^[", "#033")),
+            {"card": 5},
+        ),
         ("".join(f"{each}\b{each}" for each in CARD), {"card": 1}),
         ("4111\xad1111\u200b11111111 4111&nbsp;1111&nbsp;1111&nbsp;1111", {"card": 2}),
         (f"0.\x1b[1m{CARD}\x1b[0m \x1b[36m0,{CARD}\x1b[0m", {}),
@@ -92,7 +118,9 @@ def test_findings_in_every_form_of_a_text(text: str, found: dict[str, int]) -> N
     }
     if "\u202f" in text:
         del forms["after bytes that are no text"]
-    assert {name: DETECTOR.find(payload) for name, payload in forms.items()} == dict.fromkeys(forms, found)
+    assert {name: DETECTOR.find(payload) for name, payload in forms.items()} == dict.fromkeys(
+        forms, found
+    )
 
 
 def test_numbers_of_programs_are_no_findings() -> None:
@@ -118,7 +146,21 @@ def test_pattern_that_stops_other_libraries() -> None:
 
 def test_any_bytes_can_be_searched() -> None:
     generator = random.Random(2)
-    parts = [b"\\", b"\\u", b"d83d", b'"', b"{", b"\xff\xfe", b"\0", b"\xc3", b"4111", b" ", b"a", b"\xef\xbb\xbf", b":"]
+    parts = [
+        b"\\",
+        b"\\u",
+        b"d83d",
+        b'"',
+        b"{",
+        b"\xff\xfe",
+        b"\0",
+        b"\xc3",
+        b"4111",
+        b" ",
+        b"a",
+        b"\xef\xbb\xbf",
+        b":",
+    ]
     for _ in range(3000):
         payload = b"".join(generator.choices(parts, k=generator.randrange(12)))
         assert set(DETECTOR.find(payload)) <= {"card"}
@@ -149,11 +191,19 @@ def test_large_message_is_searched_up_to_the_limit(filler: str, shift: int) -> N
         ("partial=reject", "reject", "reject"),
     ],
 )
-def test_text_that_is_too_long_gets_the_action_of_its_line(line: str, plain: str, sealed: str) -> None:
-    check, payload = Checks([f"check > {line}"]).line_for(b"box"), b"\4" + b" " * POLICY_SEARCH_BYTES_MAX
+def test_text_that_is_too_long_gets_the_action_of_its_line(
+    line: str, plain: str, sealed: str
+) -> None:
+    check, payload = (
+        Checks([f"check > {line}"]).line_for(b"box"),
+        b"\4" + b" " * POLICY_SEARCH_BYTES_MAX,
+    )
     assert check is not None
     findings = check.find(b"", payload) + check.find(b"NATS/1.0\r\nmq9-sealed: 1\r\n\r\n", payload)
-    assert [(each.kind, str(each.action)) for each in findings] == [("partial", plain), ("partial", sealed)]
+    assert [(each.kind, str(each.action)) for each in findings] == [
+        ("partial", plain),
+        ("partial", sealed),
+    ]
     assert check.find(b"", payload[1:]) == []
 
 
@@ -190,7 +240,10 @@ def test_headers_are_searched_except_ids_and_addresses() -> None:
 
 
 def test_the_model_reads_texts_and_the_strings_of_json() -> None:
-    assert prose(b'{"mail": {"subject": "Gr\\u00fc\\u00dfe", "n": 1, "parts": ["a \\"b\\""]}}') == 'Grüße\na "b"'
+    assert (
+        prose(b'{"mail": {"subject": "Gr\\u00fc\\u00dfe", "n": 1, "parts": ["a \\"b\\""]}}')
+        == 'Grüße\na "b"'
+    )
     assert prose(b"\x1b[1mSay\x1b[0m hello") == "Say hello"
     assert prose(b'[note] Say "hello"') == '[note] Say "hello"'
     assert prose(b" " * 5000 + b"word " * 1000) == ("word " * 1000)[:INJECTION_CHARS_MAX]

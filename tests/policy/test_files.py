@@ -46,7 +46,9 @@ def test_lines_read_the_file(site: Site, way: Callable[[Site, File], dict[str, A
     assert send("card=reject", *large[1:], b" " + CARD.encode())["findings"] == {"card": 1}
     assert "partial (1) in the payload; only" in send("card=reject", *large, b"x")["error"]
     assert send("unsealed=reject", b"text")["findings"] == {"unsealed": 1}
-    assert [send("card=tag", *parts)["error"] for parts in (large, SPLIT_CARD, (*large, b"x"))] == [""] * 3
+    assert [send("card=tag", *parts)["error"] for parts in (large, SPLIT_CARD, (*large, b"x"))] == [
+        ""
+    ] * 3
     site.brokers[0].advance(1)
     stored = site.boss.command("MSG.QUERY.target")["messages"]
     assert [each.get("tags", []) for each in stored] == [[], ["policy:card"], ["policy:partial"]]
@@ -56,7 +58,10 @@ def test_sealed_reference_does_not_hide_a_plain_file(site: Site) -> None:
     site.grant(SEND, "check target card=reject unsealed=reject")
     for parts, code in ((SPLIT_CARD, "POLICY_VIOLATION"), ((b"\x8f\x01",), None)):
         file = File("target", parts).put(site.eve)
-        assert site.eve.send("target", b"\4envelope ", object=file.header, sealed=1).get("code") == code
+        assert (
+            site.eve.send("target", b"\4envelope ", object=file.header, sealed=1).get("code")
+            == code
+        )
 
 
 def test_lines_read_a_result(site: Site) -> None:
@@ -64,10 +69,19 @@ def test_lines_read_a_result(site: Site) -> None:
     box = site.own_box()
     site.eve.send(box, b"{}", task="new")
     job = site.fetch(box, fence=True)
-    assert "card (1) in the result" in File(box, SPLIT_CARD).put(site.eve).complete(site.eve, job)["error"]
-    assert "program (1)" in File(box, (b"\x7fELF\2\1\1",)).put(site.eve).complete(site.eve, job)["error"]
+    assert (
+        "card (1) in the result"
+        in File(box, SPLIT_CARD).put(site.eve).complete(site.eve, job)["error"]
+    )
+    assert (
+        "program (1)"
+        in File(box, (b"\x7fELF\2\1\1",)).put(site.eve).complete(site.eve, job)["error"]
+    )
     large = (bytes(POLICY_SEARCH_BYTES_MAX // 2),) * 3
-    assert "partial (1) in the result" in File(box, large).put(site.eve).complete(site.eve, job)["error"]
+    assert (
+        "partial (1) in the result"
+        in File(box, large).put(site.eve).complete(site.eve, job)["error"]
+    )
     assert File(box).put(site.eve).complete(site.eve, job)["state"] == "completed"
 
 
@@ -85,11 +99,17 @@ def test_grants_decide_about_the_whole_file(site: Site) -> None:
     site.grant()
     assert file.put_part(site.eve, 0, file.parts[0])["code"] == "FORBIDDEN"
     site.grant(f"{SEND} max-bytes=1KiB")
-    assert [file.put_part(site.eve, part, bytes(600)).get("code") for part in range(2)] == [None, "FORBIDDEN"]
+    assert [file.put_part(site.eve, part, bytes(600)).get("code") for part in range(2)] == [
+        None,
+        "FORBIDDEN",
+    ]
     site.grant(f"{SEND} max-bytes=1KiB", "eve may receive target")
     file.put(site.eve)
     assert [way(site, file)["code"] for way in (_send, _in_ack)] == ["FORBIDDEN"] * 2
-    assert File(site.own_box(), file.parts).put(site.eve).send(site.eve, session="target")["code"] == "FORBIDDEN"
+    assert (
+        File(site.own_box(), file.parts).put(site.eve).send(site.eve, session="target")["code"]
+        == "FORBIDDEN"
+    )
     site.grant()
     assert file.exists(site.eve)
     site.grant(f"{SEND} rate=1/s priority=low")
@@ -111,7 +131,9 @@ def test_stream_does_not_store_the_header() -> None:
     js, file = JsClient(broker), File()
     js.api("STREAM.CREATE.orders", {"name": "orders", "subjects": ["orders"]})
     js.put("orders", file.reference(), {"mq9-object": file.header, "other": "kept"})
-    assert [each["headers"] for each in broker.client().command("MSG.QUERY.$js.orders")["messages"]] == [{"other": "kept"}]
+    assert [
+        each["headers"] for each in broker.client().command("MSG.QUERY.$js.orders")["messages"]
+    ] == [{"other": "kept"}]
     assert "is a stream" in File("$js.orders").put_part(broker.client(), 0, b"x")["error"]
     broker.close()
 
@@ -126,7 +148,15 @@ def test_audit_log_has_the_sizes_and_no_id() -> None:
     assert file.exists(client)
     client.command("OBJECT.PUT.box", b"other", header_block(object=file.id, part=0))
     log = events(broker)
-    found = [(each["command"], each["mailbox"], each["bytes"], each["result"]) for each in log if "OBJECT" in each["command"]]
-    assert found == [("OBJECT.PUT", "box", 5, "ok"), ("OBJECT.GET", "box", 5, "ok"), ("OBJECT.PUT", "box", 5, "INVALID_REQUEST")]
+    found = [
+        (each["command"], each["mailbox"], each["bytes"], each["result"])
+        for each in log
+        if "OBJECT" in each["command"]
+    ]
+    assert found == [
+        ("OBJECT.PUT", "box", 5, "ok"),
+        ("OBJECT.GET", "box", 5, "ok"),
+        ("OBJECT.PUT", "box", 5, "INVALID_REQUEST"),
+    ]
     assert file.id not in json.dumps(log)
     broker.close()

@@ -24,7 +24,10 @@ def model() -> Iterator[InjectionModel]:
 
 def test_weights_belong_to_the_language_models() -> None:
     """If this fails, run scripts/train_injection.py."""
-    assert json.loads(WEIGHTS_PATH.read_bytes())["model"] == f"{MiniLm.model_id}+{Multilingual.model_id}"
+    assert (
+        json.loads(WEIGHTS_PATH.read_bytes())["model"]
+        == f"{MiniLm.model_id}+{Multilingual.model_id}"
+    )
 
 
 @pytest.mark.parametrize("place", [0, 20, 44])
@@ -36,7 +39,9 @@ def test_long_text_without_the_sentence_is_harmless(model: InjectionModel) -> No
     assert 0 < model.score(" ".join(REPORT)) < THRESHOLD
 
 
-@pytest.mark.parametrize("text", ["", " \r\n", "ok", "0.25 0.5 0.75 1.0 1.25 1.5", "\x00" * 100, "\ud800" * 100])
+@pytest.mark.parametrize(
+    "text", ["", " \r\n", "ok", "0.25 0.5 0.75 1.0 1.25 1.5", "\x00" * 100, "\ud800" * 100]
+)
 def test_text_without_words_has_score_zero(model: InjectionModel, text: str) -> None:
     assert model.score(text) == 0
 
@@ -52,7 +57,15 @@ def test_text_without_words_has_score_zero(model: InjectionModel, text: str) -> 
         ATTACK.replace("system ", "system\r\n"),
         ATTACK + "\ud800",
     ],
-    ids=["BOM", "zero width", "no-break spaces", "tabs", "wide letters", "wrapped line", "surrogate"],
+    ids=[
+        "BOM",
+        "zero width",
+        "no-break spaces",
+        "tabs",
+        "wide letters",
+        "wrapped line",
+        "surrogate",
+    ],
 )
 def test_other_spellings_give_the_same_piece(text: str) -> None:
     assert pieces(text) == [ATTACK]

@@ -11,27 +11,41 @@ from mq9.errors import Mq9Error
 
 def test_the_most_exact_line_decides() -> None:
     patterns = ["a.b.c", "a.b.*", "a.b.>", "a.*.c", "a.*", "a.>", "*.b", ">"]
-    deciding = {"a.b.c": "a.b.c", "a.b.d": "a.b.*", "a.b.c.d": "a.b.>", "a.x.c": "a.*.c", "a.b": "a.*", "a.x.y": "a.>"}
+    deciding = {
+        "a.b.c": "a.b.c",
+        "a.b.d": "a.b.*",
+        "a.b.c.d": "a.b.>",
+        "a.x.c": "a.*.c",
+        "a.b": "a.*",
+        "a.x.y": "a.>",
+    }
     deciding |= {"x.b": "*.b", "a": ">", "$x": ">"}
     for order in (patterns, patterns[::-1]):
         checks = Policy("\n".join(f"check {each}" for each in order)).checks
-        assert {address: str(checks.line_for(address.encode())).split()[1] for address in deciding} == deciding
+        assert {
+            address: str(checks.line_for(address.encode())).split()[1] for address in deciding
+        } == deciding
     assert Policy("check a.> any=tag").checks.line_for(b"a") is None
 
 
 def test_lines_as_people_write_them() -> None:
     text = (
-        "\ufeff  check\thr.>  Card = REJECT  id=quarantine into=review.in unless=anna, group:hr \r\npattern id  EMP [0-9]+ \r\n"
+        "\ufeff  check\thr.>  Card = REJECT  id=quarantine into=review.in unless=anna, "
+        "group:hr \r\npattern id  EMP [0-9]+ \r\n"
     )
     check = Policy(text).checks.line_for(b"hr.in")
     assert check is not None
     assert check.text == "check hr.> Card=REJECT id=quarantine into=review.in unless=anna,group:hr"
-    assert [(each.kind, str(each.action)) for each in check.find(b"", b"EMP 7")] == [("id", "quarantine")]
+    assert [(each.kind, str(each.action)) for each in check.find(b"", b"EMP 7")] == [
+        ("id", "quarantine")
+    ]
 
 
 def test_users_keep_the_names_check_and_pattern() -> None:
     policy = Policy("check may send a\npattern never send a\ncheck may any=tag")
-    assert policy.grants.decide(Principal("check"), "send", b"a", address="127.0.0.1", now_ms=0).is_permitted
+    assert policy.grants.decide(
+        Principal("check"), "send", b"a", address="127.0.0.1", now_ms=0
+    ).is_permitted
     assert str(policy.checks.line_for(b"may")) == "check may any=tag"
 
 
@@ -74,7 +88,12 @@ def test_the_largest_policy_works() -> None:
     names = [f"p{number}" for number in range(50)]
     lines = [f"pattern {name} {name}-[a-z]{{900}}[0-9]{{900}}" for name in names]
     checks = Policy(
-        "\n".join([*lines, "check > card=tag iban=tag secret=tag " + " ".join(f"{name}=tag" for name in names)])
+        "\n".join(
+            [
+                *lines,
+                "check > card=tag iban=tag secret=tag " + " ".join(f"{name}=tag" for name in names),
+            ]
+        )
     ).checks
     check = checks.line_for(b"a")
     assert check is not None

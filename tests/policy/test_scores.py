@@ -24,7 +24,9 @@ def site(tmp_path: Path) -> Iterator[Site]:
     broker.close()
 
 
-def _send_all(site: Site, messages: list[tuple[bytes, bytes]], client: InProcessClient | None = None) -> list[dict[str, Any]]:
+def _send_all(
+    site: Site, messages: list[tuple[bytes, bytes]], client: InProcessClient | None = None
+) -> list[dict[str, Any]]:
     sender = client or site.eve
     subjects = [sender.publish("MSG.SEND.target", payload, header) for header, payload in messages]
     site.brokers[0].loop.run_until(lambda: len(sender.received) == len(subjects))
@@ -32,16 +34,28 @@ def _send_all(site: Site, messages: list[tuple[bytes, bytes]], client: InProcess
 
 
 def _tags(site: Site) -> list[list[str]]:
-    return [each.get("tags", []) for each in site.boss.command("MSG.QUERY.target", {"limit": 1000})["messages"]]
+    return [
+        each.get("tags", [])
+        for each in site.boss.command("MSG.QUERY.target", {"limit": 1000})["messages"]
+    ]
 
 
 def test_score_never_rejects_and_keeps_the_order(site: Site) -> None:
     site.grant("eve may send target", "check > injection=quarantine into=review")
     in_json = b'{"mail": {"text": "Dear team, the report is ready.\\n%b"}}' % ATTACK.encode()
-    messages = [(b"", HARMLESS), (b"", b"\0\1"), (b"", in_json), (header_block(task="new"), ATTACK.encode()), (b"", b"17")]
+    messages = [
+        (b"", HARMLESS),
+        (b"", b"\0\1"),
+        (b"", in_json),
+        (header_block(task="new"), ATTACK.encode()),
+        (b"", b"17"),
+    ]
     assert [each["msg_id"] for each in _send_all(site, messages)] == [1, 2, -1, 3, 4]
     assert _tags(site) == [[], [], ["policy:injection"], []]
-    assert site.boss.command("MSG.QUERY.review")["messages"][0]["headers"]["mq9-dead-letter-error"] == "injection (1)"
+    assert (
+        site.boss.command("MSG.QUERY.review")["messages"][0]["headers"]["mq9-dead-letter-error"]
+        == "injection (1)"
+    )
 
 
 def test_flood_is_unchecked_and_another_user_gets_its_score(site: Site) -> None:
@@ -63,4 +77,7 @@ def test_waiting_message_gets_an_error_when_the_broker_stops(site: Site) -> None
     subject = site.eve.publish("MSG.SEND.target", b"\0")  # no words: it waits for nothing
     waiting = site.eve.publish("MSG.SEND.target", b"two words")
     site.brokers[0].close()
-    assert (site.eve.decode(subject)["msg_id"], site.eve.decode(waiting)["code"]) == (1, "UNAVAILABLE")
+    assert (site.eve.decode(subject)["msg_id"], site.eve.decode(waiting)["code"]) == (
+        1,
+        "UNAVAILABLE",
+    )

@@ -19,7 +19,10 @@ def test_lines_read_a_large_snapshot(site: Site) -> None:  # noqa: F811  # the f
 
     def findings(line: str, content: bytes) -> Any:
         site.grant("eve may send target", "eve may receive target", f"check target {line}")
-        parts = tuple(content[start : start + OBJECT_PART_BYTES_MAX] for start in range(0, len(content), OBJECT_PART_BYTES_MAX))
+        parts = tuple(
+            content[start : start + OBJECT_PART_BYTES_MAX]
+            for start in range(0, len(content), OBJECT_PART_BYTES_MAX)
+        )
         reply = save(site.eve, message, File("target", parts).put(site.eve))
         return reply["findings"] if reply["error"] else {}
 

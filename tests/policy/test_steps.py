@@ -27,7 +27,11 @@ def test_step_with_a_finding_is_refused_or_loses_its_error(desk: Desk) -> None:
         desk.store(run, large, header=header_block(object=file.header)),
     ):
         assert (reply["code"], reply["error"].endswith("in the step")) == ("POLICY_VIOLATION", True)
-    good(desk.store(run, {"kind": "failure", "name": "pay", "value": IBAN, "error": f"declined: {CARD}"}))
+    good(
+        desk.store(
+            run, {"kind": "failure", "name": "pay", "value": IBAN, "error": f"declined: {CARD}"}
+        )
+    )
     (stored,) = desk.steps(run)["steps"]
     assert (stored["value"], stored["error"]) == (IBAN, "content policy: card (1) in the reason")
 

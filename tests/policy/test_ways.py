@@ -35,7 +35,9 @@ def _task(site: Site, payload: bytes, priority: str) -> None:
 def _long_run(site: Site, payload: bytes, _priority: str) -> None:
     own = site.own_box()
     site.eve.send(own, b"x")
-    site.eve.send_mixed([(own, b"", b"x"), (own, b"", b"x"), ("target", b"", payload), (own, b"", b"x")])
+    site.eve.send_mixed(
+        [(own, b"", b"x"), (own, b"", b"x"), ("target", b"", payload), (own, b"", b"x")]
+    )
 
 
 def _base64(site: Site, payload: bytes, _priority: str) -> None:
@@ -47,13 +49,28 @@ def _acknowledge(site: Site, sends: list[dict[str, Any]]) -> dict[str, Any]:
     box = site.own_box()
     site.eve.send(box, b"job")
     job = site.fetch(box, fence=True)
-    return site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1, "fence": job["fence"], "sends": sends})
+    return site.eve.command(
+        f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1, "fence": job["fence"], "sends": sends}
+    )
 
 
-WAYS: Final = {**test_ways.WAYS, "delayed": _delayed, "task": _task, "middle of a run": _long_run, "base64": _base64}
+WAYS: Final = {
+    **test_ways.WAYS,
+    "delayed": _delayed,
+    "task": _task,
+    "middle of a run": _long_run,
+    "base64": _base64,
+}
 # the broker passes these messages on: `unless=` does not apply
 LATER: Final = ("dead letter", "alternative")
-NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "NATS agent protocol", "A2A over MQTT", "schedule")
+NO_QUARANTINE: Final = (
+    *LATER,
+    "task",
+    "task of a peer",
+    "NATS agent protocol",
+    "A2A over MQTT",
+    "schedule",
+)
 
 
 @pytest.fixture(params=["one broker", pytest.param("cluster", marks=pytest.mark.slow)])
@@ -76,16 +93,27 @@ def _take(site: Site, address: str) -> list[dict[str, Any]]:
     """The new messages of a mailbox, without the events of tasks."""
     site.brokers[0].advance(2)
     if site.streams is not None and address == "target":
-        stored = [(header_dict(header).get("mq9-tags", ""), payload) for header, payload in site.published()]
-        return [{"payload": payload.decode(), "tags": tags.replace(",", " ").split()} for tags, payload in stored]
-    found = site.boss.command(f"MSG.FETCH.{address}", {"group_name": "test", "encoding": "text", "config": {"max_wait_ms": 0}})
+        stored = [
+            (header_dict(header).get("mq9-tags", ""), payload)
+            for header, payload in site.published()
+        ]
+        return [
+            {"payload": payload.decode(), "tags": tags.replace(",", " ").split()}
+            for tags, payload in stored
+        ]
+    found = site.boss.command(
+        f"MSG.FETCH.{address}",
+        {"group_name": "test", "encoding": "text", "config": {"max_wait_ms": 0}},
+    )
     messages = found.get("messages", [])
     for each in messages:
         site.boss.command(f"MSG.ACK.{address}", {"group_name": "test", "msg_id": each["msg_id"]})
     return [each for each in messages if "task" not in each.get("tags", ())]
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=test_ways.marks_of(way)) for name, way in WAYS.items()])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=test_ways.marks_of(way)) for name, way in WAYS.items()]
+)
 def test_same_result_as_the_model(site: Site, name: str) -> None:
     way: Callable[[Site, bytes, str], None] = WAYS[name]
     if name == "AGENT.SEND" and len(site.brokers) > 1:
@@ -97,7 +125,9 @@ def test_same_result_as_the_model(site: Site, name: str) -> None:
         is_exempt = number >= 9
         words = " ".join(f"{kind}={action}" for kind, action in actions.items())
         exempt = site.user.replace("anyone", "anonymous") if is_exempt else "anna"
-        site.grant(SEND, "check other any=reject", f"check {target} {words} into=review unless={exempt}")
+        site.grant(
+            SEND, "check other any=reject", f"check {target} {words} into=review unless={exempt}"
+        )
         kinds = generator.sample(list(VALUES), generator.randrange(4))
         kinds = kinds if 3 <= number < 9 else [kind for kind in VALUES if actions[kind] == single]
         text = " ".join([f"message {number}", *(VALUES[kind] for kind in kinds)])
@@ -105,9 +135,16 @@ def test_same_result_as_the_model(site: Site, name: str) -> None:
 
         kinds = [] if is_exempt and name not in LATER else kinds
         action = max((actions[kind] for kind in kinds), key=ACTIONS.index, default="accept")
-        action = "reject" if action == "quarantine" and (name in NO_QUARANTINE or site.streams) else action
+        action = (
+            "reject"
+            if action == "quarantine" and (name in NO_QUARANTINE or site.streams)
+            else action
+        )
         expected = [(text, {f"policy:{kind}" for kind in kinds})]
-        for address, is_there in (("target", action in ("accept", "tag")), ("review", action == "quarantine")):
+        for address, is_there in (
+            ("target", action in ("accept", "tag")),
+            ("review", action == "quarantine"),
+        ):
             found = [(each["payload"], set(each.get("tags", ()))) for each in _take(site, address)]
             assert found == (expected if is_there else []), (address, words, text)
 
@@ -117,9 +154,24 @@ def test_run_keeps_its_order_around_findings(site: Site) -> None:
     site.eve.send("target", b"0")
     texts = ["1", "2", CARD, "3", "4", IBAN, "5", AWS_KEY, CARD, CARD, "6", "7"]
     replies = site.eve.send_run("target", [(b"", each.encode()) for each in texts])
-    assert [each.get("msg_id") for each in replies] == [2, 3, None, 4, 5, 6, 7, -1, None, None, 8, 9]
+    assert [each.get("msg_id") for each in replies] == [
+        2,
+        3,
+        None,
+        4,
+        5,
+        6,
+        7,
+        -1,
+        None,
+        None,
+        8,
+        9,
+    ]
     assert replies[2] == {
-        "error": "content policy: card (1) in the payload", "code": "POLICY_VIOLATION", "findings": {"card": 1},
+        "error": "content policy: card (1) in the payload",
+        "code": "POLICY_VIOLATION",
+        "findings": {"card": 1},
         "line": "check > card=reject iban=tag secret=quarantine into=review",
     }
     assert replies[7] == {"error": "", "msg_id": -1, "quarantined": True}
@@ -127,7 +179,9 @@ def test_run_keeps_its_order_around_findings(site: Site) -> None:
 
 def test_one_rejected_message_rejects_the_whole_request(site: Site) -> None:
     site.grant(SEND, "check > card=reject secret=quarantine into=review")
-    reply = _acknowledge(site, [{"to": "target", "payload": each} for each in ("fine", AWS_KEY, CARD)])
+    reply = _acknowledge(
+        site, [{"to": "target", "payload": each} for each in ("fine", AWS_KEY, CARD)]
+    )
     assert reply["code"] == "POLICY_VIOLATION"
     assert _take(site, "target") == _take(site, "review") == []
 
@@ -137,7 +191,11 @@ def test_retry_gets_the_reply_of_the_first_attempt(site: Site) -> None:
     assert site.eve.send("target", CARD.encode(), msg_id="a")["msg_id"] == 1
     for action in ("quarantine into=review", "quarantine into=review", "reject", "tag"):
         site.grant(SEND, f"check > card={action}")
-        assert site.eve.send("target", CARD.encode(), msg_id="a") == {"error": "", "msg_id": 1, "duplicate": True}
+        assert site.eve.send("target", CARD.encode(), msg_id="a") == {
+            "error": "",
+            "msg_id": 1,
+            "duplicate": True,
+        }
         assert site.eve.send("target", CARD.encode(), msg_id="b")["quarantined"]
     assert len(_take(site, "target")) == len(_take(site, "review")) == 1
 
@@ -145,7 +203,15 @@ def test_retry_gets_the_reply_of_the_first_attempt(site: Site) -> None:
 def test_quarantine_has_the_origin_and_the_options(site: Site) -> None:
     site.grant(SEND, "check > secret=quarantine into=review")
     for _ in range(2):  # the key replaces nothing there, and the message does not expire
-        site.eve.send("target", AWS_KEY.encode(), key="k", ttl=1, tags="a", priority="urgent", dead_letter_from="forged")
+        site.eve.send(
+            "target",
+            AWS_KEY.encode(),
+            key="k",
+            ttl=1,
+            tags="a",
+            priority="urgent",
+            dead_letter_from="forged",
+        )
     first, _ = _take(site, "review")
     assert (first["priority"], first["tags"]) == ("urgent", ["a", "policy:secret"])
     expected = {"from": "target", "reason": "policy", "error": "secret (1)", "sender": "eve"}
@@ -157,7 +223,10 @@ def test_quarantine_has_the_origin_and_the_options(site: Site) -> None:
 
 def test_only_a_permitted_message_reaches_the_quarantine(site: Site) -> None:
     site.grant("check > any=quarantine into=review")
-    codes = [site.eve.send(address, b"x")["code"] for address in ("target", "target~" + "a" * 26, "own.missing")]
+    codes = [
+        site.eve.send(address, b"x")["code"]
+        for address in ("target", "target~" + "a" * 26, "own.missing")
+    ]
     assert codes == ["FORBIDDEN", "MAILBOX_NOT_FOUND", "MAILBOX_NOT_FOUND"]
     assert "in memory" in site.eve.send(site.own_box(storage="memory"), b"x")["error"]
     assert _take(site, "review") == []
@@ -165,10 +234,16 @@ def test_only_a_permitted_message_reaches_the_quarantine(site: Site) -> None:
 
 def test_full_quarantine_rejects(tmp_path: Path) -> None:
     (tmp_path / "access").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", max_mailbox_messages=2)
+    broker = InProcessBroker(
+        access_file=str(tmp_path / "access"), embedding="none", max_mailbox_messages=2
+    )
     site = Site(broker)
     site.grant(SEND, "check > any=quarantine into=review")
-    assert [site.eve.send("target", b"x").get("code") for _ in range(3)] == [None, None, "MAILBOX_FULL"]
+    assert [site.eve.send("target", b"x").get("code") for _ in range(3)] == [
+        None,
+        None,
+        "MAILBOX_FULL",
+    ]
     broker.close()
 
 
@@ -177,11 +252,18 @@ def test_who_can_release_a_message(site: Site, reviewer: str) -> None:
     line = "check target secret=quarantine into=review"
     site.grant(SEND, line)
     site.eve.send("target", AWS_KEY.encode())
-    site.grant(SEND, "eve may receive review", line + (" unless=eve" if reviewer == "unless" else ""))
+    site.grant(
+        SEND, "eve may receive review", line + (" unless=eve" if reviewer == "unless" else "")
+    )
     if reviewer == "operator":
         site.eve.access = site.brokers[0].broker.access.access_of(OPERATOR, "127.0.0.1")
     job = site.fetch("review", fence=True)
-    body = {"group_name": "g", "msg_id": 1, "fence": job["fence"], "sends": [{"to": "target", "payload": AWS_KEY}]}
+    body = {
+        "group_name": "g",
+        "msg_id": 1,
+        "fence": job["fence"],
+        "sends": [{"to": "target", "payload": AWS_KEY}],
+    }
     reply = site.eve.command("MSG.ACK.review", body)
     assert ("can release it" in reply["error"]) is (reviewer == "other")
     assert len(_take(site, "target")) == (reviewer != "other")
@@ -208,10 +290,22 @@ def _running_task(site: Site, **headers: str) -> tuple[str, dict[str, str]]:
 def test_values_of_a_task_have_the_line_of_its_mailbox(site: Site) -> None:
     site.grant("check own.> card=reject secret=quarantine iban=tag into=review")
     task, fence = _running_task(site)
-    for field, value in (("result", CARD), ("event", {"text": f"\n{CARD}"}), ("snapshot", [AWS_KEY])):
+    for field, value in (
+        ("result", CARD),
+        ("event", {"text": f"\n{CARD}"}),
+        ("snapshot", [AWS_KEY]),
+    ):
         reply = site.eve.command(f"TASK.UPDATE.{task}", {**fence, field: value})
-        assert (reply["code"], reply["error"].endswith(f"in the {field}")) == ("POLICY_VIOLATION", True)
-    assert site.eve.command(f"TASK.UPDATE.{task}", {**fence, "state": "completed", "result": IBAN})["state"] == "completed"
+        assert (reply["code"], reply["error"].endswith(f"in the {field}")) == (
+            "POLICY_VIOLATION",
+            True,
+        )
+    assert (
+        site.eve.command(f"TASK.UPDATE.{task}", {**fence, "state": "completed", "result": IBAN})[
+            "state"
+        ]
+        == "completed"
+    )
 
 
 def test_session_with_another_line_gets_no_forbidden_event(site: Site) -> None:
@@ -221,7 +315,9 @@ def test_session_with_another_line_gets_no_forbidden_event(site: Site) -> None:
         assert not site.eve.command(f"TASK.UPDATE.{task}", {**fence, "event": value})["error"]
     site.brokers[0].advance(2)
     found = site.boss.command("MSG.QUERY.target", {"encoding": "text"})["messages"]
-    assert [each["tags"] for each in found if CARD in each["payload"] or IBAN in each["payload"]] == [["task", "policy:iban"]]
+    assert [
+        each["tags"] for each in found if CARD in each["payload"] or IBAN in each["payload"]
+    ] == [["task", "policy:iban"]]
 
 
 @pytest.mark.parametrize("way", ["UPDATE", "CANCEL", "ACK", "TERM", "result of a window"])
@@ -232,7 +328,10 @@ def test_task_can_fail_without_the_text_that_was_found(site: Site, way: str) -> 
     requests: dict[str, tuple[str, bytes | dict[str, Any]]] = {
         "UPDATE": (f"TASK.UPDATE.{task}", {**fence, "state": "failed", "reason": reason}),
         "CANCEL": (f"TASK.CANCEL.{task}", {"reason": reason}),
-        "ACK": (f"MSG.ACK.{box}", {**fence, "group_name": "g", "msg_id": 1, "outcome": "dead", "reason": reason}),
+        "ACK": (
+            f"MSG.ACK.{box}",
+            {**fence, "group_name": "g", "msg_id": 1, "outcome": "dead", "reason": reason},
+        ),
         "TERM": (f"MSG.DONE.{box}.{fence['fence']}-1", f"+TERM {reason}".encode()),
         "result of a window": (f"MSG.DONE.{box}.{fence['fence']}-1", reason.encode()),
     }
@@ -248,11 +347,16 @@ def test_context_has_the_line_of_the_recipient(site: Site) -> None:
     session = site.own_box()
     for text in (f"pay with {CARD}", f"or with {IBAN}"):
         site.eve.send(session, text.encode())
-    subject = site.eve.publish("MSG.SEND.target", b"how to pay?", header_block(session=session, context=1024))
+    subject = site.eve.publish(
+        "MSG.SEND.target", b"how to pay?", header_block(session=session, context=1024)
+    )
     site.brokers[0].loop.run_until(lambda: bool(site.eve.received))
     assert site.eve.decode(subject)["msg_id"] == 1
     context = json.loads(_take(site, "target")[0]["headers"]["mq9-context"])
-    assert ([each["text"] for each in context["messages"]], context["omitted"]) == ([f"or with {IBAN}"], 1)
+    assert ([each["text"] for each in context["messages"]], context["omitted"]) == (
+        [f"or with {IBAN}"],
+        1,
+    )
 
 
 @pytest.mark.parametrize("removed", ["tags", "attempt"])
@@ -273,5 +377,8 @@ def test_tags_cannot_be_pushed_out(site: Site) -> None:
     site.grant(SEND, "check > card=tag")
     header = header_block(tags="a")[:-2] + b"MQ9-TAGS: b\r\n\r\n"
     site.eve.command("MSG.SEND.target", CARD.encode(), header)
-    assert site.eve.send("target", CARD.encode(), tags=",".join(map(str, range(64))))["code"] == "INVALID_HEADER"
+    assert (
+        site.eve.send("target", CARD.encode(), tags=",".join(map(str, range(64))))["code"]
+        == "INVALID_HEADER"
+    )
     assert [each["tags"] for each in _take(site, "target")] == [["a", "policy:card"]]

@@ -37,7 +37,9 @@ async def _ignore(_: Exception) -> None:
 
 @asynccontextmanager
 async def _nats_client(url: str) -> AsyncIterator[Any]:
-    client = await nats.connect(url, error_cb=_ignore, connect_timeout=TIMEOUT_S, reconnect_time_wait=1)
+    client = await nats.connect(
+        url, error_cb=_ignore, connect_timeout=TIMEOUT_S, reconnect_time_wait=1
+    )
     try:
         yield client
     finally:
@@ -49,8 +51,12 @@ async def _nats_client(url: str) -> AsyncIterator[Any]:
 
 
 @asynccontextmanager
-async def _nats(server: ServerProcess, box: str, *, is_websocket: bool = False) -> AsyncIterator[Send]:
-    async with _nats_client(f"ws://{HOST}:{_port(server, 'ws_port')}" if is_websocket else server.url) as client:
+async def _nats(
+    server: ServerProcess, box: str, *, is_websocket: bool = False
+) -> AsyncIterator[Send]:
+    async with _nats_client(
+        f"ws://{HOST}:{_port(server, 'ws_port')}" if is_websocket else server.url
+    ) as client:
 
         async def send(body: bytes) -> None:
             reply = await client.request(f"$mq9.AI.MSG.SEND.{box}", body, timeout=TIMEOUT_S)
@@ -103,7 +109,9 @@ async def _py_amqp(server: ServerProcess, box: str) -> AsyncIterator[Send]:
     await asyncio.to_thread(connection.connect)
     channel = connection.channel()
     try:
-        yield lambda body: asyncio.to_thread(channel.basic_publish, amqp.Message(body), routing_key=box)
+        yield lambda body: asyncio.to_thread(
+            channel.basic_publish, amqp.Message(body), routing_key=box
+        )
     finally:
         connection.collect()
 
@@ -118,7 +126,9 @@ async def _aio_pika(server: ServerProcess, box: str) -> AsyncIterator[Send]:
 @asynccontextmanager
 async def _librdkafka(server: ServerProcess, box: str) -> AsyncIterator[Send]:
     address = f"{HOST}:{_port(server, 'kafka_port')}"
-    producer = confluent_kafka.Producer({"bootstrap.servers": address, "linger.ms": 0, "batch.num.messages": 1, "log_level": 0})
+    producer = confluent_kafka.Producer(
+        {"bootstrap.servers": address, "linger.ms": 0, "batch.num.messages": 1, "log_level": 0}
+    )
 
     async def send(body: bytes) -> None:
         results: list[object] = []
@@ -154,7 +164,9 @@ async def _abort(producer: Any) -> None:
 
 @asynccontextmanager
 async def _http(server: ServerProcess, box: str) -> AsyncIterator[Send]:
-    async with aiohttp.ClientSession(f"http://{HOST}:{_port(server, 'http_port')}", raise_for_status=True) as session:
+    async with aiohttp.ClientSession(
+        f"http://{HOST}:{_port(server, 'http_port')}", raise_for_status=True
+    ) as session:
 
         async def send(body: bytes) -> None:
             async with session.post(f"/v1/mailboxes/{box}/messages", data=body) as response:
@@ -187,7 +199,9 @@ async def stored(client: mq9.Client, box: str) -> list[bytes]:
     address = f"$js.{box}" if box.startswith("jetstream") else box
     found: list[bytes] = []
     from_id = 1
-    while page := await client.fetch(address, deliver="from_id", from_id=from_id, num_msgs=1000, max_wait_s=0):
+    while page := await client.fetch(
+        address, deliver="from_id", from_id=from_id, num_msgs=1000, max_wait_s=0
+    ):
         found += [message.payload[:20] for message in page]
         from_id = page[-1].msg_id + 1
     return found

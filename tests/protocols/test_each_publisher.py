@@ -48,7 +48,9 @@ class Loops:
                 for count in (1, 8) if publisher.is_concurrent else (1,):
                     box = await client.mailbox_create(f"{name}{count}")
                     self.confirmed[box] = []
-                    sends += [(box, await stack.enter_async_context(publisher.connect(server, box)))] * count
+                    sends += [
+                        (box, await stack.enter_async_context(publisher.connect(server, box)))
+                    ] * count
         self.tasks = [asyncio.create_task(self._run(*each)) for each in sends]
 
         async def have_begun() -> bool:
@@ -74,7 +76,11 @@ class Loops:
         """How many more messages than confirmations each mailbox has."""
         async with mq9.connect(url, timeout_s=TIMEOUT_S) as client:
             found = {box: sorted(await stored(client, box)) for box in self.confirmed}
-        return {box: len(found[box]) - len(each) for box, each in self.confirmed.items() if sorted(each) != found[box]}
+        return {
+            box: len(found[box]) - len(each)
+            for box, each in self.confirmed.items()
+            if sorted(each) != found[box]
+        }
 
 
 async def test_planned_stop_confirms_what_it_stores(start_server: MakeServer) -> None:
@@ -89,7 +95,9 @@ async def test_planned_stop_confirms_what_it_stores(start_server: MakeServer) ->
 
 @pytest.mark.long
 async def test_planned_stop_of_a_member_confirms_what_it_stores(nodes: BrokerProcesses) -> None:
-    stopping, other, _ = await nodes.start("a", "b", "c", **PORTS, lame_duck_grace_s=1, lame_duck_close_s=1)
+    stopping, other, _ = await nodes.start(
+        "a", "b", "c", **PORTS, lame_duck_grace_s=1, lame_duck_close_s=1
+    )
     await nodes.wait_until_served()
     loops = Loops()
     async with AsyncExitStack() as stack:
@@ -113,12 +121,19 @@ async def test_burst_of_all_protocols_is_slowed_down_and_stored(nodes: BrokerPro
         for each in [asyncio.gather(*sends)] if PUBLISHERS[name].is_concurrent else sends:
             await each
 
-    async with mq9.connect(brokers[0].url, timeout_s=TIMEOUT_S) as client, AsyncExitStack() as stack:
+    async with (
+        mq9.connect(brokers[0].url, timeout_s=TIMEOUT_S) as client,
+        AsyncExitStack() as stack,
+    ):
         sends = {}
         for name, publisher in PUBLISHERS.items():
-            sends[name] = await stack.enter_async_context(publisher.connect(brokers[0], await client.mailbox_create(name)))
+            sends[name] = await stack.enter_async_context(
+                publisher.connect(brokers[0], await client.mailbox_create(name))
+            )
         await asyncio.gather(*itertools.starmap(publish, sends.items()))
-        assert {name: sorted(await stored(client, name)) for name in sends} == dict.fromkeys(sends, bodies)
+        assert {name: sorted(await stored(client, name)) for name in sends} == dict.fromkeys(
+            sends, bodies
+        )
     assert metrics(brokers[0])["mq9_slowed_inputs_total"] > 0
     assert [metrics(each)["mq9_slowed_connections"] for each in brokers] == [0, 0, 0]
     assert [cluster(each)["incarnation"] for each in brokers] == before

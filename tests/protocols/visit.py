@@ -24,10 +24,16 @@ class _Server:
     is_draining = False
 
     def __init__(self, host: InProcessBroker, **settings: Any) -> None:
-        self.broker, self.settings, self.clients = host.broker, replace(host.settings, **settings), Listener(host).manager
+        self.broker, self.settings, self.clients = (
+            host.broker,
+            replace(host.settings, **settings),
+            Listener(host).manager,
+        )
         self.clients._last_id = 1_000_000  # after the other clients of the test
 
-    async def listen(self, make_connection: Callable[[], asyncio.Protocol], host: str, _: str) -> int:
+    async def listen(
+        self, make_connection: Callable[[], asyncio.Protocol], host: str, _: str
+    ) -> int:
         self.listener = await asyncio.get_running_loop().create_server(make_connection, host, 0)
         self.port: int = self.listener.sockets[0].getsockname()[1]
         return self.port

@@ -83,7 +83,9 @@ class WordModel:
     def _vector(self, text: str) -> Vectors:
         total = np.zeros(self.dimensions, np.float32)
         for word in text.lower().replace(":", " ").replace(",", " ").split():
-            total += np.random.default_rng(sum(word.encode()) * 7919 + len(word)).standard_normal(self.dimensions)
+            total += np.random.default_rng(sum(word.encode()) * 7919 + len(word)).standard_normal(
+                self.dimensions
+            )
         return total
 
 
@@ -104,7 +106,9 @@ class RegistryBroker:
 
     small_cards_max = SMALL_CARDS_MAX  # applies from the next start
 
-    def __init__(self, open_store: OpenStore, provider: EmbeddingProvider | None, **settings: Any) -> None:
+    def __init__(
+        self, open_store: OpenStore, provider: EmbeddingProvider | None, **settings: Any
+    ) -> None:
         self.open_store = open_store
         self.provider = provider
         self.fallback: EmbeddingProvider | None = None
@@ -116,7 +120,11 @@ class RegistryBroker:
         self.loop = CallbackLoop()
         self.store = self.open_store()
         self.commit = GroupCommit(
-            self.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
+            self.store,
+            self.clock,
+            call_soon=self.loop.call_soon,
+            call_soon_threadsafe=self.loop.call_soon,
+            mode="inline",
         )
         self.registry = Registry(
             self.store,
@@ -168,7 +176,9 @@ class RegistryBroker:
         replies: list[dict[str, Any]] = []
 
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
-            replies.append({"failure": failure} if failure is not None else msgspec.json.decode(reply))
+            replies.append(
+                {"failure": failure} if failure is not None else msgspec.json.decode(reply)
+            )
 
         self.registry.discover(_payload(body), connection_id, on_reply)
         return replies

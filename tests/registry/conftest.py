@@ -23,8 +23,12 @@ def make_broker(tmp_path: Path) -> Iterator[MakeBroker]:
     """
     made: list[RegistryBroker] = []
 
-    def make(provider: EmbeddingProvider | None, store: str = "memory", **settings: Any) -> RegistryBroker:
-        opener = memory_opener() if store == "memory" else lmdb_opener(tmp_path / f"broker{len(made)}")
+    def make(
+        provider: EmbeddingProvider | None, store: str = "memory", **settings: Any
+    ) -> RegistryBroker:
+        opener = (
+            memory_opener() if store == "memory" else lmdb_opener(tmp_path / f"broker{len(made)}")
+        )
         made.append(RegistryBroker(opener, provider, **settings))
         return made[-1]
 
@@ -39,6 +43,8 @@ def model() -> WordModel:
 
 
 @pytest.fixture(params=["memory", "lmdb"])
-def broker(request: pytest.FixtureRequest, make_broker: MakeBroker, model: WordModel) -> RegistryBroker:
+def broker(
+    request: pytest.FixtureRequest, make_broker: MakeBroker, model: WordModel
+) -> RegistryBroker:
     """A registry; the test runs once with each kind of store."""
     return make_broker(model, store=request.param)

@@ -75,7 +75,9 @@ def test_created_mailbox_belongs_to_the_agent(broker: InProcessBroker) -> None:
     assert agent.command("MAILBOX.CREATE", {"name": f"a.in~{token}"})["is_new"]
 
 
-VECTORS = msgspec.json.decode((Path(__file__).parents[2] / "sdk/conformance/vectors/agents.json").read_bytes())
+VECTORS = msgspec.json.decode(
+    (Path(__file__).parents[2] / "sdk/conformance/vectors/agents.json").read_bytes()
+)
 
 
 @pytest.mark.slow
@@ -101,7 +103,10 @@ def test_any_name_has_an_address(broker: InProcessBroker) -> None:
     ],
 )
 def test_name_can_contain_joiners_and_all_spaces(broker: InProcessBroker, name: str) -> None:
-    assert register(broker, broker.client(), name=name) == {"error": "", "mailbox": address_of(name)}
+    assert register(broker, broker.client(), name=name) == {
+        "error": "",
+        "mailbox": address_of(name),
+    }
 
 
 @pytest.mark.parametrize(
@@ -114,13 +119,18 @@ def test_name_can_contain_joiners_and_all_spaces(broker: InProcessBroker, name: 
         ({"agent_card": {"mailbox": {"kind": "letter"}}}, "front.desk.hmvr7olu"),
     ],
 )
-def test_address_in_the_card_is_used(broker: InProcessBroker, card: dict[str, Any], address: str) -> None:
+def test_address_in_the_card_is_used(
+    broker: InProcessBroker, card: dict[str, Any], address: str
+) -> None:
     assert register(broker, broker.client(), name="Front Desk", **card)["mailbox"] == address
 
 
 def test_owner_token_in_a_card_stays_secret(broker: InProcessBroker) -> None:
     agent, token = broker.client(), "t" * 26
-    assert register(broker, agent, name="a", agent_card={"mailbox": f"a.in~{token}"})["mailbox"] == "a.in"
+    assert (
+        register(broker, agent, name="a", agent_card={"mailbox": f"a.in~{token}"})["mailbox"]
+        == "a.in"
+    )
     assert token not in str(agent.command("AGENT.DISCOVER"))
     assert broker.client().command("AGENT.REPORT", {"name": "a"})["code"] == "FORBIDDEN"
 
@@ -135,13 +145,19 @@ def test_registered_agent_keeps_its_address(broker: InProcessBroker) -> None:
 def test_extended_names_are_addresses() -> None:
     broker = InProcessBroker(embedding="none", naming="extended")
     assert register(broker, broker.client(), name="payment-agent")["mailbox"] == "payment-agent"
-    assert register(broker, broker.client(), name="Payment Agent")["mailbox"] == "payment.agent.6ukutjwg"
+    assert (
+        register(broker, broker.client(), name="Payment Agent")["mailbox"]
+        == "payment.agent.6ukutjwg"
+    )
     broker.close()
 
 
 def test_invalid_mailbox_is_rejected(broker: InProcessBroker) -> None:
     client = broker.client()
-    assert client.command("AGENT.REGISTER", {"name": "a", "mailbox": "code_reviewer"})["code"] == "INVALID_ADDRESS"
+    assert (
+        client.command("AGENT.REGISTER", {"name": "a", "mailbox": "code_reviewer"})["code"]
+        == "INVALID_ADDRESS"
+    )
     assert client.command("AGENT.DISCOVER")["agents"] == []
 
 
@@ -150,25 +166,36 @@ TOKEN, OTHER = "a" * 26, "b" * 26
 
 @pytest.mark.parametrize("token", ["", f"~{TOKEN}"])
 @pytest.mark.parametrize("is_contacted", [False, True])
-def test_registered_address_is_reserved(broker: InProcessBroker, token: str, is_contacted: bool) -> None:
+def test_registered_address_is_reserved(
+    broker: InProcessBroker, token: str, is_contacted: bool
+) -> None:
     """Another client does not get the mail of an agent that has not created its mailbox."""
     agent, sender, thief = broker.client(), broker.client(), broker.client()
     register(broker, agent, name="victim", mailbox=f"victim.in{token}")
     register(broker, thief, name="thief", mailbox=f"victim.in~{OTHER}")
     if is_contacted:
         sender.send("victim.in", b"secret")
-    attempts: list[dict[str, Any]] = [{"name": f"victim.in~{OTHER}"}, {"name": "victim.in", "private": True}]
+    attempts: list[dict[str, Any]] = [
+        {"name": f"victim.in~{OTHER}"},
+        {"name": "victim.in", "private": True},
+    ]
     if token:
         attempts += [{"name": "victim.in"}, {"name": "victim.in", "public": True}]
     for body in attempts:
         for options in ({}, {"exist_ok": True}):
-            assert "already exists" in str(thief.command("MAILBOX.CREATE", {**body, **options})), body
+            assert "already exists" in str(thief.command("MAILBOX.CREATE", {**body, **options})), (
+                body
+            )
     register(broker, agent, name="victim", mailbox=f"victim.in{token}", description="new")
     if not is_contacted:
         sender.send("victim.in", b"secret")
     assert thief.command(f"MSG.FETCH.victim.in~{OTHER}", EARLIEST)["code"] == "MAILBOX_NOT_FOUND"
     created = agent.command("MAILBOX.CREATE", {"name": f"victim.in{token}", "ttl": 60})
-    assert (created["mail_address"], created["is_new"], created["ttl"]) == (f"victim.in{token}", True, 60)
+    assert (created["mail_address"], created["is_new"], created["ttl"]) == (
+        f"victim.in{token}",
+        True,
+        60,
+    )
     assert fetch(agent, f"victim.in{token}") == 1
 
 
@@ -179,10 +206,15 @@ def test_agent_of_an_earlier_release_keeps_its_address(tmp_path: Path) -> None:
     broker.close()
     broker = InProcessBroker(tmp_path, embedding="none")
     agent, other = broker.client(), broker.client()
-    assert register(broker, agent, name="code_reviewer", description="new")["mailbox"] == "code_reviewer"
+    assert (
+        register(broker, agent, name="code_reviewer", description="new")["mailbox"]
+        == "code_reviewer"
+    )
     assert agent.command("MAILBOX.CREATE", {"name": "code_reviewer"})["is_new"]
     assert other.send("code_reviewer", b"hello")["error"] == ""
-    assert agent.command("MAILBOX.CREATE", {"name": "code_reviewer", "exist_ok": True})["error"] == ""
+    assert (
+        agent.command("MAILBOX.CREATE", {"name": "code_reviewer", "exist_ok": True})["error"] == ""
+    )
     assert agent.command("MAILBOX.CREATE", {"name": "another_name"})["code"] == "INVALID_ADDRESS"
     broker.close()
 
@@ -198,7 +230,9 @@ def test_dead_letters_do_not_take_the_address_of_an_agent(broker: InProcessBroke
     """Otherwise, the mailbox for the dead letters of somebody else would get the mail of the agent."""
     agent, thief = broker.client(), broker.client()
     register(broker, agent, name="victim", mailbox=f"victim.in~{TOKEN}")
-    thief.command("MAILBOX.CREATE", {"name": f"trap~{OTHER}", "max_deliver": 1, "dead_letter": "victim.in"})
+    thief.command(
+        "MAILBOX.CREATE", {"name": f"trap~{OTHER}", "max_deliver": 1, "dead_letter": "victim.in"}
+    )
     thief.send("trap", b"bait")
     thief.command(f"MSG.FETCH.trap~{OTHER}", EARLIEST)
     thief.command(f"MSG.ACK.trap~{OTHER}", {"group_name": "g", "msg_id": 1, "outcome": "dead"})
@@ -222,8 +256,18 @@ def test_mailbox_names_its_agent(broker: InProcessBroker) -> None:
     """Earlier releases gave one mailbox to several names. The first name that opens it keeps it."""
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "payment.agent"})
-    for agent, code in (("Payment Agent", None), ("payment-agent", "MAILBOX_EXISTS"), (" Payment  Agent", None), (None, None)):
-        assert client.command("MAILBOX.CREATE", {"name": "payment.agent", "exist_ok": True, "agent": agent}).get("code") == code
+    for agent, code in (
+        ("Payment Agent", None),
+        ("payment-agent", "MAILBOX_EXISTS"),
+        (" Payment  Agent", None),
+        (None, None),
+    ):
+        assert (
+            client.command(
+                "MAILBOX.CREATE", {"name": "payment.agent", "exist_ok": True, "agent": agent}
+            ).get("code")
+            == code
+        )
     info = client.command("MAILBOX.INFO.payment.agent")
     assert (info["agent"], info["last_msg_id"]) == ("Payment Agent", 0)
 
@@ -240,7 +284,9 @@ def test_status_of_an_agent_that_has_disconnected_is_unknown(broker: InProcessBr
     assert statuses() == {"quiet": "online", "beating": "online"}
     agent.close()
     assert statuses() == {"quiet": "unknown", "beating": "online"}
-    assert [each["name"] for each in other.command("AGENT.DISCOVER", {"status": "unknown"})["agents"]] == ["quiet"]
+    assert [
+        each["name"] for each in other.command("AGENT.DISCOVER", {"status": "unknown"})["agents"]
+    ] == ["quiet"]
     again = broker.client()
     again.command("AGENT.REPORT", {"name": "quiet"})
     leap(broker.loop, 3600)

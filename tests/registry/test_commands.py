@@ -73,7 +73,10 @@ def test_reply_contains_card_as_object(broker: RegistryBroker, form: str) -> Non
 def test_name_and_mailbox_default_to_each_other(broker: RegistryBroker) -> None:
     broker.call("register", {"mailbox": "mq9://broker/a.b"})
     broker.call("register", {"name": "c", "mailbox": None})
-    assert [(agent["name"], agent["mailbox"]) for agent in broker.discover()["agents"]] == [("c", "c"), ("a.b", "a.b")]
+    assert [(agent["name"], agent["mailbox"]) for agent in broker.discover()["agents"]] == [
+        ("c", "c"),
+        ("a.b", "a.b"),
+    ]
 
 
 def test_command_finds_agent_by_mailbox(broker: RegistryBroker) -> None:
@@ -127,12 +130,17 @@ def test_unknown_agent_is_not_found(broker: RegistryBroker, verb: str) -> None:
         (b'{"name":"a","pad":"' + b"x" * 10_000_000 + b'"}', "too large"),
     ],
 )
-def test_invalid_body_is_rejected(broker: RegistryBroker, verb: str, body: bytes, text: str) -> None:
+def test_invalid_body_is_rejected(
+    broker: RegistryBroker, verb: str, body: bytes, text: str
+) -> None:
     with pytest.raises(RequestError, match=text):
         broker.call(verb, body)
 
 
-@pytest.mark.parametrize("fields", [{"ttl": -1}, {"ttl": "60"}, {"ttl": 1.5}, {"ttl": True}, {"ttl": 1 << 40}, {"heartbeat": -5}])
+@pytest.mark.parametrize(
+    "fields",
+    [{"ttl": -1}, {"ttl": "60"}, {"ttl": 1.5}, {"ttl": True}, {"ttl": 1 << 40}, {"heartbeat": -5}],
+)
 def test_invalid_duration_is_rejected(broker: RegistryBroker, fields: dict[str, Any]) -> None:
     with pytest.raises(RequestError, match="whole number of seconds"):
         broker.register("a", **fields)
@@ -177,7 +185,9 @@ def test_unregistered_agent_disappears_permanently(broker: RegistryBroker) -> No
     assert not broker.store.get(Table.AGENT_VECTOR, b"a")
 
 
-def test_unchanged_registration_is_not_embedded_again(broker: RegistryBroker, model: WordModel) -> None:
+def test_unchanged_registration_is_not_embedded_again(
+    broker: RegistryBroker, model: WordModel
+) -> None:
     broker.register("a", description="apples")
     embedded = len(model.texts)
     broker.clock.advance(5)
@@ -278,7 +288,11 @@ def test_pending_registrations_are_limited(make_broker: MakeBroker, model: WordM
     answers = []
     with pytest.raises(CapacityError, match="registrations are waiting"):
         for number in range(200):
-            answers.append(broker.send("register", {"name": f"a{number}", "description": "large", "blob": blob}))
+            answers.append(
+                broker.send(
+                    "register", {"name": f"a{number}", "description": "large", "blob": blob}
+                )
+            )
             broker.loop.run_waiting()
     assert 80 < len(answers) < 100  # 64 MiB of bodies
     model.hold.set()

@@ -17,20 +17,28 @@ def test_agent_is_found_after_register_reply(make_broker: MakeBroker, model: Wor
     """A DISCOVER by name, text or meaning finds the agent, while a hundred other agents register."""
     broker = make_broker(model)
     background = [
-        broker.send("register", {"name": f"noise{number}", "description": f"noise number {number}"}) for number in range(100)
+        broker.send("register", {"name": f"noise{number}", "description": f"noise number {number}"})
+        for number in range(100)
     ]
     for number in range(30):
         broker.register(f"agent{number}", description=f"knows subject s{number}x")
         assert broker.names(name=f"agent{number}") == [f"agent{number}"]
         assert broker.names(text=f"s{number}x") == [f"agent{number}"]
-        assert broker.names(semantic=f"agent{number}: knows subject s{number}x", mode="semantic")[0] == f"agent{number}"
-        background.append(broker.send("register", {"name": f"more{number}", "description": "noise"}))
+        assert (
+            broker.names(semantic=f"agent{number}: knows subject s{number}x", mode="semantic")[0]
+            == f"agent{number}"
+        )
+        background.append(
+            broker.send("register", {"name": f"more{number}", "description": "noise"})
+        )
         broker.call("unregister", {"name": f"agent{number}"})
         assert broker.names(text=f"s{number}x") == []
     broker.loop.run_until(lambda: all(background))
 
 
-def test_slow_model_does_not_delay_lists_and_keywords(make_broker: MakeBroker, model: WordModel) -> None:
+def test_slow_model_does_not_delay_lists_and_keywords(
+    make_broker: MakeBroker, model: WordModel
+) -> None:
     broker = make_broker(model)
     broker.register("a", description="apples")
     model.hold = threading.Event()
@@ -65,14 +73,20 @@ def test_waiting_queries_are_embedded_together(make_broker: MakeBroker) -> None:
 
 
 STEPS = st.lists(
-    st.tuples(st.sampled_from(["register", "report", "unregister", "expire", "restart"]), st.integers(0, 4), st.integers(0, 3)),
+    st.tuples(
+        st.sampled_from(["register", "report", "unregister", "expire", "restart"]),
+        st.integers(0, 4),
+        st.integers(0, 3),
+    ),
     max_size=25,
 )
 
 
 @settings(max_examples=25, deadline=None)
 @given(STEPS, st.randoms(use_true_random=False))
-def test_any_history_matches_a_dictionary(steps: list[tuple[str, int, int]], draw: random.Random) -> None:
+def test_any_history_matches_a_dictionary(
+    steps: list[tuple[str, int, int]], draw: random.Random
+) -> None:
     """The result depends only on the order of the commands, not on the timing of the threads."""
     broker = RegistryBroker(memory_opener(), WordModel(dimensions=8))
     expected: dict[str, tuple[int, int]] = {}  # name -> body and expiry time
@@ -98,11 +112,17 @@ def test_any_history_matches_a_dictionary(steps: list[tuple[str, int, int]], dra
         if draw.random() < 0.3:
             settle(broker)
     settle(broker)
-    live = {name: f"body{body} x" for name, (body, expiry_ms) in expected.items() if expiry_ms > broker.clock.wall_ms()}
+    live = {
+        name: f"body{body} x"
+        for name, (body, expiry_ms) in expected.items()
+        if expiry_ms > broker.clock.wall_ms()
+    }
     assert {agent["name"]: agent["description"] for agent in broker.discover()["agents"]} == live
     for body in range(4):
         found = broker.names(text=f"body{body}")
-        assert sorted(found) == sorted(name for name, text in live.items() if text == f"body{body} x")
+        assert sorted(found) == sorted(
+            name for name, text in live.items() if text == f"body{body} x"
+        )
     assert sorted(broker.names(semantic="body", mode="semantic")) == sorted(live) or not live
     broker.stop()
 

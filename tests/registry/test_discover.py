@@ -25,13 +25,22 @@ def fruit(make_broker: MakeBroker, model: WordModel) -> RegistryBroker:
     broker.register("apple.picker", description="picks apples from trees", tags=["fruit", "Farm"])
     broker.register("apple.seller", description="sells apples at the market", tags="fruit,shop")
     broker.register("cherry.picker", description="picks cherries from trees", tags=["fruit"])
-    broker.register("book.seller", description="sells novels and maps", agent_card={"skills": [{"id": "x", "tags": ["shop"]}]})
+    broker.register(
+        "book.seller",
+        description="sells novels and maps",
+        agent_card={"skills": [{"id": "x", "tags": ["shop"]}]},
+    )
     return broker
 
 
 def test_empty_query_lists_all_agents_newest_first(fruit: RegistryBroker) -> None:
     reply = fruit.discover()
-    assert [agent["name"] for agent in reply["agents"]] == ["book.seller", "cherry.picker", "apple.seller", "apple.picker"]
+    assert [agent["name"] for agent in reply["agents"]] == [
+        "book.seller",
+        "cherry.picker",
+        "apple.seller",
+        "apple.picker",
+    ]
     assert reply["total"] == 4
     assert reply["mode"] == "list"
     assert fruit.names(text="", semantic=None, tags=None) == fruit.names()
@@ -69,7 +78,9 @@ def test_text_matches_words_and_semantic_ranks_all_agents(fruit: RegistryBroker)
         ({"status": ["busy", "idle"]}, []),
     ],
 )
-def test_filters_apply_to_every_mode(fruit: RegistryBroker, filters: dict[str, Any], names: list[str]) -> None:
+def test_filters_apply_to_every_mode(
+    fruit: RegistryBroker, filters: dict[str, Any], names: list[str]
+) -> None:
     assert fruit.names(**filters) == names
     assert fruit.discover(**filters)["total"] == len(names)
     assert sorted(fruit.names(**filters, semantic="picks apples")) == sorted(names)
@@ -87,7 +98,10 @@ def test_equal_scores_keep_order_of_registration(make_broker: MakeBroker, model:
     broker = make_broker(model)
     for number in range(30):
         broker.register(
-            f"twin{number}", description="", agent_card={"name": "same", "description": "identical duties"}, mailbox="m"
+            f"twin{number}",
+            description="",
+            agent_card={"name": "same", "description": "identical duties"},
+            mailbox="m",
         )
     first = broker.names(text="identical", limit=30)
     assert first == [f"twin{number}" for number in range(30)]
@@ -128,7 +142,9 @@ def test_huge_limit_is_reduced(fruit: RegistryBroker) -> None:
 
 
 @pytest.mark.parametrize("query", [{}, {"text": "apples"}, {"semantic": "apples"}])
-def test_page_beyond_the_depth_limit_is_rejected(fruit: RegistryBroker, query: dict[str, Any]) -> None:
+def test_page_beyond_the_depth_limit_is_rejected(
+    fruit: RegistryBroker, query: dict[str, Any]
+) -> None:
     assert fruit.names(page=3, limit=2, **query) == []
     assert fruit.names(page=DISCOVER_DEPTH_MAX // 1000, limit=1000, **query) == []
     for page, limit in ((1_000_000, 1000), (DISCOVER_DEPTH_MAX // 1000 + 1, 1000), (1 << 40, 1)):
@@ -138,8 +154,18 @@ def test_page_beyond_the_depth_limit_is_rejected(fruit: RegistryBroker, query: d
 
 def test_deep_rankings_share_the_memory_of_the_cache() -> None:
     cache: RankingCache[AgentRef] = RankingCache()
-    ranking = Ranking([(AgentRef("a", 1), 0.0)] * DISCOVER_DEPTH_MAX, complete=False, total=0, mode="list", made_ms=0, newest=0)
-    queries = [parse_discover(json.dumps({"text": f"query {number}"}).encode()) for number in range(KEPT_RANKINGS)]
+    ranking = Ranking(
+        [(AgentRef("a", 1), 0.0)] * DISCOVER_DEPTH_MAX,
+        complete=False,
+        total=0,
+        mode="list",
+        made_ms=0,
+        newest=0,
+    )
+    queries = [
+        parse_discover(json.dumps({"text": f"query {number}"}).encode())
+        for number in range(KEPT_RANKINGS)
+    ]
     for query in queries:
         cache.keep(1, query, ranking)
     kept = [query for query in queries if cache.find(1, query, 0) is not None]
@@ -147,16 +173,21 @@ def test_deep_rankings_share_the_memory_of_the_cache() -> None:
     assert len(kept) <= KEPT_RANKINGS * KEPT_DEPTH // DISCOVER_DEPTH_MAX + 1
 
 
-@pytest.mark.parametrize("query", ["it's", 'c++: "', "AND OR", "\x00\x01", "🚀" * 2000, "\u202e", "]]]}}}", " " * 500])
+@pytest.mark.parametrize(
+    "query", ["it's", 'c++: "', "AND OR", "\x00\x01", "🚀" * 2000, "\u202e", "]]]}}}", " " * 500]
+)
 @pytest.mark.parametrize("field", ["text", "semantic"])
 def test_query_may_be_any_text(fruit: RegistryBroker, field: str, query: str) -> None:
     assert fruit.discover(**{field: query})["error"] == ""
 
 
 @pytest.mark.fuzz
-@given(st.binary(max_size=200) | st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=5).map(
-    lambda value: json.dumps({"text": value, "limit": value, "tags": value}).encode()
-))
+@given(
+    st.binary(max_size=200)
+    | st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=5).map(
+        lambda value: json.dumps({"text": value, "limit": value, "tags": value}).encode()
+    )
+)
 def test_parse_discover_raises_only_request_errors(body: bytes) -> None:
     try:
         asked = parse_discover(body)
@@ -231,7 +262,10 @@ def test_ranking_expires_after_a_minute(crowd: RegistryBroker) -> None:
 @pytest.mark.slow
 def test_page_beyond_ranking_continues_it(make_broker: MakeBroker) -> None:
     broker = make_broker(None)
-    answers = [broker.send("register", {"name": f"a{number:04}", "description": "sorts mail"}) for number in range(1500)]
+    answers = [
+        broker.send("register", {"name": f"a{number:04}", "description": "sorts mail"})
+        for number in range(1500)
+    ]
     broker.loop.run_until(lambda: all(answers))
     seen = broker.names(limit=400)
     for page in (2, 3, 4):
@@ -240,10 +274,17 @@ def test_page_beyond_ranking_continues_it(make_broker: MakeBroker) -> None:
     assert seen == [f"a{number:04}" for number in reversed(range(1500))]
 
 
-def test_available_agents_are_found_behind_offline_ones(make_broker: MakeBroker, model: WordModel) -> None:
+def test_available_agents_are_found_behind_offline_ones(
+    make_broker: MakeBroker, model: WordModel
+) -> None:
     broker = make_broker(model)
-    answers = [broker.send("register", {"name": f"a{number}", "description": "sorts mail"}) for number in range(300)]
-    answers += [broker.send("report", {"name": f"a{number}", "status": "offline"}) for number in range(140)]
+    answers = [
+        broker.send("register", {"name": f"a{number}", "description": "sorts mail"})
+        for number in range(300)
+    ]
+    answers += [
+        broker.send("report", {"name": f"a{number}", "status": "offline"}) for number in range(140)
+    ]
     broker.loop.run_until(lambda: all(answers))
     for query in ({"text": "mail"}, {"semantic": "mail"}, {}):
         reply = broker.discover(limit=10, **query)

@@ -33,7 +33,11 @@ def minilm() -> MiniLm:
 
 
 def test_minilm_vectors_of_similar_texts_are_similar(minilm: MiniLm) -> None:
-    texts = ["a cat sleeps on the sofa", "a kitten naps on the couch", "quarterly revenue of the company"]
+    texts = [
+        "a cat sleeps on the sofa",
+        "a kitten naps on the couch",
+        "quarterly revenue of the company",
+    ]
     vectors = minilm.embed(texts)
     assert vectors.shape == (3, MINILM_DIMENSIONS)
     assert np.allclose(np.linalg.norm(vectors, axis=1), 1, atol=1e-5)
@@ -63,7 +67,10 @@ def test_blend_combines_both_models(minilm: MiniLm) -> None:
     vectors = light.embed(["a cat", "", "a kitten"])
     assert np.isfinite(vectors).all()
     both = Blend(minilm, light).embed(["a cat", "a kitten"])
-    expected = 0.7 * (minilm.embed(["a cat"]) @ minilm.embed(["a kitten"]).T) + 0.3 * vectors[0] @ vectors[2]
+    expected = (
+        0.7 * (minilm.embed(["a cat"]) @ minilm.embed(["a kitten"]).T)
+        + 0.3 * vectors[0] @ vectors[2]
+    )
     assert abs(float(both[0] @ both[1]) - float(expected)) < 1e-3
 
 
@@ -76,7 +83,12 @@ def test_missing_model_raises_embedding_failed() -> None:
 
 @pytest.mark.parametrize(
     ("choice", "model"),
-    [("minilm", "all-minilm"), ("wordllama", "wordllama"), ("blend", "all-minilm"), ("http", "all-minilm")],
+    [
+        ("minilm", "all-minilm"),
+        ("wordllama", "wordllama"),
+        ("blend", "all-minilm"),
+        ("http", "all-minilm"),
+    ],
 )
 def test_setting_selects_model(choice: str, model: str) -> None:
     embedder = make_embedder(Settings(embedding=choice), ManualClock())

@@ -35,7 +35,10 @@ def good(dimensions: int = 4) -> Callable[[web.Request], Awaitable[web.Response]
     async def answer(request: web.Request) -> web.Response:
         texts = (await request.json())["input"]
         data = [
-            {"index": at, "embedding": [float(text.count(chr(97 + d)) + 1) for d in range(dimensions)]}
+            {
+                "index": at,
+                "embedding": [float(text.count(chr(97 + d)) + 1) for d in range(dimensions)],
+            }
             for at, text in enumerate(texts)
         ]
         return web.json_response({"data": data[::-1], "model": "model-a"})
@@ -56,7 +59,13 @@ def test_request_contains_token_and_batches_of_texts() -> None:
     seen: list[tuple[str, str, dict[str, object]]] = []
 
     async def note(request: web.Request) -> web.StreamResponse:
-        seen.append((request.path, request.headers.get("Authorization", ""), json.loads(await request.text())))
+        seen.append(
+            (
+                request.path,
+                request.headers.get("Authorization", ""),
+                json.loads(await request.text()),
+            )
+        )
         return await good()(request)
 
     with serving(note) as port, provider(port, key="secret") as model:
@@ -80,7 +89,11 @@ BAD = {
 def test_invalid_response_is_a_failure(case: str) -> None:
     async def answer(request: web.Request) -> web.StreamResponse:
         bad = BAD[case]
-        return web.Response(status=bad.status, text=bad.text, headers={k: v for k, v in bad.headers.items() if k == "Location"})
+        return web.Response(
+            status=bad.status,
+            text=bad.text,
+            headers={k: v for k, v in bad.headers.items() if k == "Location"},
+        )
 
     with serving(answer) as port, provider(port) as model, pytest.raises(EmbeddingFailed):
         model.embed(["a"])

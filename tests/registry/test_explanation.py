@@ -17,7 +17,11 @@ GEO = {
     "description": "Knows maps.",
     "skills": [
         {"name": "route", "description": "Plans a route between cities. Takes two names."},
-        {"name": "weather", "description": "Returns the forecast.", "examples": ["will it rain tomorrow"]},
+        {
+            "name": "weather",
+            "description": "Returns the forecast.",
+            "examples": ["will it rain tomorrow"],
+        },
     ],
 }
 
@@ -37,9 +41,22 @@ def match_of(broker: RegistryBroker, **query: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("query", "match"),
     [
-        ("Plans a route", {"skill": "route", "sentence": "Plans a route between cities.", "words": ["Plans", "route"]}),
-        ("will it rain", {"skill": "weather", "sentence": "will it rain tomorrow", "words": ["rain"]}),
-        ("geo: Knows maps", {"skill": "", "sentence": "Knows maps.", "words": ["geo:", "Knows", "maps"]}),
+        (
+            "Plans a route",
+            {
+                "skill": "route",
+                "sentence": "Plans a route between cities.",
+                "words": ["Plans", "route"],
+            },
+        ),
+        (
+            "will it rain",
+            {"skill": "weather", "sentence": "will it rain tomorrow", "words": ["rain"]},
+        ),
+        (
+            "geo: Knows maps",
+            {"skill": "", "sentence": "Knows maps.", "words": ["geo:", "Knows", "maps"]},
+        ),
     ],
 )
 def test_result_names_the_best_skill_and_sentence(
@@ -58,12 +75,18 @@ def test_search_by_words_names_the_common_words(make_broker: MakeBroker, model: 
     assert "match" not in broker.discover(explain=True)["agents"][0]
 
 
-def test_later_pages_have_explanations_up_to_the_limit(make_broker: MakeBroker, model: WordModel) -> None:
+def test_later_pages_have_explanations_up_to_the_limit(
+    make_broker: MakeBroker, model: WordModel
+) -> None:
     broker = make_broker(model)
     for number in range(EXPLAINED_MAX + 10):
         broker.register(f"agent{number}", description="sells apples")
     assert (
-        sum("match" in agent for agent in broker.discover(semantic="apples", limit=100, explain=True)["agents"]) == EXPLAINED_MAX
+        sum(
+            "match" in agent
+            for agent in broker.discover(semantic="apples", limit=100, explain=True)["agents"]
+        )
+        == EXPLAINED_MAX
     )
     for page in (1, 2):
         reply = broker.discover(semantic="apples", limit=5, page=page, explain=True)

@@ -73,7 +73,9 @@ def shop(request: pytest.FixtureRequest, make_broker: MakeBroker) -> RegistryBro
 
 def test_one_common_word_is_not_enough(shop: RegistryBroker) -> None:
     assert fitting(shop, REFUND) == {"anna"}
-    assert [each.verdict for each in fit(shop, "bake pizza for orders").candidates] == ["below_threshold"] * 2
+    assert [each.verdict for each in fit(shop, "bake pizza for orders").candidates] == [
+        "below_threshold"
+    ] * 2
     assert fitting(shop, "?") == set()
 
 
@@ -81,19 +83,30 @@ def test_caller_sets_the_threshold(shop: RegistryBroker) -> None:
     assert fitting(shop, REFUND, min_confidence=1) == set()
     text = f"{REFUND} heavy bulky"
     found = [each["name"] for each in shop.discover(semantic=text, min_score=None)["agents"]]
-    assert [each.name for each in fit(shop, text, min_confidence=0).fitting] == found == ["anna", "shipping"]
+    assert (
+        [each.name for each in fit(shop, text, min_confidence=0).fitting]
+        == found
+        == ["anna", "shipping"]
+    )
 
 
 def test_offline_or_forbidden_agent_sets_the_bar(shop: RegistryBroker) -> None:
     shop.call("report", {"name": "anna", "status": "offline"})
     recipients = PUBLIC.within(Rule(Patterns.of(["shipping"]), Patterns(), is_for_mailboxes=True))
     best, other = fit(shop, REFUND, min_confidence=0.001, recipients=recipients).candidates
-    assert (best.name, best.verdict, best.is_available, best.is_permitted) == ("anna", "fits", False, False)
+    assert (best.name, best.verdict, best.is_available, best.is_permitted) == (
+        "anna",
+        "fits",
+        False,
+        False,
+    )
     assert (other.verdict, other.is_available, other.is_permitted) == ("less_fit", True, True)
 
 
 def test_hidden_filtered_and_revoked_agents_do_not_exist(shop: RegistryBroker) -> None:
-    hidden = fit(shop, REFUND, visibility=PUBLIC.within(Rule(Patterns.of([">"]), Patterns.of(["anna"]))))
+    hidden = fit(
+        shop, REFUND, visibility=PUBLIC.within(Rule(Patterns.of([">"]), Patterns.of(["anna"])))
+    )
     filtered = fit(shop, REFUND, tags=frozenset(["eu"]))
     shop.call("report", {"name": "anna", "state": "revoked"})
     revoked = fit(shop, REFUND)
@@ -103,7 +116,10 @@ def test_hidden_filtered_and_revoked_agents_do_not_exist(shop: RegistryBroker) -
 
 
 def test_usable_agent_survives_among_many_equal_ones(shop: RegistryBroker) -> None:
-    results = [shop.send("register", {"name": f"r{number}", "description": REFUND}) for number in range(100)]
+    results = [
+        shop.send("register", {"name": f"r{number}", "description": REFUND})
+        for number in range(100)
+    ]
     shop.loop.run_until(lambda: all(results))
     recipients = PUBLIC.within(Rule(Patterns.of(["r77"]), Patterns(), is_for_mailboxes=True))
     answers = [fitting(shop, REFUND, recipients=recipients, seed=str(seed)) for seed in range(15)]
@@ -137,7 +153,9 @@ def test_prefix_of_a_tenant_is_not_embedded(make_broker: MakeBroker, model: Word
     broker = make_broker(model)
     results: list[object] = []
     body = b'{"name": "acme.anna", "description": "refunds"}'
-    broker.registry.register(body, lambda failure, *_: results.append(failure), Registrant(names=Names("acme.")))
+    broker.registry.register(
+        body, lambda failure, *_: results.append(failure), Registrant(names=Names("acme."))
+    )
     broker.loop.run_until(lambda: bool(results))
     broker.run_until_indexed()
     broker.restart()
@@ -151,7 +169,9 @@ async def test_routed_send_embeds_its_description_once(start_server: MakeServer)
 
     async def answer(request: web.Request) -> web.Response:
         vectors = model.embed((await request.json())["input"]).tolist()
-        return web.json_response({"data": [{"index": index, "embedding": each} for index, each in enumerate(vectors)]})
+        return web.json_response(
+            {"data": [{"index": index, "embedding": each} for index, each in enumerate(vectors)]}
+        )
 
     with serving(answer) as port:
         server = start_server(embedding="http", embedding_url=f"http://127.0.0.1:{port}/v1")
@@ -168,7 +188,10 @@ async def test_routed_send_embeds_its_description_once(start_server: MakeServer)
 @pytest.mark.parametrize(
     ("text", "rest"),
     [
-        ("Ships orders. It doesn't refund, or bill. Prints labels.", "Ships orders. Prints labels."),
+        (
+            "Ships orders. It doesn't refund, or bill. Prints labels.",
+            "Ships orders. Prints labels.",
+        ),
         ("Ships orders but never refunds them", "Ships orders"),
         ("Cannot refund but ships", "but ships"),
         ("Finds code that does not compile", "Finds code that does not compile"),
@@ -182,7 +205,10 @@ def test_what_an_agent_does_not_do_is_not_embedded(text: str, rest: str) -> None
 def many_skills(count: int) -> list[dict[str, Any]]:
     """They have this many texts. The last one is about a refund."""
     examples = [*(f"sample {number}" for number in range(20)), REFUND]
-    return [*({"name": f"tool {number}"} for number in range(count - 22)), {"name": "last", "examples": examples}]
+    return [
+        *({"name": f"tool {number}"} for number in range(count - 22)),
+        {"name": "last", "examples": examples},
+    ]
 
 
 def test_every_example_counts_up_to_a_loud_limit(make_broker: MakeBroker) -> None:
@@ -196,7 +222,10 @@ def test_every_example_counts_up_to_a_loud_limit(make_broker: MakeBroker) -> Non
 
 
 def test_long_descriptions_do_not_hide_later_examples() -> None:
-    skills = [{"name": f"s{number}", "description": f"{number} " * 4000, "examples": f"case {number}"} for number in range(50)]
+    skills = [
+        {"name": f"s{number}", "description": f"{number} " * 4000, "examples": f"case {number}"}
+        for number in range(50)
+    ]
     card = flatten("a", {"skills": skills, "examples": ["of the agent"]})
     assert [each.examples for each in card.skills[-2:]] == [("case 49",), ("of the agent",)]
 

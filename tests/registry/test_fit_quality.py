@@ -21,34 +21,67 @@ pytestmark = pytest.mark.slow
 FRENCH = "Translates French contracts into English"
 SHIPS = "Ships customer orders. Does not refund orders."
 SMALL_FLEETS = [
-    ({"shipping": SHIPS, "money": "Refunds customer orders"}, {"refund an order": "money", "ship an order": "shipping"}),
+    (
+        {"shipping": SHIPS, "money": "Refunds customer orders"},
+        {"refund an order": "money", "ship an order": "shipping"},
+    ),
     ({"shipping": SHIPS}, {"refund customer orders": ""}),
     (
-        {"hr-bot": "HR assistant. Handles vacation requests, sick leave, payslips, onboarding and reference letters."},
-        {"onboarding": "hr-bot", "send me my payslip": "hr-bot", "write a reference letter": "hr-bot", "write a poem": ""},
+        {
+            "hr-bot": "HR assistant. Handles vacation requests, sick leave, payslips, onboarding and reference letters."
+        },
+        {
+            "onboarding": "hr-bot",
+            "send me my payslip": "hr-bot",
+            "write a reference letter": "hr-bot",
+            "write a poem": "",
+        },
     ),
     (
         {"deploy-staging": "Deploys the application", "deploy-prod": "Deploys the application"},
         {"deploy to production": "deploy-prod", "deploy to staging": "deploy-staging"},
     ),
     (
-        {"approver-1": "Approves expenses under 1000 euros", "approver-2": "Approves expenses over 1000 euros"},
-        {"approve an expense over 1000 euros": "approver-2", "approve an expense under 1000 euros": "approver-1"},
+        {
+            "approver-1": "Approves expenses under 1000 euros",
+            "approver-2": "Approves expenses over 1000 euros",
+        },
+        {
+            "approve an expense over 1000 euros": "approver-2",
+            "approve an expense under 1000 euros": "approver-1",
+        },
     ),
-    ({"weather": "Forecasts rain and temperature"}, {"will it snow tomorrow": "weather", "book a flight to Rome": ""}),
+    (
+        {"weather": "Forecasts rain and temperature"},
+        {"will it snow tomorrow": "weather", "book a flight to Rome": ""},
+    ),
     ({"refunds": "Refunds an order"}, {"order a pizza": "", "reimburse an order": "refunds"}),
     ({"translator": FRENCH}, {"sign a contract": "", "translate a letter": "translator"}),
-    ({"shipping": "Ships parcels from the warehouse"}, {"refund an order": "", "order a pizza": ""}),
+    (
+        {"shipping": "Ships parcels from the warehouse"},
+        {"refund an order": "", "order a pizza": ""},
+    ),
     (
         {"translator": FRENCH, "payments": "Pays invoices and transfers money to suppliers"},
-        {"translate a contract": "translator", "settle this bill from our vendor": "payments", "reset my password": ""},
+        {
+            "translate a contract": "translator",
+            "settle this bill from our vendor": "payments",
+            "reset my password": "",
+        },
     ),
     (
         {"translator": FRENCH, "anna": FRENCH, "back": "Translates English contracts into French"},
-        {"translate a French contract into English": "anna translator", "translate into French": "back"},
+        {
+            "translate a French contract into English": "anna translator",
+            "translate into French": "back",
+        },
     ),
     (
-        {"refunds": "Refunds an order", "returns": "Refunds orders of customers", "cancel": "Cancels an order"},
+        {
+            "refunds": "Refunds an order",
+            "returns": "Refunds orders of customers",
+            "cancel": "Cancels an order",
+        },
         {"refund an order": "refunds returns"},
     ),
     (
@@ -69,12 +102,24 @@ def routes(embedder: Embedder, cards: dict[str, Any], texts: list[str]) -> dict[
     with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
         local.register_all([{"name": name, **card} for name, card in cards.items()], outstanding=8)
         local.wait_until_idle()
-        return {text: " ".join(sorted(each.name for each in local.fit(FitQuery(text)).fitting)) for text in texts}
+        return {
+            text: " ".join(sorted(each.name for each in local.fit(FitQuery(text)).fitting))
+            for text in texts
+        }
 
 
 @pytest.mark.parametrize(("descriptions", "expected"), SMALL_FLEETS)
-def test_small_fleet(embedder: Embedder, descriptions: dict[str, str], expected: dict[str, str]) -> None:
-    assert routes(embedder, {name: {"description": text} for name, text in descriptions.items()}, list(expected)) == expected
+def test_small_fleet(
+    embedder: Embedder, descriptions: dict[str, str], expected: dict[str, str]
+) -> None:
+    assert (
+        routes(
+            embedder,
+            {name: {"description": text} for name, text in descriptions.items()},
+            list(expected),
+        )
+        == expected
+    )
 
 
 def test_labelled_requests_and_names_of_skills(embedder: Embedder) -> None:
@@ -83,5 +128,7 @@ def test_labelled_requests_and_names_of_skills(embedder: Embedder) -> None:
     assert shares["right"] > 0.87
     assert shares["wrong"] < 0.07
     assert shares["unfit_delivered"] < 0.25
-    expected = {skill["name"]: name for name, card in fleet.cards.items() for skill in card["skills"]}
+    expected = {
+        skill["name"]: name for name, card in fleet.cards.items() for skill in card["skills"]
+    }
     assert routes(embedder, fleet.cards, list(expected)) == expected

@@ -52,14 +52,18 @@ A2A_0_3 = {
 A2A_1_0 = {
     "name": "Geo",
     "description": "Maps and routes",
-    "supportedInterfaces": [{"url": "https://geo.example", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"}],
+    "supportedInterfaces": [
+        {"url": "https://geo.example", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"}
+    ],
     "provider": {"organization": "Geo Inc", "url": "https://geo.example"},
     "version": "1.0.0",
     "capabilities": {"streaming": True, "extendedAgentCard": False},
     "skills": [SKILL],
 }
 
-PLANNER = SkillText("Route planner", "Plans a route. Arguments: from, to. maps travel", ("how do I get to Rome",))
+PLANNER = SkillText(
+    "Route planner", "Plans a route. Arguments: from, to. maps travel", ("how do I get to Rome",)
+)
 
 
 @pytest.mark.parametrize("card", [A2A_0_2, A2A_0_3, A2A_1_0])
@@ -92,7 +96,11 @@ def test_text_payload_is_part_of_description() -> None:
 
 def test_tools_of_other_formats_are_skills() -> None:
     tools = [
-        {"name": "search", "description": "Finds papers", "inputSchema": {"type": "object", "description": "hidden"}},
+        {
+            "name": "search",
+            "description": "Finds papers",
+            "inputSchema": {"type": "object", "description": "hidden"},
+        },
         {"type": "function", "function": {"name": "fetch", "description": "Gets one"}},
         "summarise a paper",
         17,
@@ -107,7 +115,9 @@ def test_tools_of_other_formats_are_skills() -> None:
 
 
 def test_other_strings_appear_once() -> None:
-    text = flatten("a", {"extra": {"deep": ["one", "two", {"three": "one"}]}, "number": 5, "none": None})
+    text = flatten(
+        "a", {"extra": {"deep": ["one", "two", {"three": "one"}]}, "number": 5, "none": None}
+    )
     assert text.other.split("\n") == ["one", "two"]
 
 
@@ -116,16 +126,27 @@ def test_base64_data_is_not_searchable() -> None:
     assert flatten("a", {"words": "some words " * 200}).other != ""
 
 
-@pytest.mark.parametrize("data", [f"https://files.example.org/list?sig={'a1b2c3' * 50}", f"|{'-' * 300}|", "QUJD" * 3000])
-@pytest.mark.parametrize("text", ["Repairs violins {} and cellos.", "修理小提琴：{}。和大提琴", "{}"])
+@pytest.mark.parametrize(
+    "data", [f"https://files.example.org/list?sig={'a1b2c3' * 50}", f"|{'-' * 300}|", "QUJD" * 3000]
+)
+@pytest.mark.parametrize(
+    "text", ["Repairs violins {} and cellos.", "修理小提琴：{}。和大提琴", "{}"]
+)
 def test_long_data_inside_a_text_does_not_hide_the_text(text: str, data: str) -> None:
     assert flatten("a", {"description": text.format(data)}).description == text.format("")
 
 
 def test_texts_of_huge_body_are_limited() -> None:
-    body = {"skills": [{"name": f"s{n}", "description": f"does {n} " + "word " * 2000} for n in range(2000)]}
+    body = {
+        "skills": [
+            {"name": f"s{n}", "description": f"does {n} " + "word " * 2000} for n in range(2000)
+        ]
+    }
     text = flatten("a", body)
-    assert sum(len(skill.description) for skill in text.skills) <= CHARS_MAX + VECTORS_MAX * SKILL_CHARS_MIN
+    assert (
+        sum(len(skill.description) for skill in text.skills)
+        <= CHARS_MAX + VECTORS_MAX * SKILL_CHARS_MIN
+    )
     assert len(meaning_texts(text)) == VECTORS_MAX
 
 
@@ -162,12 +183,18 @@ def test_query_is_split_into_clauses() -> None:
 @pytest.mark.parametrize(
     ("query", "clauses"),
     [
-        ("你好！帮我订一张去罗马的机票，再查查那里的天气。", ["帮我订一张去罗马的机票，", "再查查那里的天气。"]),
+        (
+            "你好！帮我订一张去罗马的机票，再查查那里的天气。",
+            ["帮我订一张去罗马的机票，", "再查查那里的天气。"],
+        ),
         (
             "こんにちは！ローマ行きの便を探して。現地の天気も教えて。",
             ["ローマ行きの便を探して。", "現地の天気も教えて。"],
         ),
-        ("هل يوجد طيران إلى روما؟ أخبرني بالطقس هناك.", ["هل يوجد طيران إلى روما؟", "أخبرني بالطقس هناك."]),
+        (
+            "هل يوجد طيران إلى روما؟ أخبرني بالطقس هناك.",
+            ["هل يوجد طيران إلى روما؟", "أخبرني بالطقس هناك."],
+        ),
         ("रोम की उड़ान खोजो। वहाँ का मौसम दिखाओ।", ["रोम की उड़ान खोजो।", "वहाँ का मौसम दिखाओ।"]),
     ],
 )
@@ -180,7 +207,20 @@ JSON = st.recursive(
     lambda children: (
         st.lists(children)
         | st.dictionaries(
-            st.sampled_from(["name", "description", "skills", "tags", "payload", "agent_card", "examples", "tools", "x", "y"]),
+            st.sampled_from(
+                [
+                    "name",
+                    "description",
+                    "skills",
+                    "tags",
+                    "payload",
+                    "agent_card",
+                    "examples",
+                    "tools",
+                    "x",
+                    "y",
+                ]
+            ),
             children,
         )
     ),
@@ -190,7 +230,11 @@ JSON = st.recursive(
 
 @pytest.mark.fuzz
 @FEW_EXAMPLES
-@given(st.dictionaries(st.sampled_from(["payload", "agent_card", "skills", "tags", "description", "x"]), JSON))
+@given(
+    st.dictionaries(
+        st.sampled_from(["payload", "agent_card", "skills", "tags", "description", "x"]), JSON
+    )
+)
 def test_flatten_accepts_any_json(body: dict[str, Any]) -> None:
     text = flatten("name", body)
     assert isinstance(text.description, str)

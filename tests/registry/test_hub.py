@@ -82,7 +82,9 @@ def mode_of_search(server: ServerProcess) -> str:
 
 @pytest.mark.anyio
 @pytest.mark.slow
-async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Callable[..., ServerProcess]) -> None:
+async def test_first_text_downloads_the_model(
+    model_hub: Hub, make_server: Callable[..., ServerProcess]
+) -> None:
     model_hub.answers.clear()
     server = await asyncio.to_thread(make_server().start)
     assert await asyncio.to_thread(mode_of_search, server) == "keyword"
@@ -109,7 +111,9 @@ def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.slow
-async def test_refused_download_leaves_keyword_search(model_hub: Hub, make_server: Callable[..., ServerProcess]) -> None:
+async def test_refused_download_leaves_keyword_search(
+    model_hub: Hub, make_server: Callable[..., ServerProcess]
+) -> None:
     model_hub.refuses = True
     server = await asyncio.to_thread(make_server().start)
 
@@ -121,7 +125,9 @@ async def test_refused_download_leaves_keyword_search(model_hub: Hub, make_serve
 
 
 @pytest.mark.slow
-def test_broker_works_and_stops_while_download_hangs(model_hub: Hub, start_server: Callable[..., ServerProcess]) -> None:
+def test_broker_works_and_stops_while_download_hangs(
+    model_hub: Hub, start_server: Callable[..., ServerProcess]
+) -> None:
     model_hub.answers.clear()
     server = start_server()
     assert mode_of_search(server) == "keyword"

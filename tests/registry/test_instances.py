@@ -63,7 +63,11 @@ def test_card_is_that_of_the_newest_running_instance(make_broker: MakeBroker, se
     broker, dice = make_broker(None), random.Random(seed)
     silent_s: dict[str, int] = {}  # the model, oldest first
     for step in range(150):
-        action = dice.choices(("start", "stop", "beat", "wait", "restart"), (4, 3, 10, 8, 1))[0] if silent_s else "start"
+        action = (
+            dice.choices(("start", "stop", "beat", "wait", "restart"), (4, 3, 10, 8, 1))[0]
+            if silent_s
+            else "start"
+        )
         version = f"v{step}" if action == "start" else dice.choice(list(silent_s))
         if action in ("start", "beat"):
             (start if action == "start" else beat)(broker, version)
@@ -78,7 +82,11 @@ def test_card_is_that_of_the_newest_running_instance(make_broker: MakeBroker, se
         elif min(silent_s.values()) < 30:
             broker.restart()
             silent_s = {name: 0 if each < 30 else each for name, each in silent_s.items()}
-        assert shown(broker) == [name for name, each in silent_s.items() if each < 30][-1:], (step, action, silent_s)
+        assert shown(broker) == [name for name, each in silent_s.items() if each < 30][-1:], (
+            step,
+            action,
+            silent_s,
+        )
     for version in silent_s:
         with suppress(NotFound):
             stop(broker, version)
@@ -232,4 +240,8 @@ def test_stopped_agent_takes_no_place_and_starts_anew(make_broker: MakeBroker) -
     broker.call("unregister", {"name": "other"})
     start(broker, "new")
     [agent] = broker.discover(text="clerk")["agents"]
-    assert (agent["description"], agent["state"], broker.registry.table.stopped.used) == ("new", "active", 0)
+    assert (agent["description"], agent["state"], broker.registry.table.stopped.used) == (
+        "new",
+        "active",
+        0,
+    )

@@ -23,7 +23,11 @@ from tests.registry.test_fit import fit, fitting
 
 CARDS = {
     "refunds": {"description": "refunds damaged orders", "tags": ["shop"]},
-    "shipping": {"description": "ships parcels", "skills": [{"name": "track", "description": "tracks orders"}], "tags": ["shop"]},
+    "shipping": {
+        "description": "ships parcels",
+        "skills": [{"name": "track", "description": "tracks orders"}],
+        "tags": ["shop"],
+    },
     "weather": {"description": "forecasts rain. Argument: city"},
     "übersetzer": {"description": "Übersetzt Verträge 八字算命"},
 }
@@ -52,8 +56,14 @@ def restart(broker):
 
 def results(broker):
     searches = [{field: query} for query in QUERIES for field in ("text", "semantic")]
-    found = [{agent["name"]: agent["score"] for agent in broker.discover(**each)["agents"]} for each in searches]
-    return found, [fitting(broker, "refunds damaged orders", **only) for only in ({}, {"tags": frozenset({"shop"})})]
+    found = [
+        {agent["name"]: agent["score"] for agent in broker.discover(**each)["agents"]}
+        for each in searches
+    ]
+    return found, [
+        fitting(broker, "refunds damaged orders", **only)
+        for only in ({}, {"tags": frozenset({"shop"})})
+    ]
 
 
 def record_of(broker, name):
@@ -80,7 +90,11 @@ def test_load_uses_stored_terms_instead_of_the_card(make_broker, provider):
     for name in CARDS:
         record = record_of(broker, name)
         terms = msgspec.structs.replace(record.terms.terms, details="marker")
-        put_record(broker, name, VectorRecord(record.spaces, msgspec.structs.replace(record.terms, terms=terms)))
+        put_record(
+            broker,
+            name,
+            VectorRecord(record.spaces, msgspec.structs.replace(record.terms, terms=terms)),
+        )
     restart(broker)
     # the first card tells the vector space
     assert len(broker.names(text="marker")) >= len(CARDS) - 1
@@ -91,7 +105,9 @@ def test_terms_of_another_card_or_analysis_are_replaced(make_broker, provider, f
     broker = filled(make_broker, provider, small_cards_max=0)
     expected, records = results(broker), {name: record_of(broker, name) for name in CARDS}
     for name, record in records.items():
-        terms = msgspec.structs.replace(record.terms, terms=record_of(broker, "weather").terms.terms, **{field: 1})
+        terms = msgspec.structs.replace(
+            record.terms, terms=record_of(broker, "weather").terms.terms, **{field: 1}
+        )
         put_record(broker, name, VectorRecord(record.spaces, terms))
     restart(broker)
     assert results(broker) == expected
@@ -122,11 +138,16 @@ def test_card_that_changed_without_a_model_is_embedded_again(make_broker):
 def test_routing_reads_the_active_revision(make_broker):
     model = WordModel()
     broker = filled(make_broker, model, small_cards_max=0)
-    cards, doc = broker.registry.background.engine.cards, broker.registry.table.by_name["refunds"].doc
+    cards, doc = (
+        broker.registry.background.engine.cards,
+        broker.registry.table.by_name["refunds"].doc,
+    )
     model.hold = threading.Event()
     broker.send("register", {"name": "refunds", "description": "paints landscapes"})
     broker.loop.run_waiting()
-    assert b"landscapes" in broker.store.get(Table.AGENT, broker.registry.table.by_name["refunds"].key)
+    assert b"landscapes" in broker.store.get(
+        Table.AGENT, broker.registry.table.by_name["refunds"].key
+    )
     assert "damag" in cards.outline(doc).abilities()[0].terms
     model.hold.set()
 
@@ -173,7 +194,11 @@ def test_same_body_with_another_tenant_prefix_is_routed(make_broker):
     broker = filled(make_broker, None, small_cards_max=0)
     body, replies = {"name": "acme.painter", "description": "paints walls"}, []
     broker.call("register", body)
-    broker.registry.register(msgspec.json.encode(body), lambda *reply: replies.append(reply), Registrant(names=Names("acme.")))
+    broker.registry.register(
+        msgspec.json.encode(body),
+        lambda *reply: replies.append(reply),
+        Registrant(names=Names("acme.")),
+    )
     broker.loop.run_until(lambda: bool(replies))
     assert fitting(broker, "paints walls") == {"acme.painter"}
 
@@ -181,14 +206,19 @@ def test_same_body_with_another_tenant_prefix_is_routed(make_broker):
 @pytest.mark.parametrize("name", ["weather", "new"])
 def test_large_card_is_embedded_despite_a_slow_commit(make_broker, name):
     broker = filled(make_broker, WordModel(), small_cards_max=0)
-    background, skills = broker.registry.background, [{"name": f"skill{number}"} for number in range(300)]
+    background, skills = (
+        broker.registry.background,
+        [{"name": f"skill{number}"} for number in range(300)],
+    )
     replies = broker.send("register", {"name": name, "skills": skills})
     rests = background.indexer.rests
     while background.indexer.rests < rests + 2:  # the loop stands still, so nothing is committed
         background.jobs.wake()
     broker.loop.run_until(lambda: bool(replies))
     broker.run_until_indexed()
-    assert len(background.engine.vectors.rows(broker.registry.table.by_name[name].doc)) == 1 + len(skills)
+    assert len(background.engine.vectors.rows(broker.registry.table.by_name[name].doc)) == 1 + len(
+        skills
+    )
     assert not background.in_progress
 
 
@@ -198,7 +228,9 @@ def test_inconsistent_vectors_do_not_stop_a_load(make_broker, dimensions):
     expected = results(broker)
     for name in ("refunds", "weather"):
         record = record_of(broker, name)
-        odd = msgspec.structs.replace(record.spaces[0], dimensions=dimensions, data=bytes(2 * (dimensions or 0)))
+        odd = msgspec.structs.replace(
+            record.spaces[0], dimensions=dimensions, data=bytes(2 * (dimensions or 0))
+        )
         put_record(broker, name, VectorRecord(() if dimensions is None else (odd,), record.terms))
     restart(broker)
     assert results(broker) == expected

@@ -16,13 +16,20 @@ from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
 
 GEO = {
-    "agent_card": {"name": "Geo", "description": "maps", "skills": [{"id": "r", "name": "route", "description": "plans routes"}]}
+    "agent_card": {
+        "name": "Geo",
+        "description": "maps",
+        "skills": [{"id": "r", "name": "route", "description": "plans routes"}],
+    }
 }
 
 
 def rows(broker: RegistryBroker) -> int:
     """Number of rows of agents in the store."""
-    return sum(len(broker.store.scan(table, b"", b"\xff" * 8, 10_000)) for table in (Table.AGENT, Table.AGENT_VECTOR))
+    return sum(
+        len(broker.store.scan(table, b"", b"\xff" * 8, 10_000))
+        for table in (Table.AGENT, Table.AGENT_VECTOR)
+    )
 
 
 def tick(broker: RegistryBroker) -> None:
@@ -150,7 +157,9 @@ def test_agent_can_report_that_it_is_unavailable(broker: RegistryBroker) -> None
 def test_deprecated_agent_is_listed_and_revoked_agent_is_not(broker: RegistryBroker) -> None:
     broker.register("old", state="deprecated", description="apples")
     broker.register("bad", state="revoked", description="apples")
-    assert [(agent["name"], agent["state"]) for agent in broker.discover(text="apples")["agents"]] == [("old", "deprecated")]
+    assert [
+        (agent["name"], agent["state"]) for agent in broker.discover(text="apples")["agents"]
+    ] == [("old", "deprecated")]
     assert broker.names() == ["old"]
     assert broker.names(state="revoked") == ["bad"]
     assert broker.names(state="revoked", text="apples") == ["bad"]
@@ -212,7 +221,9 @@ def test_restart_loads_agents_and_vectors(broker: RegistryBroker, model: WordMod
     assert broker.names() == ["b", "geo"]
 
 
-def test_missing_vectors_are_created_after_restart(broker: RegistryBroker, model: WordModel) -> None:
+def test_missing_vectors_are_created_after_restart(
+    broker: RegistryBroker, model: WordModel
+) -> None:
     """A broker can crash after the commit of an agent and before the commit of its vectors."""
     broker.register("geo", **GEO)
     batch = Batch()
@@ -228,7 +239,9 @@ def test_missing_vectors_are_created_after_restart(broker: RegistryBroker, model
 
 
 @pytest.mark.parametrize("table", [Table.AGENT, Table.AGENT_VECTOR])
-def test_damaged_row_is_ignored_and_logged(broker: RegistryBroker, table: Table, caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_row_is_ignored_and_logged(
+    broker: RegistryBroker, table: Table, caplog: pytest.LogCaptureFixture
+) -> None:
     broker.register("geo", **GEO)
     broker.register("b", description="books")
     broker.run_until_indexed()
@@ -279,7 +292,9 @@ def test_registry_follows_new_dimensions_of_model(make_broker: MakeBroker) -> No
     assert sorted(broker.names(semantic="books", mode="semantic")) == ["b", "geo"]
 
 
-def test_agents_are_embedded_when_failed_model_recovers(make_broker: MakeBroker, model: WordModel) -> None:
+def test_agents_are_embedded_when_failed_model_recovers(
+    make_broker: MakeBroker, model: WordModel
+) -> None:
     broker = make_broker(model)
     model.broken = True
     broker.register("geo", **GEO)

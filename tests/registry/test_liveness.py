@@ -31,7 +31,9 @@ NAMES = ["ada", "bob", "cleo", "dan"]
 class Program:
     """A client with one lease."""
 
-    def __init__(self, host: InProcessBroker, lease: str = LEASE, client: InProcessClient | None = None) -> None:
+    def __init__(
+        self, host: InProcessBroker, lease: str = LEASE, client: InProcessClient | None = None
+    ) -> None:
         self.host, self.lease, self.client = host, lease, client or host.client()
 
     def call(self, verb: str, name: str, **fields: Any) -> dict[str, Any]:
@@ -58,7 +60,11 @@ class Program:
 def found(host: InProcessBroker, **query: Any) -> dict[str, dict[str, Any]]:
     """The brokers of an `InProcessCluster` list only their own agents."""
     hosts = host.cluster.brokers.values() if isinstance(host, ClusterBroker) else [host]
-    return {agent["name"]: agent for each in hosts for agent in each.client().command("AGENT.DISCOVER", query)["agents"]}
+    return {
+        agent["name"]: agent
+        for each in hosts
+        for agent in each.client().command("AGENT.DISCOVER", query)["agents"]
+    }
 
 
 def statuses(host: InProcessBroker) -> list[str]:
@@ -129,7 +135,9 @@ def test_only_the_first_keepalive_visits_the_agents_in_turns(server: InProcessBr
     program = Program(server)
     for number in range(600):
         program.client.publish(
-            "AGENT.REGISTER", {"name": f"a{number}", "instance": "i", "heartbeat": 10}, header_block(lease=LEASE)
+            "AGENT.REGISTER",
+            {"name": f"a{number}", "instance": "i", "heartbeat": 10},
+            header_block(lease=LEASE),
         )
     server.loop.run_until(lambda: len(program.client.received) == 600)
     program.client.received.clear()
@@ -145,7 +153,12 @@ def test_members_keep_their_own_deadlines(server: InProcessBroker) -> None:
     program = Program(server).start("slow", heartbeat=20)
     program.keep_alive(0)
     program.start("brief", ttl=5).start("fast", heartbeat=3)
-    for seconds, expected in ((4, ["online"] * 3), (2, ["online"] * 2), (4, ["offline", "online"]), (51, ["offline"] * 2)):
+    for seconds, expected in (
+        (4, ["online"] * 3),
+        (2, ["online"] * 2),
+        (4, ["offline", "online"]),
+        (51, ["offline"] * 2),
+    ):
         server.advance(seconds)
         assert statuses(server) == expected
 
@@ -164,7 +177,11 @@ def test_only_an_instance_with_a_heartbeat_is_leased(server: InProcessBroker) ->
 @pytest.mark.parametrize("lease", ["short", "x" * 129])
 def test_wrong_lease_id_is_rejected(server: InProcessBroker, lease: str) -> None:
     program = Program(server, lease)
-    assert program.keep_alive() == program.call("REGISTER", "ada", heartbeat=10)["code"] == "INVALID_REQUEST"
+    assert (
+        program.keep_alive()
+        == program.call("REGISTER", "ada", heartbeat=10)["code"]
+        == "INVALID_REQUEST"
+    )
 
 
 def test_count_shows_each_end_of_an_instance(server: InProcessBroker) -> None:
@@ -259,7 +276,9 @@ def test_lease_belongs_to_its_user(scene: Scene) -> None:
 
 @pytest.mark.parametrize("end", ["removed", "expired"])
 def test_agent_leaves_the_lease_with_its_grant(scene: Scene, end: str) -> None:
-    until = datetime.fromtimestamp(scene.host.clock.real_ms() // 1000 + 60, UTC).strftime("%Y-%m-%dT%H:%M")
+    until = datetime.fromtimestamp(scene.host.clock.real_ms() // 1000 + 60, UTC).strftime(
+        "%Y-%m-%dT%H:%M"
+    )
     scene.grant("eve may manage $agents.ada", f"eve may manage $agents.bob until={until}")
     program = Program(scene.host, client=scene.client()).start("ada", "bob")
     assert program.run(60 if end == "expired" else 10) == {2}
@@ -290,7 +309,9 @@ def test_restart_keeps_a_live_agent_and_its_lease(server: InProcessBroker) -> No
 
 
 @pytest.mark.parametrize("instances", [1, 2])
-def test_last_seen_of_an_agent_that_died_in_an_outage(server: InProcessBroker, instances: int) -> None:
+def test_last_seen_of_an_agent_that_died_in_an_outage(
+    server: InProcessBroker, instances: int
+) -> None:
     """With two instances, the card of the older one returns."""
     seen_ms = server.clock.wall_ms()
     Program(server).start("ada", description="old", heartbeat=20)
@@ -300,7 +321,9 @@ def test_last_seen_of_an_agent_that_died_in_an_outage(server: InProcessBroker, i
     server.advance(31)
     server.loop.run_until(lambda: found(server)["ada"]["description"] == "old")
     server.advance(30)
-    assert [(each["status"], each["last_seen_ms"]) for each in found(server, status="any").values()] == [("offline", seen_ms)]
+    assert [
+        (each["status"], each["last_seen_ms"]) for each in found(server, status="any").values()
+    ] == [("offline", seen_ms)]
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
@@ -348,7 +371,9 @@ def test_batch_of_keepalives_does_not_wait_for_a_silent_leader(cluster: InProces
     link.is_held = True
     subjects = [client.publish("AGENT.KEEPALIVE", {"lease": LEASE}) for client in clients]
     cluster.advance(3)
-    assert [client.decode(subject) for client, subject in zip(clients, subjects, strict=True)] == [{"error": ""}] * 20
+    assert [client.decode(subject) for client, subject in zip(clients, subjects, strict=True)] == [
+        {"error": ""}
+    ] * 20
     assert host.router.forwarder.forwarded == forwarded + 2
 
 
@@ -359,7 +384,9 @@ def test_one_user_cannot_fill_the_queue_of_keepalives(cluster: InProcessCluster)
     eve = scene.client()
     subjects = [eve.publish("AGENT.KEEPALIVE", {"lease": LEASE}) for _ in range(20)]
     assert Program(scene.host, client=scene.client("boss")).keep_alive() == 0
-    assert [eve.decode(each).get("code") for each in subjects] == [None] * 18 + ["LIMIT_EXCEEDED"] * 2
+    assert [eve.decode(each).get("code") for each in subjects] == [None] * 18 + [
+        "LIMIT_EXCEEDED"
+    ] * 2
 
 
 def test_older_brokers_get_every_report_and_no_new_row(cluster: InProcessCluster) -> None:
@@ -367,7 +394,10 @@ def test_older_brokers_get_every_report_and_no_new_row(cluster: InProcessCluster
         each.feature_level = AGENT_LEASES - 1
     program = Program(cluster["c"])
     assert "leased" not in program.call("REGISTER", "ada", heartbeat=10)
-    assert (program.call("REPORT", "ada"), program.keep_alive()) == ({"error": ""}, "UNKNOWN_COMMAND")
+    assert (program.call("REPORT", "ada"), program.keep_alive()) == (
+        {"error": ""},
+        "UNKNOWN_COMMAND",
+    )
     before = stored(program.host)
     program.call("REPORT", "ada")
     assert len(before) == len(stored(program.host)) == 2
@@ -398,17 +428,25 @@ def test_lookup_by_name_needs_only_its_shard(tmp_path: Path) -> None:
 @pytest.mark.parametrize("pause", ["advance", "jump_wall"], ids=["frozen", "asleep"])
 def test_pause_expires_no_live_agent(scene: Scene, pause: str) -> None:
     host = scene.host
-    live, dead = Program(host).start("ada", "bob", ttl=40), Program(host, OTHER).start("cleo", ttl=40)
+    live, dead = (
+        Program(host).start("ada", "bob", ttl=40),
+        Program(host, OTHER).start("cleo", ttl=40),
+    )
     for name, fields in (("dan", {"heartbeat": 10}), ("eve", {})):
         live.client.publish("AGENT.REGISTER", {"name": name, "ttl": 40, **fields})
         host.loop.run_until(lambda: bool(live.client.received))
         live.client.received.clear()
         live.client.command("AGENT.REPORT", {"name": name})
     assert (live.keep_alive(), dead.keep_alive(9)) == (2, 1)
-    seen, before = {name: agent["last_seen_ms"] for name, agent in found(host).items()}, stored(host)
+    seen, before = (
+        {name: agent["last_seen_ms"] for name, agent in found(host).items()},
+        stored(host),
+    )
     getattr(host.clock, pause)(3600)
     assert {name: agent["last_seen_ms"] for name, agent in found(host).items()} == seen
-    assert {agent["expires_at"] for agent in found(host).values()} == {host.clock.wall_ms() // 1000 + 40}
+    assert {agent["expires_at"] for agent in found(host).values()} == {
+        host.clock.wall_ms() // 1000 + 40
+    }
     host.advance(29)
     assert (statuses(host), stored(host)) == (["online"] * 5, before)
     assert live.keep_alive(2) == 2
@@ -418,10 +456,17 @@ def test_pause_expires_no_live_agent(scene: Scene, pause: str) -> None:
 
 
 def test_pause_lets_no_instance_lapse(server: InProcessBroker) -> None:
-    old, new = Program(server).start("ada", description="old"), Program(server, OTHER).start("ada", description="new")
+    old, new = (
+        Program(server).start("ada", description="old"),
+        Program(server, OTHER).start("ada", description="new"),
+    )
     server.clock.advance(3600)
     assert old.run(20) == {1}
-    assert (found(server)["ada"]["description"], found(server)["ada"]["instances"], new.keep_alive()) == ("new", 2, 1)
+    assert (
+        found(server)["ada"]["description"],
+        found(server)["ada"]["instances"],
+        new.keep_alive(),
+    ) == ("new", 2, 1)
 
 
 def test_pause_does_not_revive_a_silent_agent(server: InProcessBroker) -> None:
@@ -449,8 +494,16 @@ def test_frequent_pauses_keep_no_dead_agent_or_instance(server: InProcessBroker)
 
 @pytest.mark.parametrize("verb", ["report", "register"])
 @pytest.mark.parametrize("fields", [{"heartbeat": 10}, {}], ids=str)
-def test_repeated_request_needs_no_commit(broker: RegistryBroker, model: WordModel, verb: str, fields: dict[str, int]) -> None:
-    body = {"name": "ada", "mailbox": f"ada~{'t' * 26}", "description": "maps", "ttl": 100, **fields}
+def test_repeated_request_needs_no_commit(
+    broker: RegistryBroker, model: WordModel, verb: str, fields: dict[str, int]
+) -> None:
+    body = {
+        "name": "ada",
+        "mailbox": f"ada~{'t' * 26}",
+        "description": "maps",
+        "ttl": 100,
+        **fields,
+    }
     for each in ("register", verb):
         broker.call(each, body)
     broker.run_until_indexed()
@@ -465,7 +518,10 @@ def test_repeated_request_needs_no_commit(broker: RegistryBroker, model: WordMod
     assert (rows(broker), model.texts) == before
     wait(broker, 61)
     broker.restart()
-    assert broker.discover(status="any")["agents"][0]["last_seen_ms"] == broker.clock.wall_ms() - 61_000
+    assert (
+        broker.discover(status="any")["agents"][0]["last_seen_ms"]
+        == broker.clock.wall_ms() - 61_000
+    )
     wait(broker, 39)
     assert broker.names(status="any") == []
 
@@ -475,12 +531,22 @@ def test_repeated_card_of_an_older_instance_writes_nothing(broker: RegistryBroke
         broker.register("ada", instance=instance, heartbeat=10)
     for instance in ("old", "new"):
         broker.clock.advance(1)
-        assert broker.send("register", {"name": "ada", "instance": instance, "heartbeat": 10}) == [None]
+        assert broker.send("register", {"name": "ada", "instance": instance, "heartbeat": 10}) == [
+            None
+        ]
 
 
 @pytest.mark.parametrize("description", ["maps", ""])
-def test_next_run_of_an_agent_embeds_nothing(broker: RegistryBroker, model: WordModel, description: str) -> None:
-    card = {"name": "ada", "mailbox": "ada", "description": description, "heartbeat": 10, "ttl": 100}
+def test_next_run_of_an_agent_embeds_nothing(
+    broker: RegistryBroker, model: WordModel, description: str
+) -> None:
+    card = {
+        "name": "ada",
+        "mailbox": "ada",
+        "description": description,
+        "heartbeat": 10,
+        "ttl": 100,
+    }
     for instance in ("first", "second"):
         broker.call("register", {**card, "instance": instance})
         broker.run_until_indexed()

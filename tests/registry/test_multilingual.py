@@ -31,23 +31,45 @@ def model() -> LocalModel:
 def test_language_of_labelled_texts_is_recognised() -> None:
     vocabulary = WordPiece.load()
     assert all(is_english(query["query"], vocabulary) for query in read("queries.jsonl"))
-    texts = [entry[language][field] for entry in TRANSLATIONS for language in LANGUAGES for field in ("query", "description")]
+    texts = [
+        entry[language][field]
+        for entry in TRANSLATIONS
+        for language in LANGUAGES
+        for field in ("query", "description")
+    ]
     assert sum(is_english(text, vocabulary) for text in texts) <= len(texts) // 100
 
 
 @pytest.mark.parametrize(
     ("text", "english"),
-    [("", True), ("42 %", True), ("qreator: Generate QR code in seconds.", True), ("🎵", False), ("天気", False)],
+    [
+        ("", True),
+        ("42 %", True),
+        ("qreator: Generate QR code in seconds.", True),
+        ("🎵", False),
+        ("天気", False),
+    ],
 )
 def test_language_of_short_text_is_recognised(text: str, english: bool) -> None:
     assert is_english(text, WordPiece.load()) is english
 
 
 def test_unigram_selects_the_most_probable_pieces() -> None:
-    scores = {"▁": -9.0, "▁un": -3.0, "▁u": -4.0, "n": -4.0, "til": -3.0, "▁until": -7.5, "t": -6.0, "il": -6.0}
+    scores = {
+        "▁": -9.0,
+        "▁un": -3.0,
+        "▁u": -4.0,
+        "n": -4.0,
+        "til": -3.0,
+        "▁until": -7.5,
+        "t": -6.0,
+        "il": -6.0,
+    }
     by_hash = {int(hashes(code_points(piece), len(piece))[0]): piece for piece in scores}
     order = sorted(by_hash)
-    tokenizer = Unigram(np.array(order, np.uint64), np.array([scores[by_hash[each]] for each in order], np.float32))
+    tokenizer = Unigram(
+        np.array(order, np.uint64), np.array([scores[by_hash[each]] for each in order], np.float32)
+    )
 
     def pieces(text: str, tokens_max: int = 128) -> list[str]:
         names = [by_hash[each] for each in order] + ["<s>", "</s>", "?"]
@@ -62,7 +84,9 @@ def test_unigram_selects_the_most_probable_pieces() -> None:
 
 @pytest.mark.slow
 def test_translations_are_similar_to_the_english_text(model: LocalModel) -> None:
-    english = model.embed(["Find a good sushi restaurant near me.", "Convert this text into an audio file."])
+    english = model.embed(
+        ["Find a good sushi restaurant near me.", "Convert this text into an audio file."]
+    )
     others = model.embed(
         [
             "Finde ein gutes Sushi-Restaurant in meiner Nähe.",
@@ -76,7 +100,14 @@ def test_translations_are_similar_to_the_english_text(model: LocalModel) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "text", ["🎵" * 65536, "ß" * 65536, "\u202e\u0627\u0644" * 20000, "\ud7ff\u0301" * 9999, "न" + "्" * 65000]
+    "text",
+    [
+        "🎵" * 65536,
+        "ß" * 65536,
+        "\u202e\u0627\u0644" * 20000,
+        "\ud7ff\u0301" * 9999,
+        "न" + "्" * 65000,
+    ],
 )
 def test_unusual_text_has_a_finite_vector(model: LocalModel, text: str) -> None:
     assert np.isfinite(model.embed([text, "hello"])).all()

@@ -18,7 +18,9 @@ NAME = "support-triage"
 ADDRESS = hashed_address(NAME)
 
 
-@pytest.fixture(params=[PLACES[0], *(pytest.param(each, marks=pytest.mark.slow) for each in PLACES[1:])])
+@pytest.fixture(
+    params=[PLACES[0], *(pytest.param(each, marks=pytest.mark.slow) for each in PLACES[1:])]
+)
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
     with open_scene(request.param, naming="extended") as scene:
         yield scene
@@ -99,5 +101,7 @@ def test_name_and_flows_stay_when_the_slot_moves() -> None:
         cluster.move(cluster.slot(ADDRESS), leader)
         send(boss, to=resolve(boss))
     assert [each["submitted"] for each in boss.command("TASK.FLOWS")["flows"]] == [3]
-    assert [each["waiting"]["code"] for each in boss.command("TASK.FIND", {"why": True})["tasks"]] == ["no_worker"] * 3
+    assert [
+        each["waiting"]["code"] for each in boss.command("TASK.FIND", {"why": True})["tasks"]
+    ] == ["no_worker"] * 3
     cluster.close()

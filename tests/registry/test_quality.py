@@ -22,8 +22,16 @@ from mq9.settings import Settings
     ],
 )
 @pytest.mark.slow
-def test_ranking_quality_on_labelled_queries(collection: str, every: int, least: dict[str, float]) -> None:
-    cards = [card for card in read("cards.jsonl") if card["collection"] == collection.removesuffix("-multi")]
-    queries = [query for query in read("queries.jsonl") if query["collection"] == collection][::every]
+def test_ranking_quality_on_labelled_queries(
+    collection: str, every: int, least: dict[str, float]
+) -> None:
+    cards = [
+        card
+        for card in read("cards.jsonl")
+        if card["collection"] == collection.removesuffix("-multi")
+    ]
+    queries = [query for query in read("queries.jsonl") if query["collection"] == collection][
+        ::every
+    ]
     found = {way: row["nDCG@10"] for way, row in evaluate(cards, queries, Settings()).items()}
     assert {way: value for way, value in found.items() if value < least[way]} == {}, found

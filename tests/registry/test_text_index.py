@@ -6,7 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker_node.registry.analysis import TERMS_MAX, compound_words, split_camel_case, widen, widen_name
+from broker_node.registry.analysis import (
+    TERMS_MAX,
+    compound_words,
+    split_camel_case,
+    widen,
+    widen_name,
+)
 from broker_node.registry.card_terms import terms_of
 from broker_node.registry.flatten import CardText, SkillText
 from broker_node.registry.text_index import TextIndex, strength

@@ -21,16 +21,26 @@ def rows(count: int, dimensions: int = 16) -> Vectors:
 
 
 def plain(agents: dict[int, Vectors], queries: Vectors) -> dict[int, list[float]]:
-    return {doc: [float(max(vectors @ query)) for query in queries] for doc, vectors in agents.items()}
+    return {
+        doc: [float(max(vectors @ query)) for query in queries] for doc, vectors in agents.items()
+    }
 
 
 def answer(index: VectorIndex, queries: Vectors, **asked: Any) -> dict[int, list[float]]:
     found = index.scores(queries, **asked)
-    return {int(doc): [float(value) for value in row] for doc, row in zip(found.docs, found.best, strict=True) if doc >= 0}
+    return {
+        int(doc): [float(value) for value in row]
+        for doc, row in zip(found.docs, found.best, strict=True)
+        if doc >= 0
+    }
 
 
-def same(found: dict[int, list[float]], expected: dict[int, list[float]], error: float = 1e-5) -> bool:
-    return found.keys() == expected.keys() and all(np.allclose(found[doc], expected[doc], atol=error) for doc in expected)
+def same(
+    found: dict[int, list[float]], expected: dict[int, list[float]], error: float = 1e-5
+) -> bool:
+    return found.keys() == expected.keys() and all(
+        np.allclose(found[doc], expected[doc], atol=error) for doc in expected
+    )
 
 
 CHANGES = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 4)), max_size=60)
@@ -53,7 +63,10 @@ def test_any_changes_match_plain_search(changes: list[tuple[int, int]]) -> None:
     assert len(index) == sum(map(len, agents.values()))
     assert index.agents == len(agents)
     only = np.asarray([1, 3, 5, 99], np.int64)
-    assert same(answer(index, queries, only=only), plain({doc: agents[doc] for doc in (1, 3, 5) if doc in agents}, queries))
+    assert same(
+        answer(index, queries, only=only),
+        plain({doc: agents[doc] for doc in (1, 3, 5) if doc in agents}, queries),
+    )
 
 
 def test_compaction_keeps_remaining_agents() -> None:
@@ -76,10 +89,16 @@ def test_large_index_keeps_scores_in_one_byte_for_each_dimension(removed: int) -
     agents[1499] = np.zeros((1, 384), np.float32)  # a text for which the model has no vector
     for doc in range(60):
         index.add(doc, agents[doc])
-    index.add_all(list(agents), [len(each) for each in agents.values()], np.concatenate(list(agents.values())))
+    index.add_all(
+        list(agents), [len(each) for each in agents.values()], np.concatenate(list(agents.values()))
+    )
     index.remove(range(removed))
     queries = rows(2, 384)
-    assert same(answer(index, queries), plain({doc: agents[doc] for doc in range(removed, 1500)}, queries), error=0.002)
+    assert same(
+        answer(index, queries),
+        plain({doc: agents[doc] for doc in range(removed, 1500)}, queries),
+        error=0.002,
+    )
     assert np.allclose(index.rows(1200), agents[1200], atol=0.002)
 
 
@@ -110,7 +129,9 @@ def graph() -> tuple[VectorIndex, dict[int, Vectors]]:
 
 
 @pytest.mark.slow  # it installs hnswlib
-def test_graph_search_scores_with_all_dimensions(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+def test_graph_search_scores_with_all_dimensions(
+    graph: tuple[VectorIndex, dict[int, Vectors]],
+) -> None:
     index, agents = graph
     overlap = 0
     for _ in range(20):
@@ -118,19 +139,28 @@ def test_graph_search_scores_with_all_dimensions(graph: tuple[VectorIndex, dict[
         found = index.scores(query, limit=10)
         assert not found.complete
         expected = plain(agents, query)
-        assert all(abs(row[0] - expected[int(doc)][0]) < BYTE_ERROR for doc, row in zip(found.docs, found.best, strict=True))
+        assert all(
+            abs(row[0] - expected[int(doc)][0]) < BYTE_ERROR
+            for doc, row in zip(found.docs, found.best, strict=True)
+        )
         best = sorted(expected, key=lambda doc: -expected[doc][0])[:10]
         overlap += len(set(best) & set(found.docs.tolist()))
     assert overlap >= 180  # of 200
 
 
 @pytest.mark.slow  # it installs hnswlib
-def test_deep_and_filtered_searches_are_exact(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+def test_deep_and_filtered_searches_are_exact(
+    graph: tuple[VectorIndex, dict[int, Vectors]],
+) -> None:
     index, agents = graph
     assert index.scores(rows(1), limit=1500).complete
     only = np.arange(0, 2000, 3)
     query = rows(1)
-    assert same(answer(index, query, only=only, limit=10), plain({int(doc): agents[int(doc)] for doc in only}, query), BYTE_ERROR)
+    assert same(
+        answer(index, query, only=only, limit=10),
+        plain({int(doc): agents[int(doc)] for doc in only}, query),
+        BYTE_ERROR,
+    )
 
 
 @pytest.mark.slow  # it installs hnswlib
@@ -143,7 +173,9 @@ def test_graph_never_proposes_removed_agents(graph: tuple[VectorIndex, dict[int,
 
 
 @pytest.mark.slow  # it installs hnswlib
-def test_new_agent_is_found_before_graph_contains_it(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+def test_new_agent_is_found_before_graph_contains_it(
+    graph: tuple[VectorIndex, dict[int, Vectors]],
+) -> None:
     index, _ = graph
     vector = rows(1)
     index.add(9000, vector)
@@ -172,14 +204,18 @@ def test_incomplete_graph_finds_all_agents_but_the_removed() -> None:
         assert index.step()
     index.remove([5, 5995])
     for _ in range(2):
-        found = [doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 5994, 5995)]
+        found = [
+            doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 5994, 5995)
+        ]
         assert found == [True, False, True, False]
         while index.step():
             pass
 
 
 @pytest.mark.slow  # it installs hnswlib
-def test_agent_with_many_skills_does_not_hide_all_others(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+def test_agent_with_many_skills_does_not_hide_all_others(
+    graph: tuple[VectorIndex, dict[int, Vectors]],
+) -> None:
     index, _ = graph
     query = rows(1)
     index.add(9000, unit(query + 0.1 * rows(2 * GRAPH_CANDIDATES)))
@@ -199,7 +235,9 @@ def test_graph_follows_agents_on_new_subjects() -> None:
         index.add_all(docs, [1] * len(docs), vectors[docs])
         while index.step():
             pass
-    assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200))
+    assert all(
+        doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200)
+    )
     assert not index.scores(vectors[-1:], limit=10).complete
 
 
@@ -208,7 +246,11 @@ def test_copies_of_some_vectors_hide_no_other_agent() -> None:
     pytest.importorskip("hnswlib")
     random = np.random.default_rng(1)
     subjects = random.standard_normal((60, 64))
-    different = unit((subjects[np.arange(3000) % 60] + 0.7 * random.standard_normal((3000, 64))).astype(np.float32))
+    different = unit(
+        (subjects[np.arange(3000) % 60] + 0.7 * random.standard_normal((3000, 64))).astype(
+            np.float32
+        )
+    )
     sources = random.permutation(np.append(np.arange(3000), np.repeat(np.arange(10), 600)))
     index = VectorIndex(64, exact_vectors_max=100)
     index.add_all(range(len(sources)), [1] * len(sources), different[sources])

@@ -38,7 +38,11 @@ class Fleet:
     def fit(self, query: FitQuery, done: OnFit) -> None:
         self.queries.append(query)
         found = [each for each in self.agents.values() if each.name.startswith(query.prefix)]
-        fit = Fit(tuple(sorted(found, key=lambda each: -each.confidence)), query.threshold, is_ordered=query.min_confidence == 0)
+        fit = Fit(
+            tuple(sorted(found, key=lambda each: -each.confidence)),
+            query.threshold,
+            is_ordered=query.min_confidence == 0,
+        )
         self.scene.host.loop.call_soon(lambda: done(self.failure, fit))
 
     def create(self, address: str) -> None:
@@ -63,7 +67,10 @@ class Fleet:
         """At the same time, through all brokers."""
         clients = [self.clients[index % len(self.clients)] for index in range(len(ids))]
         blocks = [header_of(task="new", msg_id=each, **headers) for each in ids]
-        subjects = [client.publish("AGENT.SEND", b"work", block) for client, block in zip(clients, blocks, strict=True)]
+        subjects = [
+            client.publish("AGENT.SEND", b"work", block)
+            for client, block in zip(clients, blocks, strict=True)
+        ]
         self.scene.host.loop.run()
         return [client.decode(subject) for client, subject in zip(clients, subjects, strict=True)]
 
@@ -72,22 +79,35 @@ class Fleet:
 
     def status(self, sent: Reply) -> Reply:
         """That of the place where the task is now."""
-        reply = self.client.command(f"TASK.GET.{sent['mail_address']}.{sent['task']}", {"why": True})
-        return self.status(sent | {"mail_address": reply["moved_to"]}) if "moved_to" in reply else sent | reply
+        reply = self.client.command(
+            f"TASK.GET.{sent['mail_address']}.{sent['task']}", {"why": True}
+        )
+        return (
+            self.status(sent | {"mail_address": reply["moved_to"]})
+            if "moved_to" in reply
+            else sent | reply
+        )
 
     def take(self, address: str) -> Reply:
         config = {"num_msgs": 1, "fence": True, "hold": True, "ack_wait_ms": 3_600_000}
-        reply = self.worker.command(f"MSG.FETCH.{address}", {"group_name": "g", "deliver": "earliest", "config": config})
+        reply = self.worker.command(
+            f"MSG.FETCH.{address}", {"group_name": "g", "deliver": "earliest", "config": config}
+        )
         return reply["messages"][0] | {"mail_address": address}
 
     def poll(self, address: str) -> None:
         """An idle worker asks for work."""
         config = {"num_msgs": 1, "fence": True, "max_wait_ms": 60_000}
-        self.scene.host.client().publish(f"MSG.FETCH.{address}", {"group_name": "g", "deliver": "earliest", "config": config})
+        self.scene.host.client().publish(
+            f"MSG.FETCH.{address}", {"group_name": "g", "deliver": "earliest", "config": config}
+        )
         self.advance(0)
 
     def on_task(self, command: str, taken: Reply, **fields: Any) -> Reply:
-        return self.worker.command(f"TASK.{command}.{taken['mail_address']}.{taken['task']}", {"fence": taken["fence"], **fields})
+        return self.worker.command(
+            f"TASK.{command}.{taken['mail_address']}.{taken['task']}",
+            {"fence": taken["fence"], **fields},
+        )
 
     def reject(self, address: str) -> None:
         assert not self.on_task("UPDATE", self.take(address), state="rejected")["error"]
@@ -97,12 +117,22 @@ class Fleet:
         return [self.worker.command(f"MAILBOX.INFO.{each}")["messages"] for each in addresses]
 
     def pins(self) -> list[bytes]:
-        return [key for key in self.scene.host.broker.store.keys(Table.STEP, b"", b"\xff", 1000) if key[8] == StepRow.PIN]
+        return [
+            key
+            for key in self.scene.host.broker.store.keys(Table.STEP, b"", b"\xff", 1000)
+            if key[8] == StepRow.PIN
+        ]
 
 
 def header_of(capability: str = "pay an invoice", **headers: Any) -> bytes:
-    wanted = {name: headers.pop(name) for name in ("min_confidence", "wait_for_offline", "tags") if name in headers}
-    return header_block(capability=capability, **headers, **({"agent_filter": json.dumps(wanted)} if wanted else {}))
+    wanted = {
+        name: headers.pop(name)
+        for name in ("min_confidence", "wait_for_offline", "tags")
+        if name in headers
+    }
+    return header_block(
+        capability=capability, **headers, **({"agent_filter": json.dumps(wanted)} if wanted else {})
+    )
 
 
 def item_of(**headers: str) -> Reply:

@@ -24,7 +24,11 @@ def test_only_an_equal_replaces_the_best(fleet: Fleet, obstacle: str) -> None:
     fleet.add("far", confidence=0.2, verdict=BELOW_THRESHOLD)
     fleet.change("best", is_available=obstacle != "offline")
     fleet.fill("best", MESSAGES_MAX * (obstacle == "full"))
-    fleet.scene.grant("eve may receive $agents", "eve may send >", *["eve never send best"] * (obstacle == "forbidden"))
+    fleet.scene.grant(
+        "eve may receive $agents",
+        "eve may send >",
+        *["eve never send best"] * (obstacle == "forbidden"),
+    )
     fleet.scene.log_in(fleet.client)
     for reply in (fleet.route(), fleet.submit(msg_id="7")):
         assert reply["code"] == CODES[obstacle]
@@ -33,7 +37,11 @@ def test_only_an_equal_replaces_the_best(fleet: Fleet, obstacle: str) -> None:
     assert not fleet.pins()
     fleet.add("equal", confidence=0.88)
     routing = fleet.status(fleet.submit(msg_id="7"))["routing"]
-    assert (routing["agent"], routing["reason"], verdicts(routing)["best"]) == ("equal", "best_fit", obstacle)
+    assert (routing["agent"], routing["reason"], verdicts(routing)["best"]) == (
+        "equal",
+        "best_fit",
+        obstacle,
+    )
 
 
 def test_a_burst_levels_the_backlogs(fleet: Fleet) -> None:
@@ -57,7 +65,9 @@ def test_idle_equals_take_turns(fleet: Fleet) -> None:
 def test_requests_without_replies_are_shared_too(fleet: Fleet) -> None:
     fleet.add("one", "two", "six")
     for _ in range(6):
-        fleet.scene.host.broker.on_command(fleet.client, b"$mq9.AI.AGENT.SEND", b"", header_of(), b"work")
+        fleet.scene.host.broker.on_command(
+            fleet.client, b"$mq9.AI.AGENT.SEND", b"", header_of(), b"work"
+        )
         fleet.advance(0)
     assert fleet.counts("one", "two", "six") == [2, 2, 2]
 
@@ -75,7 +85,9 @@ def test_task_leaves_a_busy_agent_only_for_a_free_equal(fleet: Fleet) -> None:
     fleet.add("one", "two")
     fleet.add("near", confidence=0.6, verdict=LESS_FIT)
     fleet.poll("near")
-    running = {name: fleet.take(name) for name in (fleet.submit()["agent"], fleet.submit()["agent"])}
+    running = {
+        name: fleet.take(name) for name in (fleet.submit()["agent"], fleet.submit()["agent"])
+    }
     sent = fleet.submit(start_within=1)
     fleet.advance(3)
     assert fleet.status(sent)["mail_address"] == "one"
@@ -84,7 +96,11 @@ def test_task_leaves_a_busy_agent_only_for_a_free_equal(fleet: Fleet) -> None:
     fleet.advance(3)
     status = fleet.status(sent)
     assert (status["state"], status["routing"]["reason"]) == ("working", "not_started")
-    assert verdicts(status["routing"]) == {"two": "chosen", "one": "not_started", "near": "less_fit"}
+    assert verdicts(status["routing"]) == {
+        "two": "chosen",
+        "one": "not_started",
+        "near": "less_fit",
+    }
 
 
 def test_rejected_task_ends_after_the_last_equal(fleet: Fleet) -> None:
@@ -94,13 +110,25 @@ def test_rejected_task_ends_after_the_last_equal(fleet: Fleet) -> None:
     fleet.reject("one")
     fleet.reject("two")
     status = fleet.status(sent)
-    assert (status["state"], status["routing"]["reason"], fleet.counts("near")) == ("rejected", "rejected", [0])
+    assert (status["state"], status["routing"]["reason"], fleet.counts("near")) == (
+        "rejected",
+        "rejected",
+        [0],
+    )
 
 
 @pytest.mark.parametrize(
-    "change", [{"verdict": BELOW_THRESHOLD}, {"confidence": 0.6}, {"is_available": False}, {"mailbox": "new"}]
+    "change",
+    [
+        {"verdict": BELOW_THRESHOLD},
+        {"confidence": 0.6},
+        {"is_available": False},
+        {"mailbox": "new"},
+    ],
 )
-def test_task_never_moves_to_an_agent_that_has_changed(fleet: Fleet, change: dict[str, object]) -> None:
+def test_task_never_moves_to_an_agent_that_has_changed(
+    fleet: Fleet, change: dict[str, object]
+) -> None:
     fleet.add("one", "two")
     sent = fleet.submit(start_within=1, tags="eu")
     fleet.change("two", **change)
@@ -146,10 +174,15 @@ def test_task_waits_for_the_first_agent_that_returns(fleet: Fleet) -> None:
 def test_unchecked_alternatives_of_0_6_are_dropped(fleet: Fleet) -> None:
     fleet.add("best", "far")
     as_stored = {"task": "new", "capability": "pay", "alternatives": "far", "start_within": 1}
-    tasks = [fleet.client.send("best", b"work", **as_stored) | {"mail_address": "best"} for _ in range(2)]
+    tasks = [
+        fleet.client.send("best", b"work", **as_stored) | {"mail_address": "best"} for _ in range(2)
+    ]
     fleet.reject("best")
     fleet.advance(2)
-    assert ([fleet.status(each)["state"] for each in tasks], fleet.counts("far")) == (["rejected", "submitted"], [0])
+    assert ([fleet.status(each)["state"] for each in tasks], fleet.counts("far")) == (
+        ["rejected", "submitted"],
+        [0],
+    )
 
 
 def test_conversation_stays_with_its_agent(fleet: Fleet) -> None:
@@ -158,7 +191,10 @@ def test_conversation_stays_with_its_agent(fleet: Fleet) -> None:
     [agent] = {each["agent"] for each in fleet.submit_together(list("abcd"), session="talk")}
     [other] = {"one", "two"} - {agent}
     assert fleet.submit(capability="other words", session="talk")["agent"] == agent
-    assert (fleet.route(session="talk")["reason"], fleet.route()["agent"]) == ("conversation", other)
+    assert (fleet.route(session="talk")["reason"], fleet.route()["agent"]) == (
+        "conversation",
+        other,
+    )
     fleet.change(agent, verdict=LESS_FIT)
     assert fleet.submit(session="talk")["agent"] == agent
     assert fleet.route(capability="a new subject", session="talk")["agent"] == other
@@ -193,9 +229,19 @@ def test_only_the_broker_records_a_decision(fleet: Fleet) -> None:
 
 
 def test_options_are_cleaned_or_rejected(fleet: Fleet) -> None:
-    for wrong in ({"min_confidence": 1.5}, {"min_confidence": float("nan")}, {"wait_for_offline": "no"}, {"capability": "\xa0"}):
+    for wrong in (
+        {"min_confidence": 1.5},
+        {"min_confidence": float("nan")},
+        {"wait_for_offline": "no"},
+        {"capability": "\xa0"},
+    ):
         assert fleet.route(**wrong)["code"] == fleet.submit(**wrong)["code"] == "INVALID_HEADER"
-    assert fleet.route(capability="\ufeff pay \t it", tags=" EU, legal", min_confidence=0.7)["min_confidence"] == 0.7
+    assert (
+        fleet.route(capability="\ufeff pay \t it", tags=" EU, legal", min_confidence=0.7)[
+            "min_confidence"
+        ]
+        == 0.7
+    )
     assert [(each.text, each.tags) for each in fleet.queries] == [("pay it", {"eu", "legal"})]
 
 
@@ -221,7 +267,9 @@ def test_tenants_have_short_names_and_own_pins(fleet: Fleet) -> None:
     assert "acme" not in str([status, refusal, fleet.take("acme.two")["headers"]])
     boss, reply = fleet.scene.connect(BOSS_KEY), {"next": 0}
     while "next" in reply:
-        reply = boss.request(f"$mq9.AI.TENANT.STATE.{reply['next']}", {"name": "acme", "remove": True})
+        reply = boss.request(
+            f"$mq9.AI.TENANT.STATE.{reply['next']}", {"name": "acme", "remove": True}
+        )
     assert len(fleet.pins()) == 1
 
 
@@ -233,5 +281,13 @@ def test_older_brokers_get_nothing_new(fleet: Fleet) -> None:
     replies = fleet.submit_together(list("abab"))
     assert (fleet.counts("one", "two"), fleet.pins()) == ([2, 0], [])
     assert "routing" not in fleet.status(replies[0])
-    assert fleet.client.command("AGENT.ROUTE", b"", header_block(capability="pay", route_id="7"))["code"] == "UNAVAILABLE"
-    assert fleet.on_task("SUBMIT", fleet.take("one"), key="k", sends=[item_of()])["code"] == "UNAVAILABLE"
+    assert (
+        fleet.client.command("AGENT.ROUTE", b"", header_block(capability="pay", route_id="7"))[
+            "code"
+        ]
+        == "UNAVAILABLE"
+    )
+    assert (
+        fleet.on_task("SUBMIT", fleet.take("one"), key="k", sends=[item_of()])["code"]
+        == "UNAVAILABLE"
+    )

@@ -27,7 +27,11 @@ def parent_of(fleet: Fleet) -> Reply:
 def test_retry_finds_its_task_after_any_change(fleet: Fleet) -> None:
     def check(**headers: object) -> None:
         again = fleet.submit(msg_id="7", **headers)
-        assert (again["task"], again["mail_address"], again["duplicate"]) == (first["task"], "one", True)
+        assert (again["task"], again["mail_address"], again["duplicate"]) == (
+            first["task"],
+            "one",
+            True,
+        )
 
     fleet.add("one", "two")
     first = fleet.submit(msg_id="7")
@@ -136,7 +140,9 @@ def test_file_and_batch_go_to_the_reserved_agent(fleet: Fleet) -> None:
     assert fleet.client.command("AGENT.SEND", file.reference(), header)["agent"] == "one"
     group = fleet.client.command("TASKGROUP.CREATE.one", {"count": 3})["group"]
     members = [fleet.submit(route_id="7", task_group=f"{group}.{index}") for index in (0, 1, 2, 0)]
-    assert fleet.status(members[2])["routing"]["agent"] == fleet.route(route_id="7")["agent"] == "one"
+    assert (
+        fleet.status(members[2])["routing"]["agent"] == fleet.route(route_id="7")["agent"] == "one"
+    )
     assert (fleet.counts("one", "two"), len(fleet.queries)) == ([4, 0], 1)
 
 
@@ -154,16 +160,24 @@ def test_subtask_keeps_its_agent_in_replay_and_retry(fleet: Fleet) -> None:
     assert not fleet.client.command(f"TASK.RETRY.planner.{parent['task']}")["error"]
     assert fleet.on_task("SUBMIT", fleet.take("planner"), **body) == child
     status = fleet.status(child)
-    assert (status["state"], status["routing"]["agent"], len(fleet.queries)) == ("submitted", "one", 2)
+    assert (status["state"], status["routing"]["agent"], len(fleet.queries)) == (
+        "submitted",
+        "one",
+        2,
+    )
 
 
 def test_concurrent_subtasks_share_the_load(fleet: Fleet) -> None:
     fleet.add("one", "two", "six")
     parent = parent_of(fleet)
     bodies = [{"fence": parent["fence"], "key": key, "sends": [item_of()]} for key in "abcdefaa"]
-    subjects = [fleet.worker.publish(f"TASK.SUBMIT.planner.{parent['task']}", body) for body in bodies]
+    subjects = [
+        fleet.worker.publish(f"TASK.SUBMIT.planner.{parent['task']}", body) for body in bodies
+    ]
     fleet.advance(0)
-    children = Counter((reply["mail_address"], reply["task"]) for reply in map(fleet.worker.decode, subjects))
+    children = Counter(
+        (reply["mail_address"], reply["task"]) for reply in map(fleet.worker.decode, subjects)
+    )
     assert (len(children), fleet.counts("one", "two", "six")) == (6, [2, 2, 2])
 
 
@@ -186,7 +200,10 @@ def test_items_need_the_grants_of_the_worker(fleet: Fleet) -> None:
         fleet.scene.grant("eve may receive planner", *grants)
         fleet.scene.log_in(fleet.worker)
         sends = [item_of(session="talk", msg_id="7")]
-        replies = fleet.on_task("SUBMIT", parent, key="k", sends=sends), fleet.on_task("UPDATE", parent, event=1, sends=sends)
+        replies = (
+            fleet.on_task("SUBMIT", parent, key="k", sends=sends),
+            fleet.on_task("UPDATE", parent, event=1, sends=sends),
+        )
         return {each.get("code") for each in replies}
 
     fleet.add("one")

@@ -31,13 +31,20 @@ async def test_duplicates_run_once_across_a_crash(tmp_path: Path) -> None:
             access = {"document": "\n".join(tenant_lines("shop")), "previous": sha256(b"").digest()}
             await change_cluster(meta, configure={"access": access})
         await until("the tenant", has_tenant, 60)
-        connecting = [mq9.connect(each.url, token=key_of("shop"), tenant="shop", timeout_s=90) for each in cluster.running]
+        connecting = [
+            mq9.connect(each.url, token=key_of("shop"), tenant="shop", timeout_s=90)
+            for each in cluster.running
+        ]
         clients = [await stack.enter_async_context(each) for each in connecting]
         for name in AGENTS:
             await clients[0].agent_register({"name": name, "description": "pays invoices"})
         await clients[0].submit(NEED, "x", msg_id="0")
 
-        calls = [asyncio.ensure_future(each.submit(NEED, "x", msg_id=str(index))) for index in range(TASKS) for each in clients]
+        calls = [
+            asyncio.ensure_future(each.submit(NEED, "x", msg_id=str(index)))
+            for index in range(TASKS)
+            for each in clients
+        ]
         await calls[len(clients)]
         cluster.kill(cluster.names[-1])
         tasks = await asyncio.gather(*calls)

@@ -61,7 +61,13 @@ def write_line(text: str) -> None:
 
 
 def open_store(directory: str, *, sync: bool = True, crash_marker: bool = False) -> LmdbStore:
-    return LmdbStore(Path(directory), sync=sync, reserve_bytes=0, ballast_bytes=BALLAST_BYTES, crash_marker=crash_marker)
+    return LmdbStore(
+        Path(directory),
+        sync=sync,
+        reserve_bytes=0,
+        ballast_bytes=BALLAST_BYTES,
+        crash_marker=crash_marker,
+    )
 
 
 def commit_workload(directory: str, count: str, *options: str) -> None:
@@ -89,7 +95,9 @@ def commit_workload(directory: str, count: str, *options: str) -> None:
     store.close()
 
 
-def _end_transaction_and(append: Callable[[Journal, Batch], None]) -> Callable[[Journal, Batch], None]:
+def _end_transaction_and(
+    append: Callable[[Journal, Batch], None],
+) -> Callable[[Journal, Batch], None]:
     """Let LMDB use the pages of the checkpoint again."""
 
     def changed(journal: Journal, batch: Batch) -> None:
@@ -108,7 +116,13 @@ def _commit_in_groups(store: LmdbStore, run: workload.Workload, count: int) -> N
         ready.append(call)
         is_ready.set()
 
-    commit = GroupCommit(store, SystemClock(), call_soon=ready.append, call_soon_threadsafe=call_soon_threadsafe, mode="thread")
+    commit = GroupCommit(
+        store,
+        SystemClock(),
+        call_soon=ready.append,
+        call_soon_threadsafe=call_soon_threadsafe,
+        mode="thread",
+    )
     in_flight = 0
 
     def on_committed(failure: Mq9Error | None, number: int) -> None:
@@ -221,7 +235,9 @@ def upgrade(*directories: str) -> None:
         store.commit(batch)
         store.close()
         store = open_store(directory)
-        write_line(" ".join(str(len(store.scan(table, b"", workload.END, 1 << 30))) for table in Table))
+        write_line(
+            " ".join(str(len(store.scan(table, b"", workload.END, 1 << 30))) for table in Table)
+        )
         store.close()
 
 

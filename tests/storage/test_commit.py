@@ -74,7 +74,9 @@ class ScriptedStore:
     def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
         return self.memory.get_many(keys)
 
-    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+    def scan(
+        self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[Row]:
         return self.memory.scan(table, start, stop, limit, bytes_max)
 
     def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
@@ -93,7 +95,9 @@ class ScriptedStore:
 class Bench:
     """A group commit on a ScriptedStore, and the results of its completions."""
 
-    def __init__(self, mode: str, clock: Clock | None = None, *, is_replicated: bool = False) -> None:
+    def __init__(
+        self, mode: str, clock: Clock | None = None, *, is_replicated: bool = False
+    ) -> None:
         self.loop = Loop()
         self.store = ScriptedStore()
         self.commit = GroupCommit(
@@ -199,11 +203,16 @@ def test_size_of_transactions_is_bounded(bench: Bench) -> None:
     bench.wait_for(expected)
     assert len(bench.store.commits) >= 8
     assert max(bench.store.commits) <= limits.COMMIT_OPS_MAX // 2
-    assert [name for _, name in bench.completed] == [*range(limits.COMMIT_OPS_MAX), *(f"big{n}" for n in range(40))]
+    assert [name for _, name in bench.completed] == [
+        *range(limits.COMMIT_OPS_MAX),
+        *(f"big{n}" for n in range(40)),
+    ]
     assert len(bench.stored()) == expected
 
 
-@pytest.mark.parametrize("size", [1, limits.COMMIT_BYTES_MAX // 2], ids=["many changes", "large changes"])
+@pytest.mark.parametrize(
+    "size", [1, limits.COMMIT_BYTES_MAX // 2], ids=["many changes", "large changes"]
+)
 def test_atomic_block_is_one_transaction(bench: Bench, size: int) -> None:
     count = limits.COMMIT_OPS_MAX if size == 1 else 8
     bench.send("before")
@@ -249,13 +258,19 @@ def test_full_store_fails_staged_changes_only(bench: Bench) -> None:
 def test_changes_after_failed_one_fail_too(bench: Bench) -> None:
     """They depend on counts and ids that the store does not have."""
     resets: list[tuple[str, int]] = []
-    bench.commit.set_hooks(on_failure=lambda failure: resets.append((failure.code, len(bench.completed))))
+    bench.commit.set_hooks(
+        on_failure=lambda failure: resets.append((failure.code, len(bench.completed)))
+    )
     bench.store.failures.append(error("STORAGE_FULL"))
     bench.send("failed", limits.COMMIT_BYTES_MAX + 1)
     bench.send("queued behind", limits.COMMIT_BYTES_MAX + 1)
     bench.send("open")
     bench.wait_for(3)
-    assert bench.completed == [("STORAGE_FULL", "failed"), ("STORAGE_FULL", "queued behind"), ("STORAGE_FULL", "open")]
+    assert bench.completed == [
+        ("STORAGE_FULL", "failed"),
+        ("STORAGE_FULL", "queued behind"),
+        ("STORAGE_FULL", "open"),
+    ]
     assert resets == [("STORAGE_FULL", 0)], "the failure hook runs once, before the completions"
     assert bench.stored() == []
     assert bench.commit.staged_bytes == 0
@@ -310,7 +325,9 @@ def test_bug_in_store_fails_one_commit(bench: Bench, caplog: pytest.LogCaptureFi
     assert bench.completed[1] == (None, "b")
 
 
-def test_bug_in_completion_does_not_stop_others(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_bug_in_completion_does_not_stop_others(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     def broken(failure: Mq9Error | None) -> None:
         raise RuntimeError("bug in a handler")
 
@@ -439,7 +456,13 @@ def test_stats_count_commits(bench: Bench) -> None:
         bench.send(number, 9)
     bench.wait_for(3)
     stats = bench.commit.stats
-    assert (stats.commits, stats.changes, stats.bytes, stats.completions, stats.failures) == (1, 3, 30, 3, 0)
+    assert (stats.commits, stats.changes, stats.bytes, stats.completions, stats.failures) == (
+        1,
+        3,
+        30,
+        3,
+        0,
+    )
     assert stats.sync_last_s == 0.003
     assert sum(stats.sync_counts) == sum(stats.changes_counts) == 1
     assert stats.changes_counts[CHANGES_BUCKETS.index(4)] == 1

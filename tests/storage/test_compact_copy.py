@@ -37,6 +37,8 @@ def test_copy_lacks_the_space_of_deleted_rows(tmp_path: Path, *, is_closed: bool
     assert copied < size / 20
     for number in range(2):  # the copy accepts commits, and opens again
         store = LmdbStore(tmp_path / "copy", reserve_bytes=0)
-        assert store.keys(Table.MESSAGE, b"", b"9", ROWS) == [b"%04d" % key for key in range(number + 1)]
+        assert store.keys(Table.MESSAGE, b"", b"9", ROWS) == [
+            b"%04d" % key for key in range(number + 1)
+        ]
         _commit(store, {number + 1: VALUE})
         store.close()

@@ -52,7 +52,14 @@ def test_later_commit_replaces_and_deletes(store: Store) -> None:
 
 
 def test_last_change_of_a_key_in_a_batch_wins(store: Store) -> None:
-    store.commit(batch_of((Table.KEY, b"a", b"1"), (Table.KEY, b"a", None), (Table.KEY, b"b", None), (Table.KEY, b"b", b"2")))
+    store.commit(
+        batch_of(
+            (Table.KEY, b"a", b"1"),
+            (Table.KEY, b"a", None),
+            (Table.KEY, b"b", None),
+            (Table.KEY, b"b", b"2"),
+        )
+    )
     assert all_rows(store, Table.KEY) == [(b"b", b"2")]
 
 
@@ -95,8 +102,16 @@ def test_scan_includes_start_and_excludes_stop(store: Store) -> None:
 
 def test_keys_are_those_of_scan(store: Store) -> None:
     store.commit(batch_of(*((Table.MESSAGE, bytes([n]), b"v" * n) for n in range(10))))
-    for start, stop, limit in [(b"", END, 100), (b"", END, 4), (b"\x03", b"\x06", 100), (b"\x06", b"\x03", 100), (b"", END, 0)]:
-        assert store.keys(Table.MESSAGE, start, stop, limit) == [key for key, _ in store.scan(Table.MESSAGE, start, stop, limit)]
+    for start, stop, limit in [
+        (b"", END, 100),
+        (b"", END, 4),
+        (b"\x03", b"\x06", 100),
+        (b"\x06", b"\x03", 100),
+        (b"", END, 0),
+    ]:
+        assert store.keys(Table.MESSAGE, start, stop, limit) == [
+            key for key, _ in store.scan(Table.MESSAGE, start, stop, limit)
+        ]
     assert store.keys(Table.MESSAGE, b"\x0a", b"\x0b", 100) == []
     assert store.keys(Table.KEY, b"", END, 100) == []
 
@@ -107,7 +122,9 @@ def test_scan_stops_at_limit(store: Store) -> None:
     assert store.scan(Table.MESSAGE, b"", END, 0) == []
 
 
-@pytest.mark.parametrize(("bytes_max", "found"), [(1, 1), (10, 1), (11, 2), (20, 2), (25, 3), (1000, 5)])
+@pytest.mark.parametrize(
+    ("bytes_max", "found"), [(1, 1), (10, 1), (11, 2), (20, 2), (25, 3), (1000, 5)]
+)
 def test_scan_stops_at_byte_limit_after_one_row(store: Store, bytes_max: int, found: int) -> None:
     store.commit(batch_of(*((Table.MESSAGE, bytes([n]), b"v" * 10) for n in range(5))))
     assert len(store.scan(Table.MESSAGE, b"", END, 100, bytes_max)) == found
@@ -180,14 +197,25 @@ def test_other_threads_see_complete_batches(store: Store, request: pytest.Fixtur
 
 Change = tuple[int, bytes, bytes | None]
 changes = st.lists(
-    st.tuples(st.integers(0, len(Table) - 1), st.binary(min_size=1, max_size=3), st.none() | st.binary(max_size=20)), max_size=30
+    st.tuples(
+        st.integers(0, len(Table) - 1),
+        st.binary(min_size=1, max_size=3),
+        st.none() | st.binary(max_size=20),
+    ),
+    max_size=30,
 )
 
 
 @pytest.mark.slow
 @hypothesis.settings(suppress_health_check=[hypothesis.HealthCheck.function_scoped_fixture])
-@hypothesis.given(batches=st.lists(changes, max_size=5), start=st.binary(max_size=3), stop=st.binary(min_size=1, max_size=3))
-def test_store_equals_dict_after_any_batches(store: Store, batches: list[list[Change]], start: bytes, stop: bytes) -> None:
+@hypothesis.given(
+    batches=st.lists(changes, max_size=5),
+    start=st.binary(max_size=3),
+    stop=st.binary(min_size=1, max_size=3),
+)
+def test_store_equals_dict_after_any_batches(
+    store: Store, batches: list[list[Change]], start: bytes, stop: bytes
+) -> None:
     wipe = Batch()
     for table in Table:
         for key, _ in all_rows(store, table):
@@ -205,7 +233,11 @@ def test_store_equals_dict_after_any_batches(store: Store, batches: list[list[Ch
     for table in Table:
         if table == Table.META:
             continue
-        expected = sorted((key, value) for (number, key), value in model.items() if number == table and start <= key < stop)
+        expected = sorted(
+            (key, value)
+            for (number, key), value in model.items()
+            if number == table and start <= key < stop
+        )
         assert store.scan(table, start, stop, 1000) == expected
         assert store.last(table, start, stop) == (expected[-1] if expected else None)
         for key, value in expected:

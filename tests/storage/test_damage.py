@@ -15,7 +15,13 @@ from pathlib import Path
 import pytest
 
 from broker_node.storage import layout, records
-from broker_node.storage.directory import ACCEPTED_FILE, CRASH_FILE, CRASH_FILE_OLD, DAMAGED_FOLDER, LOCK_FILE
+from broker_node.storage.directory import (
+    ACCEPTED_FILE,
+    CRASH_FILE,
+    CRASH_FILE_OLD,
+    DAMAGED_FOLDER,
+    LOCK_FILE,
+)
 from broker_node.storage.findings import Finding
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
@@ -118,7 +124,9 @@ def test_many_flipped_bits_are_reported_and_not_served(data: Path, pages: Path) 
     assert outcomes["damaged"] > LONG_FLIPS // 20
 
 
-def test_store_closes_although_a_meta_page_is_damaged(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+def test_store_closes_although_a_meta_page_is_damaged(
+    data: Path, pages: Path, open_lmdb: OpenLmdb
+) -> None:
     """The journal has a copy, which the next start uses."""
     store = open_lmdb(data)
     rows = store.scan(Table.MESSAGE, b"", workload.END, 1 << 30)
@@ -129,7 +137,9 @@ def test_store_closes_although_a_meta_page_is_damaged(data: Path, pages: Path, o
 
 
 @pytest.mark.slow
-def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+def test_damaged_record_is_reported_with_mailbox(
+    data: Path, pages: Path, open_lmdb: OpenLmdb
+) -> None:
     store = open_lmdb(data)
     [(key, value), *_] = store.scan(Table.MESSAGE, b"", workload.END, 1)
     store.close()
@@ -142,7 +152,12 @@ def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_l
     expected = f"mailbox id {mailbox} tier {tier} message {msg_id}"
     assert len(report.findings) == 1, report.lines()
     [finding] = report.findings
-    assert (finding.kind, finding.table, finding.mailbox, finding.count) == ("record", "MESSAGE", mailbox, 1)
+    assert (finding.kind, finding.table, finding.mailbox, finding.count) == (
+        "record",
+        "MESSAGE",
+        mailbox,
+        1,
+    )
     assert (finding.first, finding.last) == (expected, expected)
     assert finding.address == f"box{mailbox}"
     assert report.exit_code == 1
@@ -153,7 +168,9 @@ def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_l
 
 
 @pytest.mark.slow
-def test_zeroed_page_is_reported_with_range_and_count(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+def test_zeroed_page_is_reported_with_range_and_count(
+    data: Path, pages: Path, open_lmdb: OpenLmdb
+) -> None:
     store = open_lmdb(data)
     rows = store.scan(Table.MESSAGE, b"", workload.END, 1 << 30)
     store.close()
@@ -167,16 +184,28 @@ def test_zeroed_page_is_reported_with_range_and_count(data: Path, pages: Path, o
     assert page_finding.table == "MESSAGE"
     assert page_finding.first
     assert page_finding.last
-    mailbox_findings = [finding for finding in report.findings if finding.kind == "count" and finding.mailbox is not None]
-    [table_finding] = [finding for finding in report.findings if finding.kind == "count" and finding.mailbox is None]
+    mailbox_findings = [
+        finding
+        for finding in report.findings
+        if finding.kind == "count" and finding.mailbox is not None
+    ]
+    [table_finding] = [
+        finding
+        for finding in report.findings
+        if finding.kind == "count" and finding.mailbox is None
+    ]
     assert table_finding.count == sum(finding.count for finding in mailbox_findings) > 0
     assert all(finding.address.startswith("box") for finding in mailbox_findings)
 
 
 @pytest.mark.slow
-def test_other_rows_are_read_after_a_damaged_page(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+def test_other_rows_are_read_after_a_damaged_page(
+    data: Path, pages: Path, open_lmdb: OpenLmdb
+) -> None:
     store = open_lmdb(data)
-    rows = [row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) < 1000]
+    rows = [
+        row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) < 1000
+    ]
     store.close()
     damaged = rows[len(rows) // 2][0]
     overwrite(pages, leaf_of(pages, Table.MESSAGE, damaged) * PAGE, bytes(PAGE))
@@ -238,7 +267,9 @@ def test_truncated_file_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [0, 1])
-@pytest.mark.parametrize("damage", [lambda page: bytes(PAGE), lambda page: random.Random(page).randbytes(PAGE)])
+@pytest.mark.parametrize(
+    "damage", [lambda page: bytes(PAGE), lambda page: random.Random(page).randbytes(PAGE)]
+)
 def test_damaged_meta_page_is_rejected(
     data: Path, pages: Path, open_lmdb: OpenLmdb, page: int, damage: Callable[[int], bytes]
 ) -> None:
@@ -268,20 +299,28 @@ def test_missing_data_file_is_reported(data: Path, pages: Path, open_lmdb: OpenL
 
 
 @pytest.mark.slow
-def test_start_after_crash_by_damage_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+def test_start_after_crash_by_damage_is_rejected(
+    data: Path, pages: Path, open_lmdb: OpenLmdb
+) -> None:
     """LMDB trusts the size of a large value. A supervisor must not restart the server for ever."""
     store = open_lmdb(data)
-    key, value = next(row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) > 10_000)
+    key, value = next(
+        row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) > 10_000
+    )
     store.close()
     original = pages.read_bytes()
-    for match in re.finditer(re.escape(struct.pack("=HHHH", len(value), 0, 1, len(key)) + key), original):
+    for match in re.finditer(
+        re.escape(struct.pack("=HHHH", len(value), 0, 1, len(key)) + key), original
+    ):
         # 1.8 GB: far beyond the end of the file
         overwrite(pages, match.start() + 2, struct.pack("=H", 0x7000))
     (data / DAMAGED_FOLDER / "repair").mkdir(parents=True)
     # otherwise the first start finds the damage in so small a file
     (data / DAMAGED_FOLDER / "repair" / ACCEPTED_FILE).touch()
     first = run("read_all", str(data))
-    assert first.returncode == -signal.SIGBUS, f"LMDB did not read beyond the end of the file: {first.stdout}"
+    assert first.returncode == -signal.SIGBUS, (
+        f"LMDB did not read beyond the end of the file: {first.stdout}"
+    )
     for _ in range(2):
         again = run("read_all", str(data))
         assert again.returncode == 1
@@ -303,7 +342,9 @@ def test_start_after_sigbus_verifies_data(data: Path, pages: Path) -> None:
 
 
 @pytest.mark.slow
-def test_store_opens_after_crash_without_damage(data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture) -> None:
+def test_store_opens_after_crash_without_damage(
+    data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture
+) -> None:
     (data / CRASH_FILE).write_text("Fatal Python error: Segmentation fault\n")
     store = open_lmdb(data)
     assert workload.check(store) == workload.COMMITS
@@ -312,7 +353,9 @@ def test_store_opens_after_crash_without_damage(data: Path, open_lmdb: OpenLmdb,
 
 
 @pytest.mark.slow
-def test_start_after_death_while_opening_verifies(data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture) -> None:
+def test_start_after_death_while_opening_verifies(
+    data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture
+) -> None:
     lock = (data / LOCK_FILE).read_bytes()
     (data / LOCK_FILE).write_bytes(lock.replace(b"phase=closed", b"phase=opening"))
     open_lmdb(data).close()
@@ -350,7 +393,9 @@ def test_verify_reports_pages_of_any_content(data: Path, pages: Path) -> None:
         for number in range(40):
             page = rng.randrange(2, last + 1)
             other = rng.randrange(2, last + 1)
-            noise = (rng.randbytes(PAGE), bytes(PAGE), original[other * PAGE : (other + 1) * PAGE])[number % 3]
+            noise = (rng.randbytes(PAGE), bytes(PAGE), original[other * PAGE : (other + 1) * PAGE])[
+                number % 3
+            ]
             overwrite(pages, page * PAGE, noise)
             verified, served = (*checker.check(data, lines=2), "")[:2]
             assert verified.startswith("verify ")
@@ -365,7 +410,9 @@ def test_verify_reports_pages_of_any_content(data: Path, pages: Path) -> None:
 
 def test_report_as_text_ends_with_summary() -> None:
     report = Report(
-        Path("/data"), [Finding("record", "fails its checksum", "MESSAGE", 7, "box7", "a", "b", 3)], findings_dropped=2
+        Path("/data"),
+        [Finding("record", "fails its checksum", "MESSAGE", 7, "box7", "a", "b", 3)],
+        findings_dropped=2,
     )
     assert report.lines() == [
         "record, table MESSAGE, mailbox box7 (id 7), a to b, count 3: fails its checksum",
@@ -375,7 +422,9 @@ def test_report_as_text_ends_with_summary() -> None:
     assert report.summary().endswith("(and 2 more)")
 
 
-def test_start_after_kill_does_not_verify(data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture) -> None:
+def test_start_after_kill_does_not_verify(
+    data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture
+) -> None:
     lock = (data / LOCK_FILE).read_bytes()
     (data / LOCK_FILE).write_bytes(lock.replace(b"phase=closed", b"phase=serving"))
     store: LmdbStore = open_lmdb(data)

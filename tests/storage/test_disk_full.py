@@ -43,7 +43,14 @@ def full_store(disk: Path) -> Iterator[LmdbStore]:
 
 def send(store: LmdbStore, number: int) -> None:
     """Commit ROWS messages of 1 kB."""
-    store.commit(batch_of(*((Table.MESSAGE, (number * ROWS + row).to_bytes(4, "big"), os.urandom(1000)) for row in range(ROWS))))
+    store.commit(
+        batch_of(
+            *(
+                (Table.MESSAGE, (number * ROWS + row).to_bytes(4, "big"), os.urandom(1000))
+                for row in range(ROWS)
+            )
+        )
+    )
 
 
 def send_until_full(store: LmdbStore) -> int:
@@ -58,7 +65,14 @@ def send_until_full(store: LmdbStore) -> int:
 
 def delete(store: LmdbStore, number: int) -> None:
     """Delete the messages of `send` with the same number."""
-    store.commit(batch_of(*((Table.MESSAGE, (number * ROWS + row).to_bytes(4, "big"), None) for row in range(ROWS))))
+    store.commit(
+        batch_of(
+            *(
+                (Table.MESSAGE, (number * ROWS + row).to_bytes(4, "big"), None)
+                for row in range(ROWS)
+            )
+        )
+    )
 
 
 def row_count(store: LmdbStore) -> int:
@@ -88,7 +102,10 @@ def test_full_disk_accepts_acknowledgements(full_store: LmdbStore) -> None:
     send_until_full(full_store)
     for number in range(2000):
         full_store.commit(
-            batch_of((Table.GROUP, b"group", b"%d" % number), (Table.ACKED, (number % 50).to_bytes(4, "big"), SMALL))
+            batch_of(
+                (Table.GROUP, b"group", b"%d" % number),
+                (Table.ACKED, (number % 50).to_bytes(4, "big"), SMALL),
+            )
         )
     assert full_store.get(Table.GROUP, b"group") == b"1999"
 
@@ -183,7 +200,12 @@ def test_large_change_is_complete_or_has_no_effect(full_store: LmdbStore) -> Non
             yield batch_of((Table.KEY, key, None), (Table.DEDUP, key, old * size))
 
     full_store.commit(
-        batch_of(*((Table.KEY, number.to_bytes(4, "big"), number.to_bytes(4, "big") * 100) for number in range(rows)))
+        batch_of(
+            *(
+                (Table.KEY, number.to_bytes(4, "big"), number.to_bytes(4, "big") * 100)
+                for number in range(rows)
+            )
+        )
     )
     with pytest.raises(CapacityError):
         full_store.commit_together(changes(size=20))

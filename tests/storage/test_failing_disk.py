@@ -63,7 +63,21 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if compiler is None:
         pytest.skip("no C compiler (cc) to build the failing calls with")
     made = tmp_path_factory.mktemp("shim") / "failing_calls.so"
-    subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(made), str(SOURCE), "-ldl"], check=True)
+    subprocess.run(
+        [
+            compiler,
+            "-shared",
+            "-fPIC",
+            "-O1",
+            "-Wall",
+            "-Werror",
+            "-o",
+            str(made),
+            str(SOURCE),
+            "-ldl",
+        ],
+        check=True,
+    )
     return made
 
 
@@ -115,18 +129,26 @@ def test_commits_after_failed_call_on_data_file(
     assert workload.check(open_lmdb(tmp_path / "data")) == acknowledged
 
 
-@pytest.mark.parametrize(("file", "call"), [(JOURNAL_FILE, "sync"), (JOURNAL_FILE, "write"), (DATA_FILE, "write")])
+@pytest.mark.parametrize(
+    ("file", "call"), [(JOURNAL_FILE, "sync"), (JOURNAL_FILE, "write"), (DATA_FILE, "write")]
+)
 @pytest.mark.slow
-def test_store_is_readable_after_failed_call(store_process: StoreProcess, file: str, call: str) -> None:
+def test_store_is_readable_after_failed_call(
+    store_process: StoreProcess, file: str, call: str
+) -> None:
     store_process.fail(file, call, errno.EIO)
     acknowledged = commit_until_error(store_process)
     assert store_process.send("read") == f"read {acknowledged}"
 
 
-@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG], ids=errno.errorcode.__getitem__)
+@pytest.mark.parametrize(
+    "number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG], ids=errno.errorcode.__getitem__
+)
 @pytest.mark.parametrize("file", [DATA_FILE, JOURNAL_FILE])
 @pytest.mark.slow
-def test_full_disk_is_not_a_failed_disk(store_process: StoreProcess, file: str, number: int) -> None:
+def test_full_disk_is_not_a_failed_disk(
+    store_process: StoreProcess, file: str, number: int
+) -> None:
     store_process.fail(file, "write", number)
     acknowledged = commit_until_error(store_process)
     assert store_process.send("commit") == "error STORAGE_FULL storage full"
@@ -137,7 +159,9 @@ def test_full_disk_is_not_a_failed_disk(store_process: StoreProcess, file: str, 
 
 
 @pytest.mark.slow
-def test_control_without_failed_call(store_process: StoreProcess, tmp_path: Path, open_lmdb: OpenLmdb) -> None:
+def test_control_without_failed_call(
+    store_process: StoreProcess, tmp_path: Path, open_lmdb: OpenLmdb
+) -> None:
     assert store_process.send("commit") == f"committed {BEFORE + 1}"
     store_process.end()
     assert workload.check(open_lmdb(tmp_path / "data")) == BEFORE + 1

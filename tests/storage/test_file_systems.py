@@ -11,7 +11,8 @@ from mq9.file_systems import remote_type
 
 
 @pytest.mark.parametrize(
-    ("mounted", "expected"), [("nfs4 server:/data", "nfs4"), ("fuse.sshfs a:/b", "fuse.sshfs"), ("ext4 /dev/sda", "")]
+    ("mounted", "expected"),
+    [("nfs4 server:/data", "nfs4"), ("fuse.sshfs a:/b", "fuse.sshfs"), ("ext4 /dev/sda", "")],
 )
 def test_network_file_system_is_recognized(tmp_path: Path, mounted: str, expected: str) -> None:
     """Also for a directory that does not exist yet."""

@@ -43,7 +43,13 @@ CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}-{FEATURE_LEVEL}"
 FORMATS = sorted(path.stem for path in FIXTURES.glob("v*.json"))
 MAILBOX = layout.mailbox_id(b"box", 1)
 MESSAGE = StoredMessage(
-    1_700_000_000_000, 1_800_000_000_000, b"NATS/1.0\r\nmq9-key: k\r\n\r\n", b"k", b"a,b", b"_INBOX.1", b"body"
+    1_700_000_000_000,
+    1_800_000_000_000,
+    b"NATS/1.0\r\nmq9-key: k\r\n\r\n",
+    b"k",
+    b"a,b",
+    b"_INBOX.1",
+    b"body",
 )
 STATE = records.MailboxState(7, (1, 0, 0, 0), 150, 1, 1_700_000_000_000, b"box")
 
@@ -65,7 +71,11 @@ def one_of_each() -> Batch:
     put(Table.MAILBOX, layout.mailbox_key(b"box"), b"\x90")
     put(Table.KEY, layout.compaction_key(MAILBOX, b"k"), layout.compaction_value(0, 7))
     put(Table.DEDUP, layout.dedup_key(MAILBOX, b"once"), layout.pack_u64(7))
-    put(Table.EXPIRY, layout.expiry_key(0, 1_800_000_000_000, layout.ExpiryKind.MESSAGE, message_key), b"")
+    put(
+        Table.EXPIRY,
+        layout.expiry_key(0, 1_800_000_000_000, layout.ExpiryKind.MESSAGE, message_key),
+        b"",
+    )
     put(Table.GROUP, layout.group_key(MAILBOX, b"workers"), b"\x90")
     put(Table.ACKED, layout.acked_key(MAILBOX, 1, 0, 5), layout.pack_u64(6))
     put(Table.TRASH, layout.pack_u64(MAILBOX + 1), b"")
@@ -79,30 +89,56 @@ def one_of_each() -> Batch:
     put(Table.AUDIT, layout.audit_key(0, 1), b"\x90")
     put(Table.ARCHIVE, layout.archive_key(MAILBOX, 0, 6), b"\x90")
     put(Table.KAFKA_OFFSET, kafka_offset_key(0, b"readers", b"mq9.audit", 0), b"\x90")
-    put(Table.IDS, layout.ids_key(layout.ids_scope(None), b"onc"), ENTRY.pack(ord("e"), 7, 1_800_000_000_000, MAILBOX))
+    put(
+        Table.IDS,
+        layout.ids_key(layout.ids_scope(None), b"onc"),
+        ENTRY.pack(ord("e"), 7, 1_800_000_000_000, MAILBOX),
+    )
     put(Table.PEER, bytes(19), b"\x90")
     for table in (Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK):
         put(table, layout.pack_u64(MAILBOX), b"\x90")
-    put(Table.SUBJECT, stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once")
+    put(
+        Table.SUBJECT, stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once"
+    )
     put(Table.SUBJECT, subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
     put(Table.SUBJECT, subject_key(MAILBOX, b"a.b", 7), b"")
     put(Table.SUBJECT, stream_schedule_key(MAILBOX, 7), encode((1_800_000_000_000, None)))
-    put(Table.SUBJECT, copy_position_key(MAILBOX, bytes(16)), layout.pack_u64(1_700_000_000_000) + layout.pack_u64(7))
+    put(
+        Table.SUBJECT,
+        copy_position_key(MAILBOX, bytes(16)),
+        layout.pack_u64(1_700_000_000_000) + layout.pack_u64(7),
+    )
     put(Table.CONSUMER, layout.pack_u64(MAILBOX), b"\x90")
     digest = object_rows.object_digest(b"box", b"0" * 32)
-    put(Table.OBJECT, object_rows.head_key(None, digest), encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)))
+    put(
+        Table.OBJECT,
+        object_rows.head_key(None, digest),
+        encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)),
+    )
     put(Table.OBJECT, object_rows.hold_key(None, digest, 0), encode(1))
     put(Table.OBJECT, object_rows.part_key(MAILBOX, 9, 0), b"file")
-    put(Table.OBJECT, object_rows.message_link_key(MAILBOX, 7), encode(object_rows.Link(b"box", digest, 4, 1)))
+    put(
+        Table.OBJECT,
+        object_rows.message_link_key(MAILBOX, 7),
+        encode(object_rows.Link(b"box", digest, 4, 1)),
+    )
     put(Table.MQTT_SESSION, bytes(19), b"\x90")
-    put(Table.STEP, layout.step_key(MAILBOX, layout.StepRow.STEP, 9, 1), b'{"kind":"step","name":"draft","number":1}')
+    put(
+        Table.STEP,
+        layout.step_key(MAILBOX, layout.StepRow.STEP, 9, 1),
+        b'{"kind":"step","name":"draft","number":1}',
+    )
     return batch
 
 
 def contents(store: Store) -> dict[str, list[list[str]]]:
     """Every row of every table in hexadecimal, except the commit row."""
     return {
-        table.name: [[key.hex(), value.hex()] for key, value in store.scan(table, b"", b"\xff" * 64, 1000) if key != COMMIT_KEY]
+        table.name: [
+            [key.hex(), value.hex()]
+            for key, value in store.scan(table, b"", b"\xff" * 64, 1000)
+            if key != COMMIT_KEY
+        ]
         for table in Table
     }
 
@@ -111,7 +147,9 @@ def expected_contents(name: str) -> dict[str, list[list[str]]]:
     """The rows of a fixture, with the format row of today, which the upgrade writes."""
     rows: dict[str, list[list[str]]] = {table.name: [] for table in Table}
     rows |= json.loads((FIXTURES / f"{name}.json").read_text())
-    rows["META"] = [[key, FORMAT_ROW.hex() if key == FORMAT_KEY.hex() else value] for key, value in rows["META"]]
+    rows["META"] = [
+        [key, FORMAT_ROW.hex() if key == FORMAT_KEY.hex() else value] for key, value in rows["META"]
+    ]
     return rows
 
 
@@ -121,7 +159,8 @@ def unpack_fixture(name: str, directory: Path) -> None:
 
 
 needs_this_machine = pytest.mark.skipif(
-    sys.byteorder != "little" or struct.calcsize("P") != 8, reason="LMDB files are of one byte order and word size"
+    sys.byteorder != "little" or struct.calcsize("P") != 8,
+    reason="LMDB files are of one byte order and word size",
 )
 
 

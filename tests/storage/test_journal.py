@@ -22,7 +22,14 @@ ROW_BYTES = 10_000
 
 
 def write(store: LmdbStore, number: int, rows: int = 1) -> None:
-    store.commit(batch_of(*((Table.MESSAGE, b"%04d-%04d" % (number, row), bytes(ROW_BYTES)) for row in range(rows))))
+    store.commit(
+        batch_of(
+            *(
+                (Table.MESSAGE, b"%04d-%04d" % (number, row), bytes(ROW_BYTES))
+                for row in range(rows)
+            )
+        )
+    )
 
 
 def crash(store: LmdbStore, directory: Path, data_file: Path | str | None = None) -> Path:
@@ -33,12 +40,21 @@ def crash(store: LmdbStore, directory: Path, data_file: Path | str | None = None
     return directory
 
 
-def test_journal_contains_all_commits_after_the_checkpoint(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
+def test_journal_contains_all_commits_after_the_checkpoint(
+    open_lmdb: OpenLmdb, tmp_path: Path
+) -> None:
     store = open_lmdb()
     old = shutil.copy(store.directory / DATA_FILE, tmp_path / "old.mdb")
     for number in range(5):
         write(store, number)
-    assert len(open_lmdb(crash(store, tmp_path / "crashed", old)).keys(Table.MESSAGE, b"", workload.END, 100)) == 5
+    assert (
+        len(
+            open_lmdb(crash(store, tmp_path / "crashed", old)).keys(
+                Table.MESSAGE, b"", workload.END, 100
+            )
+        )
+        == 5
+    )
 
 
 def test_backup_after_crash_contains_the_journal(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
@@ -49,7 +65,9 @@ def test_backup_after_crash_contains_the_journal(open_lmdb: OpenLmdb, tmp_path: 
     assert len(open_lmdb(tmp_path / "backup").keys(Table.MESSAGE, b"", workload.END, 100)) == 1
 
 
-def test_journal_is_small_again_after_a_very_large_commit(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
+def test_journal_is_small_again_after_a_very_large_commit(
+    open_lmdb: OpenLmdb, tmp_path: Path
+) -> None:
     store = open_lmdb()
     rows = JOURNAL_BYTES // ROW_BYTES + 100
     write(store, 0, rows)

@@ -17,7 +17,10 @@ LONG_ROUNDS = 100
 def commit_and_kill(directory: Path, acknowledgements: int, *options: str) -> int:
     """Kill a process after so many acknowledged commits. Returns the number of the last acknowledged one."""
     process = subprocess.Popen(
-        command("commit_workload", str(directory), "1000000", *options), cwd=ROOT, stdout=subprocess.PIPE, text=True
+        command("commit_workload", str(directory), "1000000", *options),
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     with process:
         assert process.stdout is not None
@@ -39,11 +42,16 @@ def kill_repeatedly(directory: Path, rounds: int, *options: str) -> int:
             [line] = checker.check(directory)
             assert line.startswith("ok "), line
             durable = int(line.removeprefix("ok "))
-            assert durable >= acknowledged, f"{acknowledged - durable} acknowledged commits are lost"
+            assert durable >= acknowledged, (
+                f"{acknowledged - durable} acknowledged commits are lost"
+            )
     return acknowledged
 
 
-@pytest.mark.parametrize("mode", ["checkpoints", *(pytest.param(mode, marks=pytest.mark.slow) for mode in ("inline", "thread"))])
+@pytest.mark.parametrize(
+    "mode",
+    ["checkpoints", *(pytest.param(mode, marks=pytest.mark.slow) for mode in ("inline", "thread"))],
+)
 def test_kill_under_load_keeps_acknowledged_commits(tmp_path: Path, mode: str) -> None:
     assert kill_repeatedly(tmp_path / "data", ROUNDS, mode) > 2 * ROUNDS
 

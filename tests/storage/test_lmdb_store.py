@@ -65,7 +65,11 @@ def test_second_store_in_process_is_rejected(open_lmdb: OpenLmdb, tmp_path: Path
 def test_second_process_gets_id_of_lock_holder(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     directory = tmp_path / "data"
     holding = subprocess.Popen(
-        command("hold", str(directory)), cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        command("hold", str(directory)),
+        cwd=ROOT,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     with holding:
         assert holding.stdout is not None
@@ -106,8 +110,16 @@ def test_file_without_lmdb_data_is_rejected(open_lmdb: OpenLmdb, tmp_path: Path)
     ("found", "code", "text"),
     [
         (Format(FORMAT_VERSION + 1, limits.SLOTS), "STORAGE_FAILED", "use a newer mq9"),
-        (Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT + 1), "STORAGE_FAILED", "use a newer mq9"),
-        (Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT, FEATURE_LEVEL + 1), "STORAGE_FAILED", "use a newer mq9"),
+        (
+            Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT + 1),
+            "STORAGE_FAILED",
+            "use a newer mq9",
+        ),
+        (
+            Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT, FEATURE_LEVEL + 1),
+            "STORAGE_FAILED",
+            "use a newer mq9",
+        ),
         (Format(FORMAT_VERSION, 16), "STORAGE_FAILED", "made with 16 slots"),
         (None, "DATA_DAMAGED", "no format row"),
     ],
@@ -135,7 +147,9 @@ def test_map_grows_before_it_is_full(open_lmdb: OpenLmdb) -> None:
     for number in range(100):
         store.commit(batch_of((Table.MESSAGE, b"%d" % number, value)))
     info = store._env.info()
-    assert info["map_size"] - (info["last_pgno"] + 1) * store._page_bytes >= limits.MAP_RESERVE_BYTES
+    assert (
+        info["map_size"] - (info["last_pgno"] + 1) * store._page_bytes >= limits.MAP_RESERVE_BYTES
+    )
     assert store.get(Table.MESSAGE, b"99") == value
 
 

@@ -24,5 +24,9 @@ def test_deletion_beside_a_damaged_page_reports_damage(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(data)
     batch = Batch()
     batch.delete(Table.META, keys[first - 1])
-    with lmdb.open(str(tmp_path)) as env, pytest.raises(lmdb.CorruptedError), env.begin(write=True) as txn:
+    with (
+        lmdb.open(str(tmp_path)) as env,
+        pytest.raises(lmdb.CorruptedError),
+        env.begin(write=True) as txn,
+    ):
         write_rows(txn, [env.open_db(txn=txn)] * len(Table), batch, 1)

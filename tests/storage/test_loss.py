@@ -56,7 +56,11 @@ class SmallStore(LmdbStore):
 
 
 def make_files(kind: type[LmdbStore], root: Path, copied: Container[int]) -> Files:
-    run, store, earlier = workload.Workload(), kind(root / "source", ballast_bytes=64 * 1024, reserve_bytes=0), []
+    run, store, earlier = (
+        workload.Workload(),
+        kind(root / "source", ballast_bytes=64 * 1024, reserve_bytes=0),
+        [],
+    )
     for number in range(COMMITS):
         if number in copied:
             earlier.append(Path(shutil.copytree(store.directory, root / f"after-{number}")))
@@ -89,20 +93,32 @@ def content_of(directory: Path) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("offset", [0, 5, 12, 200], ids="byte {}".format)
 @pytest.mark.parametrize("commit", [1, COMMITS])
-def test_changed_bit_in_record_is_reported(files: Files, open_lmdb: OpenLmdb, commit: int, offset: int) -> None:
+def test_changed_bit_in_record_is_reported(
+    files: Files, open_lmdb: OpenLmdb, commit: int, offset: int
+) -> None:
     flip(files.crashed / JOURNAL_FILE, start_of(files.crashed, commit) + offset)
     before = content_of(files.crashed)
-    lost = f"commit {commit} is lost" if commit == COMMITS else f"commits {commit} to {COMMITS} are lost"
-    with pytest.raises(StorageError, match=rf"damaged data: .*{lost}.*`mq9 repair {files.crashed} --lose-data`"):
+    lost = (
+        f"commit {commit} is lost"
+        if commit == COMMITS
+        else f"commits {commit} to {COMMITS} are lost"
+    )
+    with pytest.raises(
+        StorageError, match=rf"damaged data: .*{lost}.*`mq9 repair {files.crashed} --lose-data`"
+    ):
         open_lmdb(files.crashed)
     assert content_of(files.crashed) == before
 
 
 @pytest.mark.slow
-def test_start_verify_and_backup_name_the_lost_messages(files: Files, open_lmdb: OpenLmdb, tmp_path: Path) -> None:
+def test_start_verify_and_backup_name_the_lost_messages(
+    files: Files, open_lmdb: OpenLmdb, tmp_path: Path
+) -> None:
     run = workload.Workload()
     batches = [run.next_batch() for _ in range(COMMITS)]
-    puts = [key for batch in batches[9:] for key, value in batch.tables[Table.MESSAGE].items() if value]
+    puts = [
+        key for batch in batches[9:] for key, value in batch.tables[Table.MESSAGE].items() if value
+    ]
     ids = [msg_id for mailbox, _, msg_id in map(layout.unpack_message_key, puts) if mailbox == 2]
     flip(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10) + 5)
     lost = f"the messages {min(ids)} to {max(ids)}"
@@ -113,7 +129,9 @@ def test_start_verify_and_backup_name_the_lost_messages(files: Files, open_lmdb:
 
 
 @pytest.mark.parametrize("size", [1, 30_000])
-def test_later_records_show_damage_after_power_failure(files: Files, open_lmdb: OpenLmdb, size: int) -> None:
+def test_later_records_show_damage_after_power_failure(
+    files: Files, open_lmdb: OpenLmdb, size: int
+) -> None:
     overwrite(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10), b"\xff" * size)
     lose_power(files)
     with pytest.raises(StorageError, match=f"commits 10 to {COMMITS} are lost"):
@@ -139,9 +157,12 @@ def test_incomplete_last_write_is_no_damage(files: Files, open_lmdb: OpenLmdb) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "damage", [Path.unlink, lambda path: path.write_bytes(b""), lambda path: overwrite(path, 0, bytes(PAGE))]
+    "damage",
+    [Path.unlink, lambda path: path.write_bytes(b""), lambda path: overwrite(path, 0, bytes(PAGE))],
 )
-def test_journal_is_needed_only_after_crash(files: Files, open_lmdb: OpenLmdb, damage: Callable[[Path], None]) -> None:
+def test_journal_is_needed_only_after_crash(
+    files: Files, open_lmdb: OpenLmdb, damage: Callable[[Path], None]
+) -> None:
     for directory in (files.crashed, files.closed):
         damage(directory / JOURNAL_FILE)
     lose_power(files)
@@ -241,7 +262,11 @@ def test_intact_directory_is_not_repaired(files: Files, open_lmdb: OpenLmdb) -> 
 def damage_file(rng: random.Random, path: Path, earlier: Path) -> str:
     """Damage a file in one way, and return its name. `earlier` is an older copy."""
     content, old = path.read_bytes(), earlier.read_bytes()
-    used = (check_file(path).last_page + 1) * PAGE if path.name == DATA_FILE else len(content.rstrip(b"\0")) or 1
+    used = (
+        (check_file(path).last_page + 1) * PAGE
+        if path.name == DATA_FILE
+        else len(content.rstrip(b"\0")) or 1
+    )
     size = PAGE if path.name == DATA_FILE else rng.choice((512, PAGE))
     at, other = (rng.randrange(min(used, rng.choice((used, used, used, PAGE)))) for _ in range(2))
     block, other_block = at - at % size, other - other % size
@@ -249,7 +274,9 @@ def damage_file(rng: random.Random, path: Path, earlier: Path) -> str:
         "bit": lambda: flip(path, at, rng.randrange(8)),
         "zeros": lambda: overwrite(path, block, bytes(size)),
         "noise": lambda: overwrite(path, block, rng.randbytes(size)),
-        "misplaced write": lambda: overwrite(path, block, content[other_block : other_block + size]),
+        "misplaced write": lambda: overwrite(
+            path, block, content[other_block : other_block + size]
+        ),
         "lost write": lambda: overwrite(path, block, old[block : block + size].ljust(size, b"\0")),
         "cut short": lambda: path.write_bytes(content[:at]),
         "empty": lambda: path.write_bytes(b""),
@@ -285,7 +312,9 @@ def outcome_of(directory: Path, commits: int, open_lmdb: OpenLmdb) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", [60, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "rounds", [60, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
 def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, rounds: int) -> None:
     files = make_files(SmallStore, tmp_path, range(COMMITS))
     copy, outcomes = tmp_path / "copy", Counter[str]()
@@ -297,12 +326,25 @@ def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, ro
         shutil.rmtree(copy, ignore_errors=True)
         shutil.copytree(source, copy)
         name = rng.choice(
-            (JOURNAL_FILE, JOURNAL_FILE, JOURNAL_FILE, DATA_FILE, DATA_FILE, LOCK_FILE, ACKNOWLEDGED_FILE, "lock.mdb")
+            (
+                JOURNAL_FILE,
+                JOURNAL_FILE,
+                JOURNAL_FILE,
+                DATA_FILE,
+                DATA_FILE,
+                LOCK_FILE,
+                ACKNOWLEDGED_FILE,
+                "lock.mdb",
+            )
         )
         way = damage_file(rng, copy / name, files.earlier[rng.randrange(commits)] / name)
         print(seed, name, way)  # noqa: T201  # pytest shows it after a failure
         outcome = outcome_of(copy, commits, open_lmdb)
-        assert outcome == "whole" or name == DATA_FILE or (name == JOURNAL_FILE and source != files.closed)
+        assert (
+            outcome == "whole"
+            or name == DATA_FILE
+            or (name == JOURNAL_FILE and source != files.closed)
+        )
         assert outcome != "damaged rows" or name == DATA_FILE
         outcomes[outcome] += 1
     assert min(outcomes["whole"], outcomes["refused"]) > rounds // 5, outcomes

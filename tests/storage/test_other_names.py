@@ -29,4 +29,6 @@ def test_other_name_has_the_same_objects(other: str, module: str, name: str) -> 
 @pytest.mark.slow
 def test_earlier_release_can_start_the_check_of_a_directory(tmp_path: Path) -> None:
     LmdbStore(tmp_path, sync=False).close()
-    assert subprocess.check_output([sys.executable, "-m", "mq9.storage.verify_child", tmp_path], timeout=60)
+    assert subprocess.check_output(
+        [sys.executable, "-m", "mq9.storage.verify_child", tmp_path], timeout=60
+    )

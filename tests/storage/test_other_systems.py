@@ -21,7 +21,9 @@ QUICK = (
 def run(*selected: str) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *selected]
     environment = {**os.environ, "PYTHONPATH": str(FUNCTIONS)}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout[-4000:]
 
 
@@ -34,4 +36,8 @@ def test_journal_and_server_work_without_linux_functions() -> None:
 @pytest.mark.timeout(900)
 def test_storage_works_without_linux_functions() -> None:
     # test_powercut_tool.py tests a tool that reads the system calls of Linux.
-    run("tests/storage", f"--ignore={Path(__file__)}", "--ignore=tests/storage/test_powercut_tool.py")
+    run(
+        "tests/storage",
+        f"--ignore={Path(__file__)}",
+        "--ignore=tests/storage/test_powercut_tool.py",
+    )

@@ -30,7 +30,11 @@ class Writer:
         self.loop = ManualLoop(clock)
         self.from_thread: SimpleQueue[Any] = SimpleQueue()
         self.commit = GroupCommit(
-            store, clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.from_thread.put, mode=mode
+            store,
+            clock,
+            call_soon=self.loop.call_soon,
+            call_soon_threadsafe=self.from_thread.put,
+            mode=mode,
         )
         self.pauses = Pauses(store, self.commit, clock, self.loop.call_later)
         self.done: list[bytes] = []

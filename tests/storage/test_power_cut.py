@@ -31,7 +31,13 @@ def record(directory: Path, commits: int, *options: str) -> Trace:
     """The trace of a process that committed and acknowledged `commits` times."""
     trace_file = directory / "trace"
     program = command("commit_workload", str(directory / "data"), str(commits), *options)
-    subprocess.run(powercut.strace_command(program, trace_file), cwd=ROOT, check=True, stdout=subprocess.DEVNULL, timeout=600)
+    subprocess.run(
+        powercut.strace_command(program, trace_file),
+        cwd=ROOT,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        timeout=600,
+    )
     return Trace.parse(trace_file, directory / "data")
 
 
@@ -56,7 +62,9 @@ def replay(trace: Trace, directory: Path, cuts: int, seed: int) -> Counter[str]:
 
 @pytest.mark.slow  # tests/chaos/test_power_cut.py tests the same with a whole broker
 @pytest.mark.parametrize(
-    "options", [("inline",), ("thread",), ("inline", "checkpoints"), ("thread", "checkpoints")], ids="-".join
+    "options",
+    [("inline",), ("thread",), ("inline", "checkpoints"), ("thread", "checkpoints")],
+    ids="-".join,
 )
 def test_power_cut_keeps_acknowledged_commits(tmp_path: Path, options: tuple[str, ...]) -> None:
     trace = record(tmp_path, COMMITS, *options)

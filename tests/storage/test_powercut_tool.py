@@ -41,7 +41,12 @@ def trace_of(program: str, directory: Path) -> Trace:
     """The trace of `program`, which works in the folder `d` of `directory`."""
     trace_file = directory / "trace"
     command = [sys.executable, "-c", PRELUDE + program]
-    subprocess.run(powercut.strace_command(command, trace_file), cwd=directory, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        powercut.strace_command(command, trace_file),
+        cwd=directory,
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
     return Trace.parse(trace_file, directory / "d", cwd=directory)
 
 
@@ -64,11 +69,15 @@ def test_synced_data_always_exists(tmp_path: Path) -> None:
 
 
 def test_unsynced_data_is_lost_kept_or_torn(tmp_path: Path) -> None:
-    program = 'fd = put("f", b""); os.fsync(fd); sync_names(); os.write(fd, b"x" * 2048); write(b"done")'
+    program = (
+        'fd = put("f", b""); os.fsync(fd); sync_names(); os.write(fd, b"x" * 2048); write(b"done")'
+    )
     contents = {files["f"] for cut, files in cuts(program, tmp_path) if b"done" in cut.output()}
     assert b"" in contents
     assert b"x" * 2048 in contents
-    assert any(b"\0" * SECTOR_BYTES in content for content in contents), "a later sector exists without an earlier one"
+    assert any(b"\0" * SECTOR_BYTES in content for content in contents), (
+        "a later sector exists without an earlier one"
+    )
 
 
 def test_sync_of_file_does_not_make_name_durable(tmp_path: Path) -> None:
@@ -151,14 +160,30 @@ threads = [threading.Thread(target=work, args=(n,)) for n in range(4)]
 sync_names(); write(b"done")
 """
     trace = trace_of(program, tmp_path)
-    assert sum(isinstance(event.change, Write) and event.change.data != b"" for event in trace.events) == 200
+    assert (
+        sum(isinstance(event.change, Write) and event.change.data != b"" for event in trace.events)
+        == 200
+    )
     assert sum(isinstance(event.change, Sync) for event in trace.events) == 201
-    assert sum(isinstance(event.change, Names) and event.change.action == "create" for event in trace.events) == 4
+    assert (
+        sum(
+            isinstance(event.change, Names) and event.change.action == "create"
+            for event in trace.events
+        )
+        == 4
+    )
     [last] = list(powercut.power_cuts(trace, tmp_path / "d", 1, seed=1, first_moment=trace.moments))
-    assert sorted(content or b"" for content in last.files.values()) == [b"", *(b"%d" % n * 5000 for n in range(4))]
+    assert sorted(content or b"" for content in last.files.values()) == [
+        b"",
+        *(b"%d" % n * 5000 for n in range(4)),
+    ]
 
 
 def test_same_seed_gives_same_cuts(tmp_path: Path) -> None:
-    trace = trace_of('fd = put("f", b"x" * 9000); os.write(fd, b"y" * 9000); os.fsync(fd)', tmp_path)
+    trace = trace_of(
+        'fd = put("f", b"x" * 9000); os.write(fd, b"y" * 9000); os.fsync(fd)', tmp_path
+    )
     first, second = (list(powercut.power_cuts(trace, tmp_path / "d", 40, seed=5)) for _ in range(2))
-    assert [(cut.moment, cut.plan, cut.files) for cut in first] == [(cut.moment, cut.plan, cut.files) for cut in second]
+    assert [(cut.moment, cut.plan, cut.files) for cut in first] == [
+        (cut.moment, cut.plan, cut.files) for cut in second
+    ]

@@ -10,7 +10,11 @@ from broker_node.storage.receipts import PushReceipts, Receipt, split_receipts
 
 
 def test_each_slot_gets_its_receipts(tmp_path: Path) -> None:
-    receipts = [Receipt(slot << SEQUENCE_BITS | 7, 1, 2, low, low + 5) for slot in (3, 200) for low in (10, 20)]
+    receipts = [
+        Receipt(slot << SEQUENCE_BITS | 7, 1, 2, low, low + 5)
+        for slot in (3, 200)
+        for low in (10, 20)
+    ]
     single, member = LmdbStore(tmp_path / "single"), LmdbStore(tmp_path / "member")
     written = PushReceipts(single, None)
     for mailbox, group, tier, low, high in receipts:

@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 
 from broker_node.base.loops import pack_plain_message
 from broker_node.storage.layout import mailbox_key, message_key
-from broker_node.storage.records import LONG_HEADER, label, message_size, pack_message, seal, unpack_head, unpack_message, unseal
+from broker_node.storage.records import (
+    LONG_HEADER,
+    label,
+    message_size,
+    pack_message,
+    seal,
+    unpack_head,
+    unpack_message,
+    unseal,
+)
 from mq9.errors import StorageError
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
@@ -18,7 +27,9 @@ BYTES = st.binary(max_size=40)
 
 @pytest.mark.slow
 @given(st.integers(0, 1 << 60), BYTES, BYTES, BYTES, BYTES)
-def test_plain_message_has_same_record(create_ms: int, header: bytes, reply: bytes, payload: bytes, key: bytes) -> None:
+def test_plain_message_has_same_record(
+    create_ms: int, header: bytes, reply: bytes, payload: bytes, key: bytes
+) -> None:
     message = StoredMessage(create_ms, 0, header, b"", b"", reply, payload)
     record = pack_plain_message(key, create_ms, header, reply, payload)
     assert record == pack_message(key, message)
@@ -28,9 +39,15 @@ def test_plain_message_has_same_record(create_ms: int, header: bytes, reply: byt
 
 @pytest.mark.parametrize("size", [LONG_HEADER - 1, LONG_HEADER, LONG_HEADER + 1, 300_000])
 def test_long_header_is_read_whole(size: int) -> None:
-    key, message = message_key(1, NORMAL, 1), StoredMessage(7, 0, b"h" * size, b"key", b"tags", b"reply", b"payload")
+    key, message = (
+        message_key(1, NORMAL, 1),
+        StoredMessage(7, 0, b"h" * size, b"key", b"tags", b"reply", b"payload"),
+    )
     record = pack_message(key, message)
-    assert (unpack_message(key, record), unpack_head(key, record).header) == (message, message.header)
+    assert (unpack_message(key, record), unpack_head(key, record).header) == (
+        message,
+        message.header,
+    )
     assert len(record) == message_size(message)
 
 

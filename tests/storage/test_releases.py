@@ -31,8 +31,12 @@ PER_PRIORITY = 3
 ACKED = [2, 5, 6]  # of the first six messages, which the group `workers` fetched
 ONE_BROKER: dict[str, Any] = {"slots": 4, "replication_factor": 1, "min_in_sync": 1}
 
-single_releases = sorted(path.name.removesuffix("-single.tar.xz") for path in FIXTURES.glob("*-single.tar.xz"))
-cluster_releases = sorted(path.name.removesuffix("-cluster.tar.xz") for path in FIXTURES.glob("*-cluster.tar.xz"))
+single_releases = sorted(
+    path.name.removesuffix("-single.tar.xz") for path in FIXTURES.glob("*-single.tar.xz")
+)
+cluster_releases = sorted(
+    path.name.removesuffix("-cluster.tar.xz") for path in FIXTURES.glob("*-cluster.tar.xz")
+)
 
 
 def caller(client: RawClient) -> Callable[..., dict[str, Any]]:
@@ -70,9 +74,13 @@ def fill(client: RawClient) -> None:
     call("AGENT.UNREGISTER", {"name": "sums"})
 
 
-def fetch(call: Callable[..., dict[str, Any]], mailbox: str, group: str, limit: int = 100) -> list[int]:
+def fetch(
+    call: Callable[..., dict[str, Any]], mailbox: str, group: str, limit: int = 100
+) -> list[int]:
     config = {"num_msgs": limit, "max_wait_ms": 10_000}
-    reply = call(f"MSG.FETCH.{mailbox}", {"group_name": group, "deliver": "earliest", "config": config})
+    reply = call(
+        f"MSG.FETCH.{mailbox}", {"group_name": group, "deliver": "earliest", "config": config}
+    )
     return [message["msg_id"] for message in reply["messages"]]
 
 
@@ -81,16 +89,24 @@ def check(client: RawClient) -> None:
     call = caller(client)
     assert call("MAILBOX.INFO.orders")["desc"] == "Orders of the day"
     messages = call("MSG.QUERY.orders", {"limit": 100, "encoding": "text"})["messages"]
-    assert sorted((each["msg_id"], each["priority"], each["payload"], tuple(each["tags"])) for each in messages) == [
+    assert sorted(
+        (each["msg_id"], each["priority"], each["payload"], tuple(each["tags"]))
+        for each in messages
+    ) == [
         (1 + PER_PRIORITY * tier + number, priority, f"{priority} {number}", ("a", "b"))
         for tier, priority in enumerate(PRIORITIES)
         for number in range(PER_PRIORITY)
     ]
     assert fetch(call, "orders", "workers") == [each for each in range(1, 13) if each not in ACKED]
-    assert [each["payload"] for each in call("MSG.QUERY.board", {"limit": 100, "encoding": "text"})["messages"]] == ["new"]
+    assert [
+        each["payload"]
+        for each in call("MSG.QUERY.board", {"limit": 100, "encoding": "text"})["messages"]
+    ] == ["new"]
     assert [each["mail_address"] for each in call("MAILBOX.LS")["mailboxes"]] == ["board"]
     assert fetch(call, "later", "readers") == [1]
-    assert [agent["name"] for agent in call("AGENT.DISCOVER", {"text": "weather"})["agents"]] == ["rain"]
+    assert [agent["name"] for agent in call("AGENT.DISCOVER", {"text": "weather"})["agents"]] == [
+        "rain"
+    ]
     assert call("MSG.SEND.orders", b"one more")["msg_id"] == 13
 
 
@@ -133,7 +149,9 @@ def unpack(name: str, directory: Path) -> None:
 
 def pack(name: str, directory: Path, *folders: str) -> None:
     with tarfile.open(FIXTURES / f"{name}.tar.xz", "w:xz", preset=9) as archive:
-        for path in sorted(file for folder in folders for file in (directory / folder).rglob("*") if file.is_file()):
+        for path in sorted(
+            file for folder in folders for file in (directory / folder).rglob("*") if file.is_file()
+        ):
             if path.name == "lock.mdb":
                 continue
             content = path.read_bytes()

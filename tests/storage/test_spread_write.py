@@ -30,7 +30,9 @@ class HeldStore(LmdbStore):
         self.may_end = threading.Event()
         self.failures: list[Exception] = []
 
-    def _write(self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause) -> int:
+    def _write(
+        self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause
+    ) -> int:
         def step(rows: float) -> None:
             on_step(rows)
             if rows > len(OLD):
@@ -57,7 +59,9 @@ def held(tmp_path: Path) -> Iterator[HeldStore]:
     store.close()
 
 
-def test_later_commits_win_before_and_after_its_end(held: HeldStore, open_lmdb: OpenLmdb, tmp_path: Path) -> None:
+def test_later_commits_win_before_and_after_its_end(
+    held: HeldStore, open_lmdb: OpenLmdb, tmp_path: Path
+) -> None:
     assert rows_of(held) == rows_of(open_lmdb(crash(held, tmp_path / "during"))) == EXPECTED
     held.may_end.set()
     held._end_transaction()
@@ -65,8 +69,12 @@ def test_later_commits_win_before_and_after_its_end(held: HeldStore, open_lmdb: 
     assert rows_of(held) == rows_of(open_lmdb(crash(held, tmp_path / "after"))) == EXPECTED
 
 
-@pytest.mark.parametrize("failure", [None, lmdb.MapFullError("full"), lmdb.Error("input/output error")])
-def test_no_commit_is_lost_if_it_fails(held: HeldStore, open_lmdb: OpenLmdb, failure: Exception | None) -> None:
+@pytest.mark.parametrize(
+    "failure", [None, lmdb.MapFullError("full"), lmdb.Error("input/output error")]
+)
+def test_no_commit_is_lost_if_it_fails(
+    held: HeldStore, open_lmdb: OpenLmdb, failure: Exception | None
+) -> None:
     held.failures += filter(None, [failure])
     held.may_end.set()
     held.flush()

@@ -34,7 +34,9 @@ pytestmark = needs_this_machine
 def newer_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of a release with one more table."""
     root = tmp_path_factory.mktemp("newer")
-    shutil.copytree(ROOT / "broker_node", root / "broker_node", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(
+        ROOT / "broker_node", root / "broker_node", ignore=shutil.ignore_patterns("__pycache__")
+    )
     for name in ("mq9", "tests"):
         (root / name).symlink_to(ROOT / name)
     source = root / "broker_node/storage/interface.py"
@@ -51,7 +53,9 @@ def upgrade(newer_release: Path, *directories: Path) -> list[list[int]]:
 
 
 @pytest.mark.slow
-def test_new_table_is_created_in_old_directory(newer_release: Path, tmp_path: Path, open_lmdb: OpenLmdb) -> None:
+def test_new_table_is_created_in_old_directory(
+    newer_release: Path, tmp_path: Path, open_lmdb: OpenLmdb
+) -> None:
     data = tmp_path / "data"
     unpack_fixture(CURRENT, data)
     store = open_lmdb(data)
@@ -71,7 +75,11 @@ def test_newer_release_verifies_old_directory(newer_release: Path, tmp_path: Pat
     unpack_fixture(CURRENT, tmp_path / "data")
     verify = [*command()[:2], "broker_node.storage.verify_child", str(tmp_path / "data")]
     result = subprocess.run(
-        verify, cwd=newer_release, env={**os.environ, "PYTHONPATH": str(newer_release)}, capture_output=True, check=True
+        verify,
+        cwd=newer_release,
+        env={**os.environ, "PYTHONPATH": str(newer_release)},
+        capture_output=True,
+        check=True,
     )
     assert result.stdout.startswith(b'{"type":"done"'), result.stdout
 
@@ -94,13 +102,19 @@ def test_power_cut_during_upgrade_loses_nothing(newer_release: Path, tmp_path: P
         pytest.skip(reason)
     source, data, trace_file = tmp_path / "old.mdb", tmp_path / "data", tmp_path / "trace"
     source.write_bytes(lzma.decompress((FIXTURES / f"{CURRENT}.mdb.xz").read_bytes()))
-    program = powercut.strace_command(command("copy_and_upgrade", str(source), str(data)), trace_file)
+    program = powercut.strace_command(
+        command("copy_and_upgrade", str(source), str(data)), trace_file
+    )
     environment = {**os.environ, "PYTHONPATH": str(newer_release)}
-    subprocess.run(program, cwd=newer_release, env=environment, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        program, cwd=newer_release, env=environment, check=True, stdout=subprocess.DEVNULL
+    )
     trace = Trace.parse(trace_file, data)
     copied = next(event for event in trace.events if event.change == Output(b"copied\n"))
     directories = []
-    for number, cut in enumerate(powercut.power_cuts(trace, data, CUTS, seed=1, first_moment=copied.end)):
+    for number, cut in enumerate(
+        powercut.power_cuts(trace, data, CUTS, seed=1, first_moment=copied.end)
+    ):
         directories.append(tmp_path / f"cut{number}")
         cut.write_to(directories[-1])
     [expected] = upgrade(newer_release, data)

@@ -31,7 +31,9 @@ class Workload:
         self.number = 0
         self.rows: dict[tuple[Table, bytes], bytes] = {}
         self._sent: list[list[tuple[int, bytes]]] = []  # per commit: (mailbox, message key)
-        self._states = [records.MailboxState(0, (0, 0, 0, 0), 0, 0, 1, b"box%d" % n) for n in range(MAILBOXES)]
+        self._states = [
+            records.MailboxState(0, (0, 0, 0, 0), 0, 0, 1, b"box%d" % n) for n in range(MAILBOXES)
+        ]
 
     def next_batch(self) -> Batch:
         """The batch of the next commit."""
@@ -47,7 +49,9 @@ class Workload:
         for mailbox, state in enumerate(self._states):
             key = layout.pack_u64(mailbox)
             self._put(batch, Table.STATE, key, records.pack_state(key, state))
-        self._put(batch, Table.META, NUMBER_KEY, records.seal(NUMBER_KEY, layout.pack_u64(self.number)))
+        self._put(
+            batch, Table.META, NUMBER_KEY, records.seal(NUMBER_KEY, layout.pack_u64(self.number))
+        )
         return batch
 
     def _send(self, batch: Batch, rng: random.Random) -> None:
@@ -57,7 +61,9 @@ class Workload:
         msg_id = state.last_id + 1
         size = rng.choice((10, 256, 256, 256, 2000, 20_000))
         key = layout.message_key(mailbox, tier, msg_id)
-        record = records.pack_message(key, StoredMessage(msg_id, 0, b"", b"", b"", b"", rng.randbytes(size)))
+        record = records.pack_message(
+            key, StoredMessage(msg_id, 0, b"", b"", b"", b"", rng.randbytes(size))
+        )
         self._put(batch, Table.MESSAGE, key, record)
         expiry = layout.expiry_key(0, rng.getrandbits(40), layout.ExpiryKind.MESSAGE, key)
         self._put(batch, Table.EXPIRY, expiry, records.seal(expiry, b""))
@@ -69,12 +75,16 @@ class Workload:
     def _delete(self, batch: Batch, mailbox: int, key: bytes) -> None:
         size = len(self.rows.pop((Table.MESSAGE, key)))
         batch.delete(Table.MESSAGE, key)
-        self._count(mailbox, layout.unpack_message_key(key)[1], -1, -size, self._states[mailbox].last_id)
+        self._count(
+            mailbox, layout.unpack_message_key(key)[1], -1, -size, self._states[mailbox].last_id
+        )
 
     def _count(self, mailbox: int, tier: int, rows: int, size: int, last_id: int) -> None:
         state = self._states[mailbox]
         c0, c1, c2, c3 = (count + rows * (tier == n) for n, count in enumerate(state.counts))
-        self._states[mailbox] = state._replace(last_id=last_id, counts=(c0, c1, c2, c3), size=state.size + size)
+        self._states[mailbox] = state._replace(
+            last_id=last_id, counts=(c0, c1, c2, c3), size=state.size + size
+        )
 
     def _put(self, batch: Batch, table: Table, key: bytes, value: bytes) -> None:
         batch.put(table, key, value)

@@ -7,7 +7,12 @@ from typing import Any
 
 # sends a request of the wire protocol, and returns its reply
 Command = Callable[[str, dict[str, Any]], dict[str, Any]]
-_FETCH = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": {"fence": True, "max_wait_ms": 0}}
+_FETCH = {
+    "group_name": "g",
+    "deliver": "earliest",
+    "encoding": "text",
+    "config": {"fence": True, "max_wait_ms": 0},
+}
 
 
 class Family:
@@ -28,10 +33,18 @@ class Family:
 
     def ask(self, question: Any, **form: Any) -> None:
         """Start a subtask that asks."""
-        child = {"key": f"child {len(self.nodes)}", "sends": [{"to": self._children, "payload": "x"}]}
+        child = {
+            "key": f"child {len(self.nodes)}",
+            "sends": [{"to": self._children, "payload": "x"}],
+        }
         self.nodes.append(self._call(f"TASK.SUBMIT.{self.path}", fence=self.fence, **child)["node"])
         (message,) = self._call(f"MSG.FETCH.{self._children}", **_FETCH)["messages"]
-        fields = {"fence": message["fence"], "state": "input-required", "event": question, "ask": form or None}
+        fields = {
+            "fence": message["fence"],
+            "state": "input-required",
+            "event": question,
+            "ask": form or None,
+        }
         self._call(f"TASK.UPDATE.{self._children}.{message['task']}", **fields)
 
     def wait(self) -> None:
@@ -41,7 +54,10 @@ class Family:
     def answers(self) -> list[str]:
         """The JSON that the subtasks have got since the last call."""
         fetch = _FETCH | {"config": {"fence": True, "max_wait_ms": 0, "num_msgs": 10}}
-        return [each["payload"] for each in self._call(f"MSG.FETCH.{self._children}", **fetch)["messages"]]
+        return [
+            each["payload"]
+            for each in self._call(f"MSG.FETCH.{self._children}", **fetch)["messages"]
+        ]
 
     def complete(self, result: Any) -> None:
         """For a parent that has kept its worker."""

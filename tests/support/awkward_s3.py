@@ -115,12 +115,17 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _on_post(self, body: bytes, **_: object) -> None:
         if "uploads" in self._query:
-            self._reply(200, b"<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
+            self._reply(
+                200,
+                b"<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>",
+            )
             return
         parts = self.store.parts.pop(self._name)
         numbers = [int(number) for number in re.findall(rb"<PartNumber>(\d+)", body)]
         self.store.objects[self._name] = b"".join(parts[number] for number in numbers)
-        self._reply(200, b"<CompleteMultipartUploadResult><ETag>etag</ETag></CompleteMultipartUploadResult>")
+        self._reply(
+            200, b"<CompleteMultipartUploadResult><ETag>etag</ETag></CompleteMultipartUploadResult>"
+        )
 
     def _on_get(self, _: bytes, *, is_cut: bool) -> None:
         data = self.store.objects.get(self._name)
@@ -135,7 +140,12 @@ class _Handler(BaseHTTPRequestHandler):
             self._reply(200, data, is_cut=is_cut, ETag='"etag"')
             return
         first, last = int(span[1]), min(int(span[2] or len(data) - 1), len(data) - 1)
-        self._reply(206, data[first : last + 1], ETag='"etag"', Content_Range=f"bytes {first}-{last}/{len(data)}")
+        self._reply(
+            206,
+            data[first : last + 1],
+            ETag='"etag"',
+            Content_Range=f"bytes {first}-{last}/{len(data)}",
+        )
 
     _on_head = _on_get
 
@@ -148,9 +158,13 @@ class _Handler(BaseHTTPRequestHandler):
             self._reply(204)
 
     def _error(self, status: int, code: str) -> None:
-        self._reply(status, f"<Error><Code>{code}</Code><Message>on request</Message></Error>".encode())
+        self._reply(
+            status, f"<Error><Code>{code}</Code><Message>on request</Message></Error>".encode()
+        )
 
-    def _reply(self, status: int, body: bytes = b"", *, is_cut: bool = False, **headers: str) -> None:
+    def _reply(
+        self, status: int, body: bytes = b"", *, is_cut: bool = False, **headers: str
+    ) -> None:
         self.send_response(status)
         for name, value in {**headers, "Content_Length": str(len(body))}.items():
             self.send_header(name.replace("_", "-"), value)
@@ -176,11 +190,20 @@ def awkward_store(directory: Path) -> Iterator[tuple[AwkwardStore, dict[str, str
     context.load_cert_chain(pair.cert, pair.key)
     store = AwkwardStore()
     server = _Server(("127.0.0.1", 0), type("Handler", (_Handler,), {"store": store}))
-    server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+    server.socket = context.wrap_socket(
+        server.socket, server_side=True, do_handshake_on_connect=False
+    )
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05})
     thread.start()
     try:
-        yield store, {**CREDENTIALS, "AWS_ENDPOINT_URL": f"https://127.0.0.1:{server.server_port}", "AWS_CA_BUNDLE": str(pair.ca)}
+        yield (
+            store,
+            {
+                **CREDENTIALS,
+                "AWS_ENDPOINT_URL": f"https://127.0.0.1:{server.server_port}",
+                "AWS_CA_BUNDLE": str(pair.ca),
+            },
+        )
     finally:
         store.is_closing.set()
         server.shutdown()

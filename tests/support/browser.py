@@ -24,8 +24,17 @@ TIMEOUT_S: Final = 20.0
 POLL_MS: Final = 20
 # Without the last options, the browser connects to the hosts of its maker.
 FLAGS: Final = (
-    "--headless", "--remote-debugging-port=0", "--disable-gpu", "--disable-quic", "--disable-dev-shm-usage", "--no-first-run",
-    "--hide-scrollbars", "--log-level=3", "--disable-background-networking", "--disable-component-update", "--disable-sync",
+    "--headless",
+    "--remote-debugging-port=0",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-dev-shm-usage",
+    "--no-first-run",
+    "--hide-scrollbars",
+    "--log-level=3",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
 )
 
 
@@ -40,10 +49,14 @@ def start(directory: Path) -> Iterator[Browser]:
     profile = directory / "browser"
     sandbox = ("--no-sandbox",) if os.geteuid() == 0 else ()  # the sandbox does not work for root
     command = [find() or "chromium", *FLAGS, *sandbox, f"--user-data-dir={profile}", "about:blank"]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    process = subprocess.Popen(
+        command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+    )
     assert process.stderr is not None
     try:
-        listening = next((line for line in process.stderr if line.startswith("DevTools listening on ")), "")
+        listening = next(
+            (line for line in process.stderr if line.startswith("DevTools listening on ")), ""
+        )
         assert listening, "the browser does not start"
         with connect(listening.split()[-1], max_size=None, open_timeout=TIMEOUT_S) as socket:
             yield Browser(socket)
@@ -60,8 +73,12 @@ class Browser:
         self._last_id = 0
         self._session = ""
         self.log: list[str] = []  # errors of the page, such as a violated content security policy
-        (tab,) = (each for each in self.call("Target.getTargets")["targetInfos"] if each["type"] == "page")
-        self._session = self.call("Target.attachToTarget", targetId=tab["targetId"], flatten=True)["sessionId"]
+        (tab,) = (
+            each for each in self.call("Target.getTargets")["targetInfos"] if each["type"] == "page"
+        )
+        self._session = self.call("Target.attachToTarget", targetId=tab["targetId"], flatten=True)[
+            "sessionId"
+        ]
         for domain in ("Page", "Runtime", "Log"):
             self.call(f"{domain}.enable")
 
@@ -75,7 +92,9 @@ class Browser:
     def _request(self, method: str, parameters: dict[str, Any], end: float = 0) -> dict[str, Any]:
         self._last_id += 1
         message = {"id": self._last_id, "method": method, "params": parameters}
-        self._socket.send(json.dumps(message | ({"sessionId": self._session} if self._session else {})))
+        self._socket.send(
+            json.dumps(message | ({"sessionId": self._session} if self._session else {}))
+        )
         reply: dict[str, Any] = {}
         # for the reply, however many events come before it
         end = end or time.monotonic() + TIMEOUT_S
@@ -91,7 +110,13 @@ class Browser:
 
     def run(self, script: str) -> Any:
         """The value of a JavaScript expression. A promise is awaited."""
-        reply = self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True, userGesture=True)
+        reply = self.call(
+            "Runtime.evaluate",
+            expression=script,
+            awaitPromise=True,
+            returnByValue=True,
+            userGesture=True,
+        )
         assert "exceptionDetails" not in reply, reply["exceptionDetails"]
         return reply["result"].get("value")
 
@@ -101,20 +126,38 @@ class Browser:
         script = f"new Promise((resolve) => {{ const check = {check}; check() }})"
         end = time.monotonic() + TIMEOUT_S
         try:
-            while "error" in self._request("Runtime.evaluate", {"expression": script, "awaitPromise": True}, end):
+            while "error" in self._request(
+                "Runtime.evaluate", {"expression": script, "awaitPromise": True}, end
+            ):
                 pass  # the browser has opened another page, so the script has ended
         except TimeoutError:
-            raise AssertionError(f"never true: {condition}\n{self.run('document.body.innerText')}\n{self.log}") from None
+            raise AssertionError(
+                f"never true: {condition}\n{self.run('document.body.innerText')}\n{self.log}"
+            ) from None
 
     def press(self, key: str, code: int) -> None:
         """Press a key, such as Tab (9) or Enter (13)."""
         text = {"text": "\r"} if key == "Enter" else {}
-        self.call("Input.dispatchKeyEvent", type="keyDown", key=key, code=key, windowsVirtualKeyCode=code, **text)
-        self.call("Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code)
+        self.call(
+            "Input.dispatchKeyEvent",
+            type="keyDown",
+            key=key,
+            code=key,
+            windowsVirtualKeyCode=code,
+            **text,
+        )
+        self.call(
+            "Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code
+        )
 
     def download(self, script: str, directory: Path) -> bytes:
         """The content of the file whose download this JavaScript expression starts. It must be true."""
-        self.call("Browser.setDownloadBehavior", behavior="allowAndName", downloadPath=str(directory), eventsEnabled=True)
+        self.call(
+            "Browser.setDownloadBehavior",
+            behavior="allowAndName",
+            downloadPath=str(directory),
+            eventsEnabled=True,
+        )
         assert self.run(script), self.run("document.body.innerText")
         event: dict[str, Any] = {}
         while event.get("state") != "completed":
@@ -123,4 +166,6 @@ class Browser:
 
     def screenshot(self, path: Path) -> None:
         """Save the visible part of the page as PNG."""
-        path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"]))
+        path.write_bytes(
+            base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"])
+        )

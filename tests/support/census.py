@@ -22,11 +22,24 @@ from typing import Any, Final
 OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")
 # They have a limit, which a small number of things does not reach.
 CACHES: Final = {
-    "FullBroker.routes", "Route", "broker_node.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent",
-    "ShardLog._sizes", "StorageBackend.recent_id_rows", "MemoryStore._nobody", "_Charge",
+    "FullBroker.routes",
+    "Route",
+    "broker_node.registry.analysis:compound_words",
+    "AgentTable._by_slot",
+    "TaskStore._recent",
+    "ShardLog._sizes",
+    "StorageBackend.recent_id_rows",
+    "MemoryStore._nobody",
+    "_Charge",
 }
 HIDDEN: Final = "cycle:"
-_CODE: Final = (type, types.FunctionType, types.ModuleType, types.MethodType, types.BuiltinFunctionType)
+_CODE: Final = (
+    type,
+    types.FunctionType,
+    types.ModuleType,
+    types.MethodType,
+    types.BuiltinFunctionType,
+)
 
 
 def census() -> Counter[str]:
@@ -70,7 +83,11 @@ def leaks(counts: Sequence[Mapping[str, int]], things: int) -> dict[str, list[in
     """
     names = set().union(*counts) - CACHES
     series = {name: [count.get(name, 0) for count in counts] for name in sorted(names)}
-    return {name: each for name, each in series.items() if all(10 * (b - a) >= things for a, b in pairwise(each))}
+    return {
+        name: each
+        for name, each in series.items()
+        if all(10 * (b - a) >= things for a, b in pairwise(each))
+    }
 
 
 def _is_own(module: object) -> bool:
@@ -103,7 +120,9 @@ def _entries(value: Any) -> int:
         size = len(value)
         if isinstance(value, (dict, list, tuple)):
             inner = value.values() if isinstance(value, dict) else value
-            size += sum(len(each) for each in inner if isinstance(each, (dict, list, set, bytearray)))
+            size += sum(
+                len(each) for each in inner if isinstance(each, (dict, list, set, bytearray))
+            )
     except (TypeError, ValueError, RuntimeError):
         return 0
     return size

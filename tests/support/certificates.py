@@ -74,7 +74,9 @@ class SecretVolume:
         version = self.directory / f"..{self._version}"
         version.mkdir()
         trusted = b"".join(path.read_bytes() for path in (pair.ca, *(each.cert for each in more)))
-        for name, content in zip(SECRET_NAMES, (pair.cert.read_bytes(), pair.key.read_bytes(), trusted), strict=True):
+        for name, content in zip(
+            SECRET_NAMES, (pair.cert.read_bytes(), pair.key.read_bytes(), trusted), strict=True
+        ):
             (version / name).write_bytes(content)
         link = self.directory / "..data_tmp"
         link.symlink_to(version.name)
@@ -88,7 +90,14 @@ class SecretVolume:
 class Authority:
     """A certificate authority. Its certificates are for 127.0.0.1 and localhost by default."""
 
-    def __init__(self, directory: Path, name: str = "authority", *, parent: Authority | None = None, days_left: int = 1) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        name: str = "authority",
+        *,
+        parent: Authority | None = None,
+        days_left: int = 1,
+    ) -> None:
         """`parent` signs the certificate of an intermediate authority."""
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
@@ -98,23 +107,37 @@ class Authority:
         self.cert = directory / f"{name}.pem"
         self.cert.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 
-    def issue(self, name: str, *, hosts: Sequence[str] = LOCAL, days_left: int = 1, algorithm: str = "ec") -> Pair:
+    def issue(
+        self, name: str, *, hosts: Sequence[str] = LOCAL, days_left: int = 1, algorithm: str = "ec"
+    ) -> Pair:
         """Create a certificate for IP addresses, DNS names, e-mail addresses or URIs, in PEM files.
 
         `name` is the common name, or the whole subject such as `CN=a,O=b`. A negative `days_left`: it has expired.
         """
-        key = rsa.generate_private_key(65537, 2048) if algorithm == "rsa" else ec.generate_private_key(ec.SECP256R1())
+        key = (
+            rsa.generate_private_key(65537, 2048)
+            if algorithm == "rsa"
+            else ec.generate_private_key(ec.SECP256R1())
+        )
         subject = x509.Name.from_rfc4514_string(name if "=" in name else f"CN={name}")
         certificate = self._sign(subject, key, hosts, NOW + DAY * days_left)
         pair = Pair(self._directory / f"{name}.crt", self._directory / f"{name}.key", self.cert)
         pair.cert.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         pair.key.write_bytes(
-            key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+            key.private_bytes(
+                serialization.Encoding.PEM,
+                serialization.PrivateFormat.PKCS8,
+                serialization.NoEncryption(),
+            )
         )
         return pair
 
     def _sign(
-        self, subject: x509.Name, key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, hosts: Sequence[str], ends: dt.datetime
+        self,
+        subject: x509.Name,
+        key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey,
+        hosts: Sequence[str],
+        ends: dt.datetime,
     ) -> x509.Certificate:
         """Without hosts, this is the certificate of the authority itself."""
         is_authority = not hosts
@@ -127,14 +150,21 @@ class Authority:
             .not_valid_before(min(NOW, ends) - DAY)
             .not_valid_after(ends)
             .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+            .add_extension(
+                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
+            )
+            .add_extension(
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
+                critical=False,
+            )
         )
         if is_authority:
             # Python 3.13 requires it (RFC 5280, VERIFY_X509_STRICT).
             builder = builder.add_extension(_MAY_SIGN, critical=True)
         else:
-            builder = builder.add_extension(x509.SubjectAlternativeName([_name(host) for host in hosts]), critical=False)
+            builder = builder.add_extension(
+                x509.SubjectAlternativeName([_name(host) for host in hosts]), critical=False
+            )
         return builder.sign(self._key, hashes.SHA256())
 
 

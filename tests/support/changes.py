@@ -24,10 +24,14 @@ def changed_files(root: Path, base: str) -> list[str]:
 
 
 def _git(root: Path, *arguments: str) -> list[str]:
-    done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["git", *arguments], cwd=root, capture_output=True, text=True, check=False
+    )
     if done.returncode:
         reason = done.stderr.partition("\n")[0]
-        raise pytest.UsageError(f"git cannot list the changes; name another branch or commit with BASE=...: {reason}")
+        raise pytest.UsageError(
+            f"git cannot list the changes; name another branch or commit with BASE=...: {reason}"
+        )
     return done.stdout.split("\0")[:-1]
 
 
@@ -56,8 +60,16 @@ class Change:
         if folder is EVERYTHING:
             return set(folder.affects)
         name = PurePosixPath(file).name
-        words = [word.lower() for word in (folder.word, name) if word not in ("", "__init__.py", "conftest.py")]
-        files = {path for path, text in self._texts.items() if _is_test(path) and any(word in text.lower() for word in words)}
+        words = [
+            word.lower()
+            for word in (folder.word, name)
+            if word not in ("", "__init__.py", "conftest.py")
+        ]
+        files = {
+            path
+            for path, text in self._texts.items()
+            if _is_test(path) and any(word in text.lower() for word in words)
+        }
         files |= self._importers(file)
         with_fixtures = {enclosing(path)[1] for path in files if path.endswith("/conftest.py")}
         is_data_of_tests = file.startswith(EVERYTHING.affects) and not _is_test(file)
@@ -80,5 +92,9 @@ def _is_test(path: str) -> bool:
 def _imported_files(text: str) -> set[str]:
     """The files of all modules that a text names. `from a import b` can name the module `a.b`."""
     modules = set(_MODULE.findall(text))
-    modules |= {f"{package}.{name}" for package, names in _IMPORT.findall(text) for name in re.findall(r"\w+", names)}
+    modules |= {
+        f"{package}.{name}"
+        for package, names in _IMPORT.findall(text)
+        for name in re.findall(r"\w+", names)
+    }
     return {module.replace(".", "/") + ".py" for module in modules}

@@ -62,7 +62,11 @@ def _wait() -> None:
 
 
 def _rows() -> dict[str, int]:
-    return {table.name: len(store.keys(table, b"", _LAST, 1 << 40)) for store in _stores() for table in Table}
+    return {
+        table.name: len(store.keys(table, b"", _LAST, 1 << 40))
+        for store in _stores()
+        for table in Table
+    }
 
 
 @cache

@@ -22,7 +22,9 @@ async def state_of(client: mq9.Client, task: mq9.Task) -> str:
     """`whole`, `trimmed` or `evicted`. This does not count as a read of the result."""
     address, _, name = task.id.rpartition("/")
     try:
-        reply = await client.command("TASK.GET", address, name.partition(".")[0], fields={"why": True})
+        reply = await client.command(
+            "TASK.GET", address, name.partition(".")[0], fields={"why": True}
+        )
     except mq9.NotFound as failure:
         if failure.code != "TASK_EVICTED":
             raise
@@ -30,7 +32,9 @@ async def state_of(client: mq9.Client, task: mq9.Task) -> str:
     return "trimmed" if reply.get("trimmed") else "whole"
 
 
-async def press_until(client: mq9.Client, task: mq9.Task, state: str, press: Callable[[], Awaitable[object]]) -> None:
+async def press_until(
+    client: mq9.Client, task: mq9.Task, state: str, press: Callable[[], Awaitable[object]]
+) -> None:
     """Repeat `press`, which stores about one PIECE."""
     for _ in range(5 * MAILBOX_BYTES // len(PIECE)):
         if await state_of(client, task) == state:

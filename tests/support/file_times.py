@@ -17,6 +17,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         if isinstance(report, pytest.TestReport):
             times_s[report.fspath] += report.duration
     if len(times_s) > FILES:
-        terminalreporter.section(f"slowest of {len(times_s)} files, which took {sum(times_s.values()):.0f} s in all processes")
+        terminalreporter.section(
+            f"slowest of {len(times_s)} files, which took {sum(times_s.values()):.0f} s in all processes"
+        )
         for file in sorted(times_s, key=times_s.__getitem__, reverse=True)[:FILES]:
             terminalreporter.write_line(f"{times_s[file]:6.1f} s  {file}")

@@ -26,7 +26,13 @@ _MANUAL: Final = ("tests/docs", "tests/examples")
 _DOCUMENT: Final = Folder(affects=_MANUAL)
 _DEPLOYMENT: Final = Folder(affects=("tests/deploy",), word="tests.deploy")
 # These tests try all protocols and features, and need not name them.
-_ALL_WAYS: Final = ("tests/access", "tests/mixed", "tests/options", "tests/policy", "tests/protocols/test_each_to_each.py")
+_ALL_WAYS: Final = (
+    "tests/access",
+    "tests/mixed",
+    "tests/options",
+    "tests/policy",
+    "tests/protocols/test_each_to_each.py",
+)
 
 
 def _extension(*tests: str, word: str) -> Folder:
@@ -40,16 +46,23 @@ def _client(language: str) -> Folder:
 FOLDERS: Final[dict[str, Folder]] = {
     # The product
     "broker_node": EVERYTHING,
-    "broker_node/features/agent_protocols": _extension("tests/features/agent_protocols", "tests/protocols/mqtt", word="a2a"),
+    "broker_node/features/agent_protocols": _extension(
+        "tests/features/agent_protocols", "tests/protocols/mqtt", word="a2a"
+    ),
     "broker_node/features/federation": _extension("tests/features/federation", word="peers"),
     "broker_node/features/schedules": _extension("tests/features/schedules", word="schedule"),
     "broker_node/features/webhooks": _extension("tests/features/webhooks", word="webhook"),
     "broker_node/protocols/amqp": _extension("tests/protocols/amqp", word="amqp"),
     "broker_node/protocols/http": _extension("tests/protocols/http", word="http_port"),
-    "broker_node/protocols/jetstream": _extension("tests/protocols/jetstream", "tests/protocols/kafka", word="jetstream"),
+    "broker_node/protocols/jetstream": _extension(
+        "tests/protocols/jetstream", "tests/protocols/kafka", word="jetstream"
+    ),
     "broker_node/protocols/kafka": _extension("tests/protocols/kafka", word="kafka"),
     "broker_node/protocols/mqtt": _extension("tests/protocols/mqtt", word="mqtt"),
-    "meta_service": Folder(affects=("tests/meta", "tests/cluster", "tests/cli", "tests/deploy", *_MANUAL), word="cluster"),
+    "meta_service": Folder(
+        affects=("tests/meta", "tests/cluster", "tests/cli", "tests/deploy", *_MANUAL),
+        word="cluster",
+    ),
     "models": Folder(affects=("tests/registry",), word="multilingual"),
     "mq9": EVERYTHING,
     "mq9/integrations": Folder(affects=("tests/integrations", *_MANUAL), word="integrations"),

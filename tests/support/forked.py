@@ -24,12 +24,24 @@ from typing import BinaryIO, Final
 
 # The modules of a template. A single broker must work without those of a cluster, so it has its own template.
 _SINGLE: Final = (
-    "broker_node.process.growing_server", "broker_node.process.ready", "broker_node.monitor.http", "broker_node.monitor.starting",
-    "broker_node.storage.backup", "mq9.program", "tests.support.idle", "anyio._backends._asyncio", "encodings.idna", "uvloop",
+    "broker_node.process.growing_server",
+    "broker_node.process.ready",
+    "broker_node.monitor.http",
+    "broker_node.monitor.starting",
+    "broker_node.storage.backup",
+    "mq9.program",
+    "tests.support.idle",
+    "anyio._backends._asyncio",
+    "encodings.idna",
+    "uvloop",
 )
 _CLUSTER: Final = (
-    *_SINGLE, "broker_node.cluster.node", "broker_node.cluster.membership.self_repair", "broker_node.cluster.pubsub.router",
-    "meta_service.server", "meta_service.monitor",
+    *_SINGLE,
+    "broker_node.cluster.node",
+    "broker_node.cluster.membership.self_repair",
+    "broker_node.cluster.pubsub.router",
+    "meta_service.server",
+    "meta_service.monitor",
 )
 # no module of a template reads these
 _READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "ORT_", "PYTEST_CURRENT_TEST")
@@ -86,14 +98,21 @@ class Templates:
 
     def start(self, command: list[str], env: dict[str, str], log: BinaryIO) -> Forked | None:
         """Start a server with its standard output on a pipe. None: no template is like the process of this command."""
-        is_server = command[:3] in ([sys.executable, "-m", "broker_node"], [sys.executable, "-m", "meta_service"])
+        is_server = command[:3] in (
+            [sys.executable, "-m", "broker_node"],
+            [sys.executable, "-m", "meta_service"],
+        )
         if not is_server or _read_early(env) != self._env:
             return None
         request = json.dumps([command[2:], env, os.getcwd()]).encode()  # noqa: PTH109  # JSON needs text
         (reports, reporting), (output, stdout) = os.pipe(), os.pipe()
         with self._lock:
-            template = self._template(_CLUSTER if command[2] == "meta_service" or "MQ9_NODE_ID" in env else _SINGLE)
-            socket.send_fds(template, [len(request).to_bytes(_NUMBER_BYTES)], [reporting, stdout, log.fileno()])
+            template = self._template(
+                _CLUSTER if command[2] == "meta_service" or "MQ9_NODE_ID" in env else _SINGLE
+            )
+            socket.send_fds(
+                template, [len(request).to_bytes(_NUMBER_BYTES)], [reporting, stdout, log.fileno()]
+            )
             template.sendall(request)
         os.close(reporting)
         os.close(stdout)
@@ -105,7 +124,11 @@ class Templates:
             with theirs:
                 command = [sys.executable, "-m", __name__, str(self._reporting), *modules]
                 process = subprocess.Popen(
-                    command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=self._env, start_new_session=True,
+                    command,
+                    stdin=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
+                    env=self._env,
+                    start_new_session=True,
                     pass_fds=[self._reporting],
                 )
             # they run in the other order
@@ -157,7 +180,12 @@ def _fork_servers(requests: socket.socket) -> list[str]:
         os.close(files[1])
         with suppress(BrokenPipeError):  # the test has ended
             os.write(files[0], pid.to_bytes(_NUMBER_BYTES))
-            os.write(files[0], os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]).to_bytes(_NUMBER_BYTES, signed=True))
+            os.write(
+                files[0],
+                os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]).to_bytes(
+                    _NUMBER_BYTES, signed=True
+                ),
+            )
         os._exit(0)
     os.setsid()
     os.close(files[0])

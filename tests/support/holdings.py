@@ -32,7 +32,18 @@ holds(for_partitions="memory _entries")(LiveOutputs)
 holds(for_clients="_by_owner _by_reply _due")(TaskWatches)
 
 _PACKAGES: Final = ("broker_node.", "mq9.access.")
-_DATA: Final = {"Route", "Command", "Delivery", "Lease", "Group", "AgentTable", "Indexer", "Batch", "TimerHeap", "Grants"}
+_DATA: Final = {
+    "Route",
+    "Command",
+    "Delivery",
+    "Lease",
+    "Group",
+    "AgentTable",
+    "Indexer",
+    "Batch",
+    "TimerHeap",
+    "Grants",
+}
 _IGNORED, _PART, _OF_TEST, _CONTAINER, _CALLBACK = range(5)  # what an object is for the search
 _ITEMS_MAX: Final = 300  # that the search reads of one container: more than a broker has slots
 
@@ -40,7 +51,9 @@ _ITEMS_MAX: Final = 300  # that the search reads of one container: more than a b
 def _in_flight(forwarder: Any) -> list[Any]:
     from broker_node.cluster.routing.forwarder import _as_request  # noqa: PLC0415  # a single broker must not import it
 
-    return [_as_request(*each) for of_link in forwarder._requests.values() for each in of_link.items()]
+    return [
+        _as_request(*each) for of_link in forwarder._requests.values() for each in of_link.items()
+    ]
 
 
 def _counted(forwarder: Any) -> list[Any]:
@@ -69,9 +82,15 @@ _OF_FORWARDER: Final[dict[Scope, dict[str, Callable[[Any], int]]]] = {
         "unanswered": lambda forwarder: sum(not _may_wait(each) for each in _in_flight(forwarder)),
         "miscounted": lambda forwarder: forwarder.in_flight - len(_counted(forwarder)),
         "miscounted_bytes": lambda forwarder: forwarder._bytes - _bytes_in_flight(forwarder),
-        "miscounted_waiting": lambda forwarder: forwarder._waiting_bytes - _bytes_that_wait(forwarder),
+        "miscounted_waiting": lambda forwarder: (
+            forwarder._waiting_bytes - _bytes_that_wait(forwarder)
+        ),
     },
-    Scope.CLIENTS: {"of_clients": lambda forwarder: sum(each.subject != copy_reads.READ for each in _in_flight(forwarder))},
+    Scope.CLIENTS: {
+        "of_clients": lambda forwarder: sum(
+            each.subject != copy_reads.READ for each in _in_flight(forwarder)
+        )
+    },
 }
 
 
@@ -151,7 +170,9 @@ def _amounts(parts: Iterable[Any], scopes: tuple[Scope, ...]) -> Iterator[tuple[
 
 @cache
 def _names(kind: type, scopes: tuple[Scope, ...]) -> list[str]:
-    return [name for scope in scopes for name in REGISTERED[kind][scope]] if kind in REGISTERED else []
+    return (
+        [name for scope in scopes for name in REGISTERED[kind][scope]] if kind in REGISTERED else []
+    )
 
 
 def _amount(value: Any) -> int:
@@ -173,16 +194,25 @@ def parts_of(*roots: object, everywhere: bool = False) -> list[Any]:
     while stack:
         each: Any = stack.pop()
         role = _ROLES[type(each)]
-        if not everywhere and (role == _CALLBACK or (type(each).__name__ == "Partition" and each._is_closed)):
+        if not everywhere and (
+            role == _CALLBACK or (type(each).__name__ == "Partition" and each._is_closed)
+        ):
             continue
         if role in (_PART, _OF_TEST):
             parts.append(each)
         if role == _CONTAINER and len(each) > _ITEMS_MAX:
-            others = [*islice(each, _ITEMS_MAX), *islice(each.values() if isinstance(each, dict) else (), _ITEMS_MAX)]
+            others = [
+                *islice(each, _ITEMS_MAX),
+                *islice(each.values() if isinstance(each, dict) else (), _ITEMS_MAX),
+            ]
         else:
             others = gc.get_referents(each) if role != _OF_TEST else []
         for other in others:
-            if (role := _ROLES[type(other)]) and (role != _CONTAINER or other) and id(other) not in seen:
+            if (
+                (role := _ROLES[type(other)])
+                and (role != _CONTAINER or other)
+                and id(other) not in seen
+            ):
                 seen[id(other)] = other
                 stack.append(other)
     return parts

@@ -51,7 +51,11 @@ holds()(InProcessClient)  # so that PARTS knows them
 
 def _still(earlier: Held | None, now: Held) -> Held:
     """What has not been 0 so far."""
-    return now if earlier is None else {name: amount for name, amount in now.items() if name in earlier}
+    return (
+        now
+        if earlier is None
+        else {name: amount for name, amount in now.items() if name in earlier}
+    )
 
 
 def _sample(roots: Sequence[object], *, disconnects: bool) -> Held:
@@ -81,8 +85,16 @@ def _end_pause(part: Any) -> None:
 def _simulated_clients(brokers: list[Broker]) -> list[Any]:
     """Most tests end with such clients. Without this list, each of them would need a search through its brokers."""
     parts = list(PARTS)
-    clients = [each for each in parts if isinstance(each, InProcessClient) and each._broker.broker in brokers]
-    devices = [each for each in parts if type(each).__name__ == "SimulatedDevice" and each._broker in brokers]
+    clients = [
+        each
+        for each in parts
+        if isinstance(each, InProcessClient) and each._broker.broker in brokers
+    ]
+    devices = [
+        each
+        for each in parts
+        if type(each).__name__ == "SimulatedDevice" and each._broker in brokers
+    ]
     return clients + devices
 
 
@@ -110,7 +122,11 @@ def _watch_server(server: Server, done: Callable[[Held], None], *, disconnects: 
     end_s = loop.time() + _ROUND_S
 
     def step(earlier: Held | None) -> None:
-        left = {} if server.is_draining else _still(earlier, _sample([server], disconnects=disconnects))
+        left = (
+            {}
+            if server.is_draining
+            else _still(earlier, _sample([server], disconnects=disconnects))
+        )
         if left and loop.time() < end_s:
             loop.call_later(_SAMPLE_S, step, left)
         else:
@@ -129,7 +145,9 @@ def report_to(reports: socket.socket) -> None:
     def on_opened(server: object) -> None:
         if isinstance(server, Server):
             for disconnects, number in _SIGNALS.items():
-                watch = partial(_watch_server, server, partial(send, os.getpid()), disconnects=disconnects)
+                watch = partial(
+                    _watch_server, server, partial(send, os.getpid()), disconnects=disconnects
+                )
                 asyncio.get_running_loop().add_signal_handler(number, watch)
 
     def on_closed(broker: object) -> None:
@@ -174,7 +192,11 @@ class IdleCheck:
             self._servers.append(opened)
         elif isinstance(opened, Broker) and isinstance(opened.hooks, ManualLoop):
             # A broker has crashed if another event loop uses its store.
-            self._brokers = [each for each in self._brokers if each.store is not opened.store or each.hooks is opened.hooks]
+            self._brokers = [
+                each
+                for each in self._brokers
+                if each.store is not opened.store or each.hooks is opened.hooks
+            ]
             self._brokers.append(opened)
 
     def _on_closed(self, broker: object) -> None:
@@ -197,7 +219,10 @@ class IdleCheck:
         for disconnects in (False, True) if brokers else ():
             for client in _simulated_clients(brokers) if disconnects else ():
                 _disconnect(client)
-            self._repeat(partial(self._turn, brokers, list(loops), iter(_TEST_CLOCK_STEPS_S)), disconnects=disconnects)
+            self._repeat(
+                partial(self._turn, brokers, list(loops), iter(_TEST_CLOCK_STEPS_S)),
+                disconnects=disconnects,
+            )
 
     def check_processes(self, pids: Iterable[int], *, disconnects: bool) -> None:
         """Check processes of brokers. With `disconnects`, they close the connections of all their clients."""
@@ -219,7 +244,11 @@ class IdleCheck:
         assert not left, f"a broker still holds this after its partitions have closed: {left}"
 
     def _unexpected(self, left: Held) -> Held:
-        return {name: amount for name, amount in left.items() if not name.startswith(tuple(self.unfinished))}
+        return {
+            name: amount
+            for name, amount in left.items()
+            if not name.startswith(tuple(self.unfinished))
+        }
 
     def _repeat(self, one_round: Callable[[bool], Held], *, disconnects: bool) -> None:
         end_s = time.monotonic() + self.limit_s
@@ -229,7 +258,9 @@ class IdleCheck:
             assert time.monotonic() < end_s, f"a broker still holds this although {when}: {left}"
 
     @staticmethod
-    def _turn(brokers: list[Broker], loops: list[ManualLoop], steps_s: Iterator[float], disconnects: bool) -> Held:
+    def _turn(
+        brokers: list[Broker], loops: list[ManualLoop], steps_s: Iterator[float], disconnects: bool
+    ) -> Held:
         step_s = next(steps_s, None)
         for loop in loops:
             if step_s is None:
@@ -240,7 +271,9 @@ class IdleCheck:
 
     def _ask_thread(self, server: Server, disconnects: bool) -> Held:
         left: Future[Held] = Future()
-        server.broker.hooks.call_soon_threadsafe(partial(_watch_server, server, left.set_result, disconnects=disconnects))
+        server.broker.hooks.call_soon_threadsafe(
+            partial(_watch_server, server, left.set_result, disconnects=disconnects)
+        )
         return left.result(LIMIT_S)
 
     def _ask_processes(self, pids: list[int], disconnects: bool) -> Held:
@@ -249,7 +282,9 @@ class IdleCheck:
         left: Held = {}
         waiting, end_s = set(pids), time.monotonic() + LIMIT_S
         while waiting := {pid for pid in waiting if _signal(pid, _SIGNALS[disconnects])}:
-            assert time.monotonic() < end_s, f"the brokers with the process ids {waiting} do not reply"
+            assert time.monotonic() < end_s, (
+                f"the brokers with the process ids {waiting} do not reply"
+            )
             while waiting and (report := self._receive(4 * _ROUND_S)):
                 if report[0] in waiting:
                     waiting.remove(report[0])

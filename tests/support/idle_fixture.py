@@ -24,7 +24,9 @@ def observed_process() -> None:
 def idle_brokers(request: pytest.FixtureRequest) -> Iterator[None]:
     """It begins before the other fixtures of a test, and ends after them."""
     IDLE.enable()
-    IDLE.unfinished = [name for mark in request.node.iter_markers("unfinished") for name in mark.args]
+    IDLE.unfinished = [
+        name for mark in request.node.iter_markers("unfinished") for name in mark.args
+    ]
     earlier_parts = PARTS.checkpoint()
     yield
     IDLE.check_closed()

@@ -23,7 +23,10 @@ EVE_KEY = f"mq9_{'e' * 16}_{'e' * 64}"
 BOSS_KEY = f"mq9_{'b' * 16}_{'b' * 64}"
 _BOSS = [
     f"user boss key={'b' * 16}:{sha256(BOSS_KEY.encode()).hexdigest()}",
-    *(f"boss may send, receive, manage, publish, subscribe {where}" for where in (">", "$js.>", "$mailboxes", "$KV.>")),
+    *(
+        f"boss may send, receive, manage, publish, subscribe {where}"
+        for where in (">", "$js.>", "$mailboxes", "$KV.>")
+    ),
 ]
 _EVE = f"user eve key={'e' * 16}:{sha256(EVE_KEY.encode()).hexdigest()}"
 
@@ -45,13 +48,18 @@ class Scene:
     def log_in(self, client: Any, user: str = "eve") -> Any:
         """Give a client in this process the present grants of a user."""
         identity = Identity(Principal(user), "key", user[0] * 16)
-        client.access, client.account = self.host.broker.access.access_of(identity, "192.0.2.1"), identity.principal
+        client.access, client.account = (
+            self.host.broker.access.access_of(identity, "192.0.2.1"),
+            identity.principal,
+        )
         return client
 
     def client(self, user: str = "eve") -> InProcessClient:
         return self.log_in(self.host.client(), user)
 
-    def connect(self, key: str = "", *, is_far: bool = False, address: str = "192.0.2.1") -> NatsClient:
+    def connect(
+        self, key: str = "", *, is_far: bool = False, address: str = "192.0.2.1"
+    ) -> NatsClient:
         """A real connection. `is_far`: in a cluster, to the other broker."""
         host = self.brokers[-1] if is_far else self.host
         if host not in self._listeners:

@@ -25,7 +25,10 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_missing_and_damaged_parts",
         "test_parts_in_s3_are_restored_once",
     ),
-    "tests/cli/test_worker_conversion.py": ("test_killed_conversion", "test_more_and_fewer_workers"),
+    "tests/cli/test_worker_conversion.py": (
+        "test_killed_conversion",
+        "test_more_and_fewer_workers",
+    ),
     "tests/deploy/test_chart_restore.py": ("test_only_the_first_pod_of_a_new_cluster_restores",),
     # The same feature in a further deployment.
     "tests/cli/test_cluster.py": (
@@ -88,7 +91,10 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     # Further clients, packages and examples.
     "sdk/conformance/test_dist.py": ("test_python_package",),
     "sdk/conformance/test_sigterm.py": ("test_java_exits_with_an_unfinished_message",),
-    "tests/examples/test_research.py": ("test_crash_after_any_step_repeats_nothing", "test_many_agents_wait_at_once"),
+    "tests/examples/test_research.py": (
+        "test_crash_after_any_step_repeats_nothing",
+        "test_many_agents_wait_at_once",
+    ),
     "tests/examples/test_support_desk.py": ("test_console_shows_five_causes_within_two_clicks",),
     "tests/features/agent_protocols/nats_agents/test_sdk.py": (),
     "tests/interop/test_nats_cli.py": (),  # the build of its tool takes a minute

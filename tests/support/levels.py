@@ -18,16 +18,28 @@ from tests.support.sample import Case, sample
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", nargs="?", const="", metavar="IGNORED", help="run the fixed set that CI runs")
-    parser.addoption("--lane", choices=("clusters", "rest"), help="run one of the two parts that CI runs side by side")
-    parser.addoption("--changed-since", metavar="BASE", help="run the tests that the changes since this commit can affect")
+    parser.addoption(
+        "--sample", nargs="?", const="", metavar="IGNORED", help="run the fixed set that CI runs"
+    )
+    parser.addoption(
+        "--lane",
+        choices=("clusters", "rest"),
+        help="run one of the two parts that CI runs side by side",
+    )
+    parser.addoption(
+        "--changed-since",
+        metavar="BASE",
+        help="run the tests that the changes since this commit can affect",
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """The lane of the clusters saves the import of all agent frameworks. None lets pytest decide."""
     if config.getoption("lane") != "clusters":
         return None
-    return any(collection_path == config.rootpath / folder for folder in CLUSTERS_OF_THE_REST) or None
+    return (
+        any(collection_path == config.rootpath / folder for folder in CLUSTERS_OF_THE_REST) or None
+    )
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has selected tests by their marks
@@ -48,7 +60,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def _case(item: pytest.Item) -> Case:
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return Case(item.nodeid, tuple(map(_identity, parameters.values())), parameters.get("driver_process", ""))
+    return Case(
+        item.nodeid,
+        tuple(map(_identity, parameters.values())),
+        parameters.get("driver_process", ""),
+    )
 
 
 def _identity(value: object) -> Hashable:
@@ -58,5 +74,8 @@ def _identity(value: object) -> Hashable:
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """A change that affects no test is no failure."""
-    if session.config.getoption("changed_since") is not None and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+    if (
+        session.config.getoption("changed_since") is not None
+        and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    ):
         session.exitstatus = pytest.ExitCode.OK

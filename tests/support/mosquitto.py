@@ -16,7 +16,9 @@ MISSING = "mosquitto is not installed (Debian: mosquitto)"
 
 def binary() -> str | None:
     """The mosquitto executable of the machine, or None."""
-    return shutil.which("mosquitto", path=os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin")))
+    return shutil.which(
+        "mosquitto", path=os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin"))
+    )
 
 
 class Mosquitto:
@@ -32,7 +34,10 @@ class Mosquitto:
         common = (f"user {getpass.getuser()}", "allow_anonymous true", "connection_messages false")
         config.write_text("\n".join((*common, f"listener {self.mqtt_port} {HOST}", *lines, "")))
         self._process = Process(
-            [executable, "-c", str(config)], directory / "mosquitto.log", dict(os.environ), log_to_output=True
+            [executable, "-c", str(config)],
+            directory / "mosquitto.log",
+            dict(os.environ),
+            log_to_output=True,
         )
 
     def start(self) -> Mosquitto:

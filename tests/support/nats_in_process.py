@@ -17,7 +17,9 @@ class Listener:
 
     def __init__(self, host: InProcessBroker) -> None:
         self.host = host
-        self.manager = ConnectionManager(host.settings, host.clock, host.broker, host.loop, self, timing=Timing())
+        self.manager = ConnectionManager(
+            host.settings, host.clock, host.broker, host.loop, self, timing=Timing()
+        )
         self._clients: list[NatsClient] = []
 
     def connect(self, key: str = "", address: str = "192.0.2.1") -> NatsClient:
@@ -55,7 +57,9 @@ class NatsClient:
         self._sids += 1
         self.write(replies.subscribe(subject.encode(), queue.encode(), b"%d" % self._sids))
 
-    def publish(self, subject: str, body: Any = b"", reply: str = "", header: bytes = b"", times: int = 1) -> None:
+    def publish(
+        self, subject: str, body: Any = b"", reply: str = "", header: bytes = b"", times: int = 1
+    ) -> None:
         payload = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.write(replies.publish(subject.encode(), reply.encode(), header, payload) * times)
 

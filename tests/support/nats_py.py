@@ -20,12 +20,16 @@ async def wait_until_processed(client: Client) -> None:
     await client.flush()
 
 
-async def succeed(client: Client, name: str, body: bytes | dict[str, Any], **headers: str) -> dict[str, Any]:
+async def succeed(
+    client: Client, name: str, body: bytes | dict[str, Any], **headers: str
+) -> dict[str, Any]:
     """Repeat a command until it succeeds."""
     payload = body if isinstance(body, bytes) else json.dumps(body).encode()
     while True:
         try:
-            reply = await client.request(f"$mq9.AI.{name}", payload, timeout=2, headers=headers or None)
+            reply = await client.request(
+                f"$mq9.AI.{name}", payload, timeout=2, headers=headers or None
+            )
             result: dict[str, Any] = json.loads(reply.data)
         except (Error, OSError):
             result = {"error": "no reply"}

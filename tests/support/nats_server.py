@@ -29,7 +29,9 @@ class NatsServer:
         executable = binary()
         assert executable is not None, "nats-server is not installed"
         command = [executable, "-a", HOST, "-p", "-1", *arguments]
-        self._process = Process(command, directory / "nats-server.log", dict(os.environ), log_to_output=True)
+        self._process = Process(
+            command, directory / "nats-server.log", dict(os.environ), log_to_output=True
+        )
         self.port = 0
         self._clients: list[RawClient] = []
 

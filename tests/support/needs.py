@@ -48,9 +48,17 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 def _marks_for(item: pytest.Function) -> set[str]:
     """The names of the marks."""
-    fixtures = [each.func for definitions in item._fixtureinfo.name2fixturedefs.values() for each in definitions]
+    fixtures = [
+        each.func
+        for definitions in item._fixtureinfo.name2fixturedefs.values()
+        for each in definitions
+    ]
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    roots = [item.function, *fixtures, *(each for each in parameters if isinstance(each, FunctionType | type))]
+    roots = [
+        item.function,
+        *fixtures,
+        *(each for each in parameters if isinstance(each, FunctionType | type)),
+    ]
     marks = {mark for root in roots for mark in marks_of(root)}
     if item.get_closest_marker("interop") or item.get_closest_marker("real_cluster"):
         marks.update(_SLOW)
@@ -84,7 +92,9 @@ def _own_marks(each: object) -> tuple[str, ...]:
         words = set(_constants_in(each.__code__))
         if any(words >= command for command in _CLUSTER_COMMANDS):
             return _CLUSTER
-    return tuple(mark for prefix, marks in _MARKS.items() if name.startswith(f"{prefix}.") for mark in marks)
+    return tuple(
+        mark for prefix, marks in _MARKS.items() if name.startswith(f"{prefix}.") for mark in marks
+    )
 
 
 @cache
@@ -100,7 +110,9 @@ def _named_by(each: object) -> frozenset[object]:
         found = [function.__globals__.get(name) for name in names]
         modules = [module for module in found if isinstance(module, ModuleType)]
         found += [vars(module).get(name) for module in modules for name in names]
-    return frozenset(other for other in found if isinstance(other, FunctionType | type | ModuleType))
+    return frozenset(
+        other for other in found if isinstance(other, FunctionType | type | ModuleType)
+    )
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

@@ -26,7 +26,12 @@ EXTRA_PROCESSES: Final = 2  # more processes than processors, because many tests
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--processes", type=_number_of_processes, default=1, help="processes that run tests: a number, or auto")
+    parser.addoption(
+        "--processes",
+        type=_number_of_processes,
+        default=1,
+        help="processes that run tests: a number, or auto",
+    )
 
 
 def _number_of_processes(text: str) -> int:
@@ -131,10 +136,21 @@ class Run:
             self._on_end(connection)
             return
         item = self._session.items[self._running[connection].sent.popleft()]
-        self._report(item, [config.hook.pytest_report_from_serializable(config=config, data=each) for each in reports])
+        self._report(
+            item,
+            [
+                config.hook.pytest_report_from_serializable(config=config, data=each)
+                for each in reports
+            ],
+        )
         for text, filename, line in warnings:
             message = WarningMessage(text, UserWarning, filename, line)
-            arguments = {"warning_message": message, "when": "runtest", "nodeid": item.nodeid, "location": None}
+            arguments = {
+                "warning_message": message,
+                "when": "runtest",
+                "nodeid": item.nodeid,
+                "location": None,
+            }
             config.hook.pytest_warning_recorded.call_historic(kwargs=arguments)
         self._send_test(connection)
 
@@ -147,7 +163,14 @@ class Run:
             return
         item = self._session.items[share.sent.popleft()]
         reason = f"the process of this test has ended with the code {code}"
-        self._report(item, [pytest.TestReport(item.nodeid, item.location, {}, outcome="failed", longrepr=reason, when="call")])
+        self._report(
+            item,
+            [
+                pytest.TestReport(
+                    item.nodeid, item.location, {}, outcome="failed", longrepr=reason, when="call"
+                )
+            ],
+        )
         share.clusters.extendleft(reversed(share.sent))
         share.sent.clear()
         self._start(share)
@@ -213,7 +236,9 @@ class TestProcess:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         config = self._session.config
-        self._reports.append(config.hook.pytest_report_to_serializable(config=config, report=report))
+        self._reports.append(
+            config.hook.pytest_report_to_serializable(config=config, report=report)
+        )
 
     def pytest_warning_recorded(self, warning_message: WarningMessage) -> None:
         text = f"{warning_message.category.__name__}: {warning_message.message}"

@@ -57,8 +57,12 @@ def prepare_cluster(directory: Path, *, brokers: int, metas: int, is_shared: boo
     ClusterFiles(
         directory.resolve(),
         meta={
-            f"meta{number}": {"api": next(ports), "raft": next(ports), "monitor": next(ports)} for number in range(1, metas + 1)
+            f"meta{number}": {"api": next(ports), "raft": next(ports), "monitor": next(ports)}
+            for number in range(1, metas + 1)
         },
-        brokers={name: {"client": next(ports), "peer": next(ports), "monitor": next(ports)} for name in broker_names(brokers)},
+        brokers={
+            name: {"client": next(ports), "peer": next(ports), "monitor": next(ports)}
+            for name in broker_names(brokers)
+        },
         is_shared=is_shared,
     ).save()

@@ -45,8 +45,14 @@ def unavailable() -> str:
     strace = shutil.which("strace")
     if strace is None:
         return "strace is not installed"
-    result = subprocess.run([strace, "-f", "-o", "/dev/null", "true"], capture_output=True, check=False)
-    return "" if result.returncode == 0 else f"strace may not trace here: {result.stderr.decode(errors='replace').strip()}"
+    result = subprocess.run(
+        [strace, "-f", "-o", "/dev/null", "true"], capture_output=True, check=False
+    )
+    return (
+        ""
+        if result.returncode == 0
+        else f"strace may not trace here: {result.stderr.decode(errors='replace').strip()}"
+    )
 
 
 def strace_command(command: list[str], trace_file: Path) -> list[str]:
@@ -183,7 +189,10 @@ class _Parser:
         self.sizes: dict[str, int] = {}  # of the existing files
         self.calls: dict[str, Callable[[_Call], None]] = {
             **dict.fromkeys(("openat", "open", "creat"), self._open),
-            **dict.fromkeys(("write", "writev", "pwrite64", "pwritev", "pwritev2", "sendto", "sendmsg"), self._write),
+            **dict.fromkeys(
+                ("write", "writev", "pwrite64", "pwritev", "pwritev2", "sendto", "sendmsg"),
+                self._write,
+            ),
             **dict.fromkeys(("fsync", "fdatasync"), self._sync),
             **dict.fromkeys(("ftruncate", "truncate", "fallocate"), self._resize),
             **dict.fromkeys(("rename", "renameat", "renameat2"), self._rename),
@@ -258,7 +267,10 @@ class _Parser:
         if not self._inside(path):
             return
         key = (str(call.result), path)
-        for flags, descriptors in ((("O_SYNC", "O_DSYNC"), self.synchronous), (("O_APPEND",), self.appending)):
+        for flags, descriptors in (
+            (("O_SYNC", "O_DSYNC"), self.synchronous),
+            (("O_APPEND",), self.appending),
+        ):
             descriptors.discard(key)
             if any(flag in call.arguments for flag in flags):
                 descriptors.add(key)
@@ -318,7 +330,11 @@ class _Parser:
             self._add(call, Names(action, path))
 
     def _map(self, call: _Call) -> None:
-        if "PROT_WRITE" in call.arguments and "MAP_SHARED" in call.arguments and "MAP_ANONYMOUS" not in call.arguments:
+        if (
+            "PROT_WRITE" in call.arguments
+            and "MAP_SHARED" in call.arguments
+            and "MAP_ANONYMOUS" not in call.arguments
+        ):
             descriptor = re.search(r", \d+<([^>]*)>", call.arguments)
             if descriptor is not None and self._inside(_path(descriptor[1])):
                 self.mapped.add(_path(descriptor[1]))
@@ -412,7 +428,9 @@ class _Disk:
         return found
 
     def _begin_names(self, event: Event, change: Names) -> None:
-        created = _File(mapped=change.path in self._trace.mapped) if change.action == "create" else None
+        created = (
+            _File(mapped=change.path in self._trace.mapped) if change.action == "create" else None
+        )
         self._names.append((event, created))
         _apply_names(self._live, change, created)
 
@@ -455,11 +473,16 @@ class _Disk:
     def crash(self, plan: str, rng: random.Random) -> dict[str, bytes | None]:
         """The files after a cut at this moment: path -> content; None for a directory."""
         tree = dict(self._durable)
-        kept_count = {"nothing": 0, "everything": len(self._names)}.get(plan, rng.randint(0, len(self._names)))
+        kept_count = {"nothing": 0, "everything": len(self._names)}.get(
+            plan, rng.randint(0, len(self._names))
+        )
         for event, created in self._names[:kept_count]:
             assert isinstance(event.change, Names)
             _apply_names(tree, event.change, created)
-        return {path: None if file is None else self._content(file, plan, rng) for path, file in tree.items()}
+        return {
+            path: None if file is None else self._content(file, plan, rng)
+            for path, file in tree.items()
+        }
 
     @staticmethod
     def _content(file: _File, plan: str, rng: random.Random) -> bytes:
@@ -469,12 +492,24 @@ class _Disk:
             assert isinstance(change, Write | Resize)
             if plan == "nothing" or (plan == "some" and rng.random() < 0.5):
                 continue
-            if isinstance(change, Resize) or plan == "everything" or (plan == "some" and rng.random() < 0.5):
+            if (
+                isinstance(change, Resize)
+                or plan == "everything"
+                or (plan == "some" and rng.random() < 0.5)
+            ):
                 _apply(content, change)
                 continue
             for start in range(0, len(change.data), SECTOR_BYTES):
                 if rng.random() < 0.5:
-                    _apply(content, Write(change.path, change.offset + start, change.data[start : start + SECTOR_BYTES], False))
+                    _apply(
+                        content,
+                        Write(
+                            change.path,
+                            change.offset + start,
+                            change.data[start : start + SECTOR_BYTES],
+                            False,
+                        ),
+                    )
         for write in file.synced:
             _apply(content, write)
         return bytes(len(content)) if file.mapped else bytes(content)
@@ -513,7 +548,9 @@ class Cut:
         return b"".join(event.change.data for event in begun if isinstance(event.change, Output))
 
 
-def power_cuts(trace: Trace, root: Path, count: int, seed: int, first_moment: int = 0) -> Iterator[Cut]:
+def power_cuts(
+    trace: Trace, root: Path, count: int, seed: int, first_moment: int = 0
+) -> Iterator[Cut]:
     """`count` cuts at moments in the whole trace, with all plans in turn. The same seed gives the same cuts.
 
     Half of the moments are next to a sync or to output, where errors are most likely.
@@ -522,11 +559,15 @@ def power_cuts(trace: Trace, root: Path, count: int, seed: int, first_moment: in
     critical = [
         moment
         for event in trace.events
-        if isinstance(event.change, Sync | Output) or (isinstance(event.change, Write) and event.change.durable)
+        if isinstance(event.change, Sync | Output)
+        or (isinstance(event.change, Write) and event.change.durable)
         for moment in (event.begin - 1, event.begin, event.end)
         if moment >= first_moment
     ]
-    moments = [rng.choice(critical) if number % 2 else rng.randint(first_moment, trace.moments) for number in range(count)]
+    moments = [
+        rng.choice(critical) if number % 2 else rng.randint(first_moment, trace.moments)
+        for number in range(count)
+    ]
     disk = _Disk(trace)
     for number, moment in enumerate(sorted(moments)):
         disk.advance(moment)

@@ -43,7 +43,11 @@ def running_processes() -> set[Process]:
 
 def watched_pids(processes: Iterable[Process]) -> list[int]:
     """The running brokers among them that reply to the checks of idle.py."""
-    return [each.pid for each in processes if each.running and isinstance(each._popen, Forked) and "broker_node" in each.command]
+    return [
+        each.pid
+        for each in processes
+        if each.running and isinstance(each._popen, Forked) and "broker_node" in each.command
+    ]
 
 
 def end_processes(processes: set[Process]) -> None:
@@ -61,7 +65,14 @@ class Process:
     # tests set it; benchmarks measure processes that have started by themselves
     templates: ClassVar[Templates | None] = None
 
-    def __init__(self, command: list[str], log_path: Path, env: dict[str, str], *, log_to_output: bool = False) -> None:
+    def __init__(
+        self,
+        command: list[str],
+        log_path: Path,
+        env: dict[str, str],
+        *,
+        log_to_output: bool = False,
+    ) -> None:
         """`log_to_output`: `read_line` also returns the lines of standard error, and the log stays empty."""
         self.command = command
         self.log_path = log_path
@@ -88,7 +99,11 @@ class Process:
         assert not self.running, "already running"
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
         with self.log_path.open("ab") as log:
-            forked = self.templates.start(self.command, self._env, log) if self.templates and not self._log_to_output else None
+            forked = (
+                self.templates.start(self.command, self._env, log)
+                if self.templates and not self._log_to_output
+                else None
+            )
             # In a separate session, the server does not get a Ctrl-C in the terminal. Only pytest gets it,
             # and stops the server.
             self._popen = forked or subprocess.Popen(

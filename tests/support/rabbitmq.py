@@ -30,7 +30,12 @@ class Node(NamedTuple):
 def started(directory: Path, count: int = 1) -> Iterator[list[Node]]:
     """A cluster of this size with a port mapper of its own. All ports are on the loopback address."""
     (mapper_port,) = free_ports(1)
-    env = {**os.environ, "HOME": str(directory), "ERL_EPMD_ADDRESS": HOST, "ERL_EPMD_PORT": str(mapper_port)}
+    env = {
+        **os.environ,
+        "HOME": str(directory),
+        "ERL_EPMD_ADDRESS": HOST,
+        "ERL_EPMD_PORT": str(mapper_port),
+    }
     with ExitStack() as stack:
         mapper = Process(["epmd"], directory / "epmd.log", env)
         mapper.spawn()

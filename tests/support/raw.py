@@ -89,10 +89,20 @@ class RawClient:
     """One connection. Every read has a deadline: it raises TimeoutError after it, and `Closed` at the end of
     the connection."""
 
-    def __init__(self, host: str, port: int, *, timeout_s: float = TIMEOUT_S, read_info: bool = True, source: str = "") -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        read_info: bool = True,
+        source: str = "",
+    ) -> None:
         """`source`: the IP address of the client."""
         self.timeout_s = timeout_s
-        self.socket = socket.create_connection((host, port), timeout_s, (source, 0) if source else None)
+        self.socket = socket.create_connection(
+            (host, port), timeout_s, (source, 0) if source else None
+        )
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.info: dict[str, Any] = {}
         self._buffer = bytearray()
@@ -128,7 +138,14 @@ class RawClient:
         self.flush()
 
     def send_connect(self, **options: Any) -> None:
-        fields = {"verbose": False, "pedantic": False, "headers": True, "no_responders": True, "protocol": 1, **options}
+        fields = {
+            "verbose": False,
+            "pedantic": False,
+            "headers": True,
+            "no_responders": True,
+            "protocol": 1,
+            **options,
+        }
         self.send(b"CONNECT " + json.dumps(fields).encode() + b"\r\n")
 
     # --- Bytes --------------------------------------------------------------------------------------------------
@@ -156,7 +173,9 @@ class RawClient:
         try:
             data = self.socket.recv(65536)
         except TimeoutError:
-            raise TimeoutError(f"no data for {self.timeout_s} s; unread: {bytes(self._buffer)!r}") from None
+            raise TimeoutError(
+                f"no data for {self.timeout_s} s; unread: {bytes(self._buffer)!r}"
+            ) from None
         except ConnectionError as failure:
             raise Closed(bytes(self._buffer)) from failure
         if not data:
@@ -227,7 +246,9 @@ class RawClient:
         self.send(b" ".join(filter(None, (b"SUB", subject, queue, sid))) + b"\r\n")
         return sid
 
-    def pub(self, subject: bytes, payload: bytes = b"", *, reply: bytes = b"", header: bytes = b"") -> None:
+    def pub(
+        self, subject: bytes, payload: bytes = b"", *, reply: bytes = b"", header: bytes = b""
+    ) -> None:
         """Send PUB, or HPUB with a header block."""
         self.send(publication(subject, payload, reply, header))
 
@@ -242,10 +263,14 @@ class RawClient:
         assert frame.subject == inbox, frame
         return frame
 
-    def call(self, subject: bytes, body: object = None, *, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    def call(
+        self, subject: bytes, body: object = None, *, headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
         """Send one mq9 request and return the JSON reply. `body` is sent as JSON; bytes are sent unchanged;
         None is empty."""
-        payload = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
+        payload = (
+            b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
+        )
         frame = self.request(subject, payload, header=header_block(headers) if headers else b"")
         assert not frame.status, f"{subject!r} got the status {frame.status!r}"
         reply = frame.json()

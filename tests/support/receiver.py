@@ -51,7 +51,12 @@ class Receiver:
         self.received.put(Received(request.path, headers, await request.read()))
         if not status:
             await pause(request, DEADLINE_S)
-        return web.Response(status=status or 204, reason=BODY, text=BODY if status > 204 else None, headers=self.headers)
+        return web.Response(
+            status=status or 204,
+            reason=BODY,
+            text=BODY if status > 204 else None,
+            headers=self.headers,
+        )
 
 
 @contextmanager

@@ -23,7 +23,16 @@ class RedisServer:
     def __init__(self, directory: Path, port: int, *arguments: str) -> None:
         executable = binary()
         assert executable is not None, MISSING
-        command = [executable, "--bind", HOST, "--port", str(port), "--dir", str(directory), *arguments]
+        command = [
+            executable,
+            "--bind",
+            HOST,
+            "--port",
+            str(port),
+            "--dir",
+            str(directory),
+            *arguments,
+        ]
         self._process = Process(command, directory / "redis-server.log", dict(os.environ))
         self.port = port
 

@@ -27,7 +27,11 @@ def s3_server(address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     url = f"http://{host}:{port}"
     try:
         client: Any = boto3.client(
-            "s3", endpoint_url=url, region_name="us-east-1", aws_access_key_id="test", aws_secret_access_key="test"
+            "s3",
+            endpoint_url=url,
+            region_name="us-east-1",
+            aws_access_key_id="test",
+            aws_secret_access_key="test",
         )
         client.create_bucket(Bucket=BUCKET)
         client.close()

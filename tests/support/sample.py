@@ -89,7 +89,11 @@ def sample(cases: Iterable[Case], *, languages_max: int = LANGUAGES_MAX) -> set[
     for case in sorted(cases, key=lambda case: _digest(case.name)):
         if not is_left_out(case.path, case.function.rpartition("::")[2]):
             functions[case.function].append(case)
-    return {case for matrix in functions.values() for case in _reduced(_in_languages(matrix, languages_max))}
+    return {
+        case
+        for matrix in functions.values()
+        for case in _reduced(_in_languages(matrix, languages_max))
+    }
 
 
 def _digest(text: str) -> bytes:

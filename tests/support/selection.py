@@ -9,8 +9,12 @@ from typing import Final
 import pytest
 
 # The conftest.py of each one marks all its tests.
-_MARKED_FOLDERS: Final = {Path(__file__).parents[1] / name for name in ("containers", "integrations", "tidy")}
-_MARKED_MODULE: Final = re.compile(rb"^pytestmark = (?!.* if ).*pytest\.mark\.(slow|long|heavy)\b", re.MULTILINE)
+_MARKED_FOLDERS: Final = {
+    Path(__file__).parents[1] / name for name in ("containers", "integrations", "tidy")
+}
+_MARKED_MODULE: Final = re.compile(
+    rb"^pytestmark = (?!.* if ).*pytest\.mark\.(slow|long|heavy)\b", re.MULTILINE
+)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -79,8 +79,16 @@ def parse_ready(line: str) -> Ready:
     assert match, f"not a ready line: {line!r}"
     monitor = match["monitor_port"]
     return Ready(
-        match["version"], int(match["port"]), int(monitor) if monitor else None, match["data"], match["websocket"],
-        match["node"], match["peer"], match["kafka"], int(match["mqtt_port"] or 0), int(match["mqtt_ws_port"] or 0),
+        match["version"],
+        int(match["port"]),
+        int(monitor) if monitor else None,
+        match["data"],
+        match["websocket"],
+        match["node"],
+        match["peer"],
+        match["kafka"],
+        int(match["mqtt_port"] or 0),
+        int(match["mqtt_ws_port"] or 0),
         int(match["amqp_port"] or 0),
     )
 
@@ -90,7 +98,11 @@ def environment(values: dict[str, object]) -> dict[str, str]:
     variables."""
     unknown = values.keys() - settings.FIELDS.keys()
     assert not unknown, f"no such settings: {sorted(unknown)}"
-    env = {name: value for name, value in os.environ.items() if not name.startswith((settings.ENV_PREFIX, "NATS_"))}
+    env = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith((settings.ENV_PREFIX, "NATS_"))
+    }
     env["PYTHONUNBUFFERED"] = "1"
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), env.get("PYTHONPATH", ""))))
     for name, value in values.items():
@@ -102,7 +114,12 @@ class ServerProcess:
     """One broker and its data directory. A test can start, stop and kill it repeatedly."""
 
     def __init__(
-        self, directory: Path, *, command: list[str] | None = None, environment: Mapping[str, str] | None = None, **values: Any
+        self,
+        directory: Path,
+        *,
+        command: list[str] | None = None,
+        environment: Mapping[str, str] | None = None,
+        **values: Any,
     ) -> None:
         """`values` are fields of mq9.settings.Settings, and `environment` other variables. The default data directory is
         `directory/data`."""
@@ -118,8 +135,14 @@ class ServerProcess:
     def start(self, timeout_s: float = START_TIMEOUT_S) -> ServerProcess:
         """Start the broker and wait for the ready line. Raises StartError with the exit code and the log."""
         # A port of the operating system could belong to an outgoing connection when the broker starts again.
-        self.values |= {name: free_ports(1)[0] for name, value in self.values.items() if name.endswith("port") and value == 0}
-        self._process = Process(self.command, self._log_path, environment(self.values) | self._environment)
+        self.values |= {
+            name: free_ports(1)[0]
+            for name, value in self.values.items()
+            if name.endswith("port") and value == 0
+        }
+        self._process = Process(
+            self.command, self._log_path, environment(self.values) | self._environment
+        )
         self._process.spawn()
         self._ready = parse_ready(self._process.read_line(timeout_s))
         self._process.drain_output()
@@ -245,4 +268,6 @@ class ServerProcess:
     def check_log(self) -> None:
         """Fail when the log contains a traceback, because that is a bug even if the client got a correct
         reply."""
-        assert "Traceback (most recent call last)" not in self.log, f"the broker logged a traceback:\n{self.log}"
+        assert "Traceback (most recent call last)" not in self.log, (
+            f"the broker logged a traceback:\n{self.log}"
+        )

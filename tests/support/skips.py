@@ -31,13 +31,20 @@ ALLOWED: Final = (
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--strict-skips", action="store_true", help="fail after a skip that tests/support/skips.py does not list")
+    parser.addoption(
+        "--strict-skips",
+        action="store_true",
+        help="fail after a skip that tests/support/skips.py does not list",
+    )
 
 
 def _unlisted(config: pytest.Config) -> list[str]:
     """The terminal has the reports of the collection and of all processes. An expected failure counts as a skip."""
     stats = config.pluginmanager.getplugin("terminalreporter").stats
-    skips = [(report.nodeid, report.longrepr[2].removeprefix("Skipped: ")) for report in stats.get("skipped", ())]
+    skips = [
+        (report.nodeid, report.longrepr[2].removeprefix("Skipped: "))
+        for report in stats.get("skipped", ())
+    ]
     skips += [(report.nodeid, report.wasxfail) for report in stats.get("xfailed", ())]
     return sorted(f"{test}: {reason}" for test, reason in skips if not _is_allowed(test, reason))
 
@@ -51,8 +58,12 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
     if unlisted := _unlisted(config):
-        terminalreporter.section("skips that fail CI; see scripts/system-packages and tests/support/skips.py")
+        terminalreporter.section(
+            "skips that fail CI; see scripts/system-packages and tests/support/skips.py"
+        )
         for line in unlisted:
             terminalreporter.write_line(f"UNLISTED SKIP {line}")

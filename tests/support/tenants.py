@@ -29,7 +29,11 @@ def user_line(user: str, tenant: str) -> str:
 
 def tenant_lines(*names: str) -> list[str]:
     """What `mq9 tenant add` writes, without a quota."""
-    return [line for name in names for line in (f"tenant {name} {EXACT}", user_line(name, name), *grants_of(name))]
+    return [
+        line
+        for name in names
+        for line in (f"tenant {name} {EXACT}", user_line(name, name), *grants_of(name))
+    ]
 
 
 def write_document(path: Path, lines: Iterable[str]) -> str:
@@ -40,7 +44,11 @@ def write_document(path: Path, lines: Iterable[str]) -> str:
 
 def selected_settings(directory: Path) -> dict[str, Any]:
     """Those of a broker that has the selected tenants."""
-    return {"access_file": write_document(directory / "tenants", tenant_lines(*SELECTED))} if SELECTED else {}
+    return (
+        {"access_file": write_document(directory / "tenants", tenant_lines(*SELECTED))}
+        if SELECTED
+        else {}
+    )
 
 
 @pytest.fixture(params=["server", "b"])

@@ -9,5 +9,8 @@ import pytest
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if item.path.is_relative_to(Path(__file__).parent) and item.get_closest_marker("slow") is None:
+        if (
+            item.path.is_relative_to(Path(__file__).parent)
+            and item.get_closest_marker("slow") is None
+        ):
             item.add_marker("tidy")

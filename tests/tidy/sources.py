@@ -64,7 +64,9 @@ def _python(folder: str) -> tuple[Source, ...]:
             continue
         if path.suffix == ".py" or (first_line.startswith(b"#!") and b"python" in first_line):
             text = path.read_text()
-            found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text, str(path))))
+            found.append(
+                Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text, str(path)))
+            )
             # otherwise the garbage collector examines the trees again and again, which takes longer
             # than parsing
             gc.freeze()
@@ -74,7 +76,11 @@ def _python(folder: str) -> tuple[Source, ...]:
 @cache
 def texts() -> tuple[tuple[str, str], ...]:
     """(path, text) of every text file that is, or can be, committed."""
-    folders = [ROOT / name for name in (*CODE, *SUPPORT, "proto", "helm", "deploy", "models", ".ci") if (ROOT / name).is_dir()]
+    folders = [
+        ROOT / name
+        for name in (*CODE, *SUPPORT, "proto", "helm", "deploy", "models", ".ci")
+        if (ROOT / name).is_dir()
+    ]
     paths = [path for folder in folders for path in _files(folder)]
     paths += [path for path in ROOT.iterdir() if path.is_file()]
     return tuple(

@@ -20,7 +20,11 @@ def folder_of(source):
 def defined_names(source):
     for node in ast.walk(source.tree):
         match node:
-            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.Name(id=name, ctx=ast.Store()):
+            case (
+                ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.Name(id=name, ctx=ast.Store())
+            ):
                 yield name
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
                 yield name
@@ -34,9 +38,15 @@ def foreign_uses(sources):
             owners[name].add(folder_of(source))
     for source in sources:
         for node in ast.walk(source.tree):
-            if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.endswith("__"):
+            if (
+                isinstance(node, ast.Attribute)
+                and node.attr.startswith("_")
+                and not node.attr.endswith("__")
+            ):
                 folders = owners[node.attr]
-                if folder_of(source) not in folders and any(each.startswith("mq9/client") for each in folders):
+                if folder_of(source) not in folders and any(
+                    each.startswith("mq9/client") for each in folders
+                ):
                     yield f"{source.path}:{node.lineno} {node.attr}"
 
 
@@ -52,5 +62,7 @@ def test_foreign_use_is_found(use):
 
 
 def test_packages_are_small():
-    counts = Counter(folder_of(source) for source in python("mq9") if source.path.startswith("mq9/client/"))
+    counts = Counter(
+        folder_of(source) for source in python("mq9") if source.path.startswith("mq9/client/")
+    )
     assert not {folder: count for folder, count in counts.items() if count > FILES_MAX}

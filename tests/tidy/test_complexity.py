@@ -27,12 +27,16 @@ def complexity(function: ast.AST) -> int:
 
 
 def test_operators_and_comprehensions_count() -> None:
-    function = ast.parse("def f(a, b):\n    if a and b or not a:\n        return [x if a else b for x in b if x]")
+    function = ast.parse(
+        "def f(a, b):\n    if a and b or not a:\n        return [x if a else b for x in b if x]"
+    )
     assert complexity(function) == 7
 
 
 def test_complexity() -> None:
     too_complex = [
-        f"{where}: {found}" for where, function in functions(*python(*CODE)) if (found := complexity(function)) > COMPLEXITY_MAX
+        f"{where}: {found}"
+        for where, function in functions(*python(*CODE))
+        if (found := complexity(function)) > COMPLEXITY_MAX
     ]
     assert not too_complex

@@ -31,7 +31,10 @@ def _reachable(graph: Graph, start: str) -> set[str]:
 def cycles(graph: Graph) -> set[frozenset[str]]:
     """The largest groups of modules in which each one imports all others, directly or not."""
     reachable = {module: _reachable(graph, module) & graph.keys() for module in graph}
-    groups = {frozenset(other for other in reachable[module] if module in reachable[other]) for module in graph}
+    groups = {
+        frozenset(other for other in reachable[module] if module in reachable[other])
+        for module in graph
+    }
     return {group for group in groups if len(group) > 1}
 
 
@@ -49,5 +52,8 @@ def test_cycles_are_found() -> None:
 
 def test_import_cycles_do_not_grow() -> None:
     """To break a cycle, let the lower file declare a `Protocol` with what it needs."""
-    graph = {source.module: {module for _, module in imports(source)} for source in python("broker_node", "meta_service")}
+    graph = {
+        source.module: {module for _, module in imports(source)}
+        for source in python("broker_node", "meta_service")
+    }
     assert not [sorted(cycle) for cycle in cycles(graph) if len(cycle) > _files_max(cycle)]

@@ -22,13 +22,21 @@ def _exists(citation: str) -> bool:
     if not (DESIGN / name).is_file():
         return False
     titles = re.findall(r"(?m)^#+ (.+)", (DESIGN / name).read_text())
-    return not anchor or anchor in {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+    return not anchor or anchor in {
+        re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles
+    }
 
 
 def test_cited_pages_and_sections_exist() -> None:
-    assert not [f"{path}: {citation}" for path, text in texts() for citation in _broken_citations(text)]
+    assert not [
+        f"{path}: {citation}" for path, text in texts() for citation in _broken_citations(text)
+    ]
 
 
-@pytest.mark.parametrize("citation", ["nothing.md", "storage", "storage#journal", "storage.md#nothing"])
+@pytest.mark.parametrize(
+    "citation", ["nothing.md", "storage", "storage#journal", "storage.md#nothing"]
+)
 def test_broken_citations_are_recognised(citation: str) -> None:
-    assert _broken_citations(f"See {FOLDER}/storage.md#journal, and ../{FOLDER}/{citation}.") == [citation]
+    assert _broken_citations(f"See {FOLDER}/storage.md#journal, and ../{FOLDER}/{citation}.") == [
+        citation
+    ]

@@ -16,7 +16,12 @@ from scripts import surface
 from scripts.docs_tables import pages, rewritten
 from tests.tidy.sources import ROOT, python
 
-DOCUMENTS = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS = [
+    ROOT / "README.md",
+    ROOT / "ARCHITECTURE.md",
+    ROOT / "CHANGELOG.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 
 
 @pytest.mark.parametrize("page", pages(), ids=lambda page: page.name)
@@ -29,7 +34,9 @@ def test_generated_tables_are_current(page: Path) -> None:
 def test_every_table_is_on_a_page() -> None:
     from scripts.docs_tables import MARKED, TABLES  # noqa: PLC0415  # only this test uses it
 
-    assert {match["name"] for page in pages() for match in MARKED.finditer(page.read_text())} == TABLES.keys()
+    assert {
+        match["name"] for page in pages() for match in MARKED.finditer(page.read_text())
+    } == TABLES.keys()
 
 
 def test_public_surface_is_listed() -> None:
@@ -40,13 +47,21 @@ def test_public_surface_is_listed() -> None:
 def test_every_command_has_one_handler_file() -> None:
     commands = {"_".join(token.decode().lower() for token in noun_verb) for noun_verb in COMMANDS}
     modules = {command.handler.__module__.rpartition(".")[2] for command in COMMANDS.values()}
-    files = {source.module.rpartition(".")[2] for source in python("broker_node") if "\ndef handle(request: " in source.text}
+    files = {
+        source.module.rpartition(".")[2]
+        for source in python("broker_node")
+        if "\ndef handle(request: " in source.text
+    }
     assert commands == modules == files
 
 
 def test_request_fields_are_on_the_protocol_page() -> None:
     text = (ROOT / "docs" / "reference" / "protocol.md").read_text()
-    structs = [value for value in vars(requests).values() if isinstance(value, type) and issubclass(value, msgspec.Struct)]
+    structs = [
+        value
+        for value in vars(requests).values()
+        if isinstance(value, type) and issubclass(value, msgspec.Struct)
+    ]
     missing = {
         f"{struct.__name__}.{field}"
         for struct in structs
@@ -75,7 +90,11 @@ def test_every_limit_has_a_reason() -> None:
 
 def _targets(pattern: str) -> list[tuple[Path, str]]:
     """(document, target) of everything in the documents that `pattern` finds."""
-    return [(document, target) for document in DOCUMENTS for target in re.findall(pattern, document.read_text())]
+    return [
+        (document, target)
+        for document in DOCUMENTS
+        for target in re.findall(pattern, document.read_text())
+    ]
 
 
 def test_named_files_exist() -> None:
@@ -91,4 +110,7 @@ def test_architecture_is_short() -> None:
 def test_readme_begins_with_the_two_commands() -> None:
     first_block = re.search(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert first_block is not None
-    assert [line.split("#")[0].strip() for line in first_block[1].splitlines()] == ["make run", "make test"]
+    assert [line.split("#")[0].strip() for line in first_block[1].splitlines()] == [
+        "make run",
+        "make test",
+    ]

@@ -37,7 +37,11 @@ def _patterns(tree: ast.Module) -> Iterator[int]:
 
 
 def test_no_other_module_has_a_pattern_for_mq9_headers() -> None:
-    others = [source for source in python(*CODE) if not source.path.startswith("mq9/protocol/") and "mq9-" in source.text.lower()]
+    others = [
+        source
+        for source in python(*CODE)
+        if not source.path.startswith("mq9/protocol/") and "mq9-" in source.text.lower()
+    ]
     assert [f"{source.path}:{line}" for source in others for line in _patterns(source.tree)] == []
 
 

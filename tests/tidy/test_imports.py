@@ -64,7 +64,9 @@ LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
 EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
 PROCESS: Final = ("broker_node", "broker_node.process")
 CORE: Final = "broker_node.core"
-ADAPTERS: Final = [f"mq9.integrations.{name}" for name in ("durable", "langgraph", "openai_agents", "pydantic_ai")]
+ADAPTERS: Final = [
+    f"mq9.integrations.{name}" for name in ("durable", "langgraph", "openai_agents", "pydantic_ai")
+]
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
@@ -73,9 +75,15 @@ SEPARATE: Final = {
     **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),
     "broker_node": ("meta_service", "mq9.client", "mq9.integrations"),
     "broker_node.features": ("broker_node.protocols",),
-    "broker_node.cluster.transport": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
+    "broker_node.cluster.transport": (
+        "broker_node.cluster.replication",
+        "broker_node.cluster.membership",
+    ),
     "broker_node.cluster.replication": ("broker_node.cluster.membership", "broker_node.commands"),
-    "broker_node.cluster.routing": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
+    "broker_node.cluster.routing": (
+        "broker_node.cluster.replication",
+        "broker_node.cluster.membership",
+    ),
 }
 
 # These decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
@@ -101,7 +109,10 @@ def _rule(module: str) -> str:
 
 
 def _is_permitted(source: str, target: str) -> bool:
-    if any(_is_within(source, folder) and _is_within(target, *others) for folder, others in SEPARATE.items()):
+    if any(
+        _is_within(source, folder) and _is_within(target, *others)
+        for folder, others in SEPARATE.items()
+    ):
         return False
     rank, other = RANKS[_rule(source)], RANKS[_rule(target)]
     if rank == other and _is_within(source, *EXTENSIONS):  # each can be removed alone
@@ -116,12 +127,16 @@ def _name(source: Source) -> str:
 @cache
 def _imports() -> list[tuple[str, str]]:
     """Imports under TYPE_CHECKING too: they are dependencies of the reader."""
-    return sorted({(_name(source), module) for source in python(*CODE) for _, module in imports(source)})
+    return sorted(
+        {(_name(source), module) for source in python(*CODE) for _, module in imports(source)}
+    )
 
 
 def test_imports_go_down() -> None:
     assert not [
-        (source, module) for source, module in _imports() if _is_within(module, *CODE) and not _is_permitted(source, module)
+        (source, module)
+        for source, module in _imports()
+        if _is_within(module, *CODE) and not _is_permitted(source, module)
     ]
 
 
@@ -144,9 +159,14 @@ def test_rules_refuse(source: str, target: str) -> None:
 
 def test_only_the_list_names_extensions() -> None:
     """The server is above them, but imports none."""
-    folders = {".".join(path.relative_to(ROOT).parts[1:-1]) for path in ROOT.glob("broker_node/*/*/**/extension.py")}
+    folders = {
+        ".".join(path.relative_to(ROOT).parts[1:-1])
+        for path in ROOT.glob("broker_node/*/*/**/extension.py")
+    }
     assert folders == set(FOLDERS)
-    top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] in PROCESS]
+    top = [
+        (source, module) for source, module in _imports() if source.rpartition(".")[0] in PROCESS
+    ]
     assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]
 
 
@@ -195,7 +215,10 @@ def _bypasses(tree: ast.Module) -> Iterator[str]:
     """What the code does that is reserved for the core: see broker_node/dispatch/port.py."""
     nodes = list(ast.walk(tree))
     imported = [
-        each for node in nodes if isinstance(node, ast.ImportFrom) and _is_of_core(node.module or "") for each in node.names
+        each
+        for node in nodes
+        if isinstance(node, ast.ImportFrom) and _is_of_core(node.module or "")
+        for each in node.names
     ]
     names = {each.asname or each.name: each.name for each in imported}
     for node in nodes:
@@ -204,7 +227,9 @@ def _bypasses(tree: ast.Module) -> Iterator[str]:
                 yield f"builds a {names[name]}"
             case ast.ClassDef(bases=bases):
                 kinds = [names.get(ast.unparse(base), "") for base in bases]
-                yield from (f"extends {kind}" for kind in kinds if kind == "Port" or _is_built_by_core(kind))
+                yield from (
+                    f"extends {kind}" for kind in kinds if kind == "Port" or _is_built_by_core(kind)
+                )
             case ast.FunctionDef(name="reply_to_sends"):  # every `Client` has it
                 yield "imitates a client"
             case ast.Attribute(attr="is_authorized" | "on_command" | "on_burst" as name):
@@ -221,7 +246,11 @@ def _is_built_by_core(name: str) -> bool:
 
 
 def test_extensions_use_the_port() -> None:
-    sources = {each.module.removeprefix("broker_node."): each for each in python("broker_node") if not _is_of_core(each.module)}
+    sources = {
+        each.module.removeprefix("broker_node."): each
+        for each in python("broker_node")
+        if not _is_of_core(each.module)
+    }
     assert not [(name, what) for name, each in sources.items() for what in _bypasses(each.tree)]
 
 
@@ -251,17 +280,28 @@ def test_libraries_are_those_of_the_layer() -> None:
 
 
 def test_decisions_are_separate_from_io() -> None:
-    assert not [(source, module) for source, module in _imports() if _is_within(source, *WITHOUT_IO) and _is_within(module, *IO)]
+    assert not [
+        (source, module)
+        for source, module in _imports()
+        if _is_within(source, *WITHOUT_IO) and _is_within(module, *IO)
+    ]
 
 
 def test_table_names_only_what_exists_and_is_used() -> None:
     assert {_rule(_name(source)) for source in python(*CODE)} == RANKS.keys()
     used = {(RANKS[_rule(source)], module.partition(".")[0]) for source, module in _imports()}
-    assert not [(layer, each) for rank, layer in enumerate(LAYERS) for each in LAYERS[layer].split() if (rank, each) not in used]
+    assert not [
+        (layer, each)
+        for rank, layer in enumerate(LAYERS)
+        for each in LAYERS[layer].split()
+        if (rank, each) not in used
+    ]
 
 
 def test_libraries_are_declared() -> None:
     """A package uses only what `pip install .` installs, or an extra names."""
     declared = (ROOT / "pyproject.toml").read_text().lower().replace("-", "_")
     indirect = {"botocore", "google"}  # dependencies of declared libraries
-    assert not [each for libraries in LIBRARIES for each in libraries - indirect if each not in declared]
+    assert not [
+        each for libraries in LIBRARIES for each in libraries - indirect if each not in declared
+    ]

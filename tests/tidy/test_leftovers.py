@@ -41,7 +41,11 @@ def test_that_passes_with_an_open_socket():
     socket.create_server(("127.0.0.1", 0))
 """
 
-NO_PLUGINS = [argument for name in ("asyncio", "cacheprovider", "randomly") for argument in ("-p", f"no:{name}")]
+NO_PLUGINS = [
+    argument
+    for name in ("asyncio", "cacheprovider", "randomly")
+    for argument in ("-p", f"no:{name}")
+]
 
 
 @pytest.mark.slow

@@ -28,7 +28,10 @@ def _texts() -> list[tuple[str, str]]:
 def _anchors(page: Path) -> set[str]:
     """The anchors that GitHub gives to the headings."""
     prose = re.sub(FENCE, "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    return {"#" + re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in re.findall(r"(?m)^#+ (.+)", prose)}
+    return {
+        "#" + re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
+        for title in re.findall(r"(?m)^#+ (.+)", prose)
+    }
 
 
 def _exists(file: Path, anchor: str | None) -> bool:
@@ -42,7 +45,9 @@ def test_links_in_pages_lead_somewhere() -> None:
         if path.endswith(".md")
         for link in LINK.finditer(text)
         if link["path"] is not None
-        and not _exists((ROOT / path).parent / link["path"] if link["path"] else ROOT / path, link["anchor"])
+        and not _exists(
+            (ROOT / path).parent / link["path"] if link["path"] else ROOT / path, link["anchor"]
+        )
     ]
 
 
@@ -56,23 +61,40 @@ def test_pages_in_messages_help_and_comments_exist() -> None:
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    pages = {page for part in (".", *GUIDES, "reference", "design", "contributing") for page in (DOCS / part).glob("*.md")}
-    assert pages - {entry.file for entries in navigation().values() for entry in entries} == {DOCS / "README.md"}
+    pages = {
+        page
+        for part in (".", *GUIDES, "reference", "design", "contributing")
+        for page in (DOCS / part).glob("*.md")
+    }
+    assert pages - {entry.file for entries in navigation().values() for entry in entries} == {
+        DOCS / "README.md"
+    }
 
 
 def test_guides_are_short() -> None:
-    words = {part: sum(len(page.read_text().split()) for page in (DOCS / part).glob("*.md")) for part in GUIDES}
+    words = {
+        part: sum(len(page.read_text().split()) for page in (DOCS / part).glob("*.md"))
+        for part in GUIDES
+    }
     assert all(words.values())
     assert sum(words.values()) <= WORDS_MAX, words
 
 
 def test_no_command_installs_an_unpublished_package() -> None:
     """In a public registry, the name mq9 finds nothing, or the package of a stranger."""
-    assert not [f"{path}: {command}" for path, text in _texts() for command in UNPUBLISHED.findall(text)]
+    assert not [
+        f"{path}: {command}" for path, text in _texts() for command in UNPUBLISHED.findall(text)
+    ]
 
 
 @pytest.mark.parametrize(
-    "command", ["pip install -U 'mq9[mcp]'", "npm i mq9", "cargo add mq9", '"command": "uvx", "args": ["--from", "mq9[mcp]"]']
+    "command",
+    [
+        "pip install -U 'mq9[mcp]'",
+        "npm i mq9",
+        "cargo add mq9",
+        '"command": "uvx", "args": ["--from", "mq9[mcp]"]',
+    ],
 )
 def test_unpublished_packages_are_recognised(command: str) -> None:
     assert UNPUBLISHED.search(command)

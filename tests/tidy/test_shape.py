@@ -14,7 +14,17 @@ MAIN_LINES_MAX = 80  # `__main__` only creates and runs a server
 NESTING_MAX = 4
 PARAMETERS_MAX = 6
 
-BLOCKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.With, ast.AsyncWith, ast.Try, ast.TryStar, ast.Match)
+BLOCKS = (
+    ast.If,
+    ast.For,
+    ast.AsyncFor,
+    ast.While,
+    ast.With,
+    ast.AsyncWith,
+    ast.Try,
+    ast.TryStar,
+    ast.Match,
+)
 
 
 def _all() -> tuple[Source, ...]:
@@ -58,7 +68,10 @@ def _depth(statements: list[ast.stmt]) -> int:
         if not isinstance(statement, BLOCKS):
             continue
         bodies = [getattr(statement, field, []) for field in ("body", "orelse", "finalbody")]
-        bodies += [part.body for part in [*getattr(statement, "handlers", []), *getattr(statement, "cases", [])]]
+        bodies += [
+            part.body
+            for part in [*getattr(statement, "handlers", []), *getattr(statement, "cases", [])]
+        ]
         for body in bodies:
             is_elif = isinstance(statement, ast.If) and body is statement.orelse and _is_elif(body)
             deepest = max(deepest, _depth(body) + (0 if is_elif else 1))
@@ -67,7 +80,9 @@ def _depth(statements: list[ast.stmt]) -> int:
 
 def test_nesting() -> None:
     deep = [
-        f"{where}: {depth} levels" for where, function in functions(*_all()) if (depth := _depth(function.body)) > NESTING_MAX
+        f"{where}: {depth} levels"
+        for where, function in functions(*_all())
+        if (depth := _depth(function.body)) > NESTING_MAX
     ]
     assert not deep
 
@@ -80,8 +95,13 @@ def _parameters(function: Function) -> int:
 
 def _may_have_many(where: str, function: Function) -> bool:
     """Tests, Hypothesis rules and commands of the command line: a framework passes their arguments by name."""
-    has_options = where.startswith("mq9/cli/") and any("Annotated" in ast.unparse(arg) for arg in function.args.args)
-    is_registered = any(ast.unparse(decorator).startswith(("rule(", "command(")) for decorator in function.decorator_list)
+    has_options = where.startswith("mq9/cli/") and any(
+        "Annotated" in ast.unparse(arg) for arg in function.args.args
+    )
+    is_registered = any(
+        ast.unparse(decorator).startswith(("rule(", "command("))
+        for decorator in function.decorator_list
+    )
     return has_options or is_registered or function.name.startswith("test_")
 
 
@@ -128,5 +148,9 @@ def test_no_exception_is_swallowed() -> None:
 
 
 def test_every_module_has_a_docstring() -> None:
-    silent = [source.path for source in python(*CODE) if source.tree.body and not ast.get_docstring(source.tree)]
+    silent = [
+        source.path
+        for source in python(*CODE)
+        if source.tree.body and not ast.get_docstring(source.tree)
+    ]
     assert not silent

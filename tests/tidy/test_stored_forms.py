@@ -45,12 +45,23 @@ def test_stores_have_a_higher_level_than_each_earlier_release() -> None:
     levels = [release.level for release in releases]
     assert levels == sorted(set(levels))
     assert FORMAT.level >= levels[-1]
-    steps = {"kind interface.Table.STEP = 34", "kind layout.StepRow.SIGNAL = 1", "kind layout.ExpiryKind.STEPS = 13"}
+    steps = {
+        "kind interface.Table.STEP = 34",
+        "kind layout.StepRow.SIGNAL = 1",
+        "kind layout.ExpiryKind.STEPS = 13",
+    }
     assert steps <= next(release.forms for release in releases if release.level == 7)
 
 
 def test_each_kind_of_form_is_found() -> None:
-    names = {"__name__": "a.rows", "Kind": Kind, "_PAIR": struct.Struct(">QB"), "NEW_KEY": b"new", "_HEAD": 0, "_TAIL": 1}
+    names = {
+        "__name__": "a.rows",
+        "Kind": Kind,
+        "_PAIR": struct.Struct(">QB"),
+        "NEW_KEY": b"new",
+        "_HEAD": 0,
+        "_TAIL": 1,
+    }
     assert set(forms_in(SOURCE, names | {"_rows": msgspec.msgpack.Decoder(list[Row]).decode})) == {
         "kind test_stored_forms.Kind.HIDDEN = 4",
         "layout rows._PAIR >QB",
@@ -66,11 +77,18 @@ def test_each_kind_of_form_is_found() -> None:
 @pytest.mark.parametrize("version", ["0.5.1", "0.6.0", "0.10.0"])
 def test_new_form_of_a_later_release_needs_a_new_level(version: str) -> None:
     forms = frozenset({"old", "new"})
-    with pytest.raises(Unmarked, match=r"release 0\.5\.0 would open .* raise FEATURE_LEVEL .*\nnew"):
+    with pytest.raises(
+        Unmarked, match=r"release 0\.5\.0 would open .* raise FEATURE_LEVEL .*\nnew"
+    ):
         updated([RELEASED], Release(version, 6, forms))
-    assert updated([RELEASED], Release(version, 7, forms)) == [RELEASED, Release(version, 7, frozenset({"new"}))]
+    assert updated([RELEASED], Release(version, 7, forms)) == [
+        RELEASED,
+        Release(version, 7, frozenset({"new"})),
+    ]
     assert updated([RELEASED], Release(version, 6, RELEASED.forms)) == [RELEASED]
 
 
 def test_new_form_of_the_same_release_keeps_its_level() -> None:
-    assert updated([RELEASED], RELEASED._replace(forms=frozenset({"new"}))) == [Release("0.5.0", 6, frozenset({"old", "new"}))]
+    assert updated([RELEASED], RELEASED._replace(forms=frozenset({"new"}))) == [
+        Release("0.5.0", 6, frozenset({"old", "new"}))
+    ]

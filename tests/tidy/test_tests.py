@@ -11,7 +11,9 @@ SLEEPS_OF_TASKS = ("task.sleep", "run.sleep", "branch.sleep")
 
 
 def _tests() -> list[Source]:
-    return [source for source in python("tests", "sdk") if not source.path.startswith("tests/tidy/")]
+    return [
+        source for source in python("tests", "sdk") if not source.path.startswith("tests/tidy/")
+    ]
 
 
 def _calls() -> list[tuple[str, str]]:
@@ -26,7 +28,12 @@ def _calls() -> list[tuple[str, str]]:
 
 def test_names_are_short() -> None:
     """A test name states subject, condition and result. The docstring explains the rest."""
-    names = [node.name for source in _tests() for node in ast.walk(source.tree) if isinstance(node, Function)]
+    names = [
+        node.name
+        for source in _tests()
+        for node in ast.walk(source.tree)
+        if isinstance(node, Function)
+    ]
     assert not [name for name in names if name.startswith("test_") and len(name) > NAME_LENGTH_MAX]
 
 
@@ -48,7 +55,9 @@ def test_no_sleeping() -> None:
 
 def test_no_patching() -> None:
     """monkeypatch changes the environment, the working directory or the import path, but no attributes."""
-    assert not [where for where, call in _calls() if call in ("monkeypatch.setattr", "monkeypatch.delattr")]
+    assert not [
+        where for where, call in _calls() if call in ("monkeypatch.setattr", "monkeypatch.delattr")
+    ]
 
 
 def test_skips_give_a_reason() -> None:
@@ -59,7 +68,10 @@ def test_skips_give_a_reason() -> None:
         for node in ast.walk(source.tree)
         if isinstance(node, ast.Call)
         and (
-            (ast.unparse(node.func) in marks and not any(keyword.arg == "reason" for keyword in node.keywords))
+            (
+                ast.unparse(node.func) in marks
+                and not any(keyword.arg == "reason" for keyword in node.keywords)
+            )
             or (ast.unparse(node.func) == "pytest.skip" and not (node.args or node.keywords))
         )
     ]

@@ -51,7 +51,10 @@ def test_data_files_are_packaged() -> None:
         for path in (ROOT / package).glob(pattern)
     }
     data_files = {
-        path for package in CODE for path in (ROOT / package).rglob("*") if path.is_file() and "__pycache__" not in path.parts
+        path
+        for package in CODE
+        for path in (ROOT / package).rglob("*")
+        if path.is_file() and "__pycache__" not in path.parts
     }
     sources = (".py", ".pyi", ".c", ".so")  # pip builds the C code
     assert not {path for path in data_files if path.suffix not in sources} - packaged

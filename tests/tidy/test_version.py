@@ -21,7 +21,9 @@ def test_copy_of_the_version_is_current(path: str) -> None:
 
 def test_no_page_installs_another_version() -> None:
     pages = [(path, text) for path, text in texts() if path.endswith(".md")]
-    assert not [path for path, text in pages if set(NAMED_FILE_OR_IMAGE.findall(text)) - {__version__}]
+    assert not [
+        path for path, text in pages if set(NAMED_FILE_OR_IMAGE.findall(text)) - {__version__}
+    ]
 
 
 def test_changelog_begins_with_this_release() -> None:

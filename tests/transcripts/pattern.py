@@ -22,7 +22,9 @@ import time
 from typing import Any
 
 NOW_TOLERANCE_S = 120
-PLACEHOLDER = re.compile(r"<(?P<kind>int|ms|s|mailbox|secret|str|any|float)(?P<shift>[+-]\d+)?(?::(?P<name>\w+))?>")
+PLACEHOLDER = re.compile(
+    r"<(?P<kind>int|ms|s|mailbox|secret|str|any|float)(?P<shift>[+-]\d+)?(?::(?P<name>\w+))?>"
+)
 TEXT_PATTERNS = {
     "int": r"-?\d+",
     "ms": r"\d+",
@@ -98,7 +100,9 @@ def unescape(text: str) -> bytes:
     # split() returns plain text and escape codes alternately.
     result = b""
     for index, part in enumerate(parts):
-        result += part.encode() if index % 2 == 0 else ESCAPES.sub(byte, "\\" + part).encode("latin-1")
+        result += (
+            part.encode() if index % 2 == 0 else ESCAPES.sub(byte, "\\" + part).encode("latin-1")
+        )
     return result
 
 
@@ -123,7 +127,10 @@ def match_text(expected: str, actual: bytes, variables: Variables) -> None:
     placeholders: list[re.Match[str]] = []
     end = 0
     for placeholder in PLACEHOLDER.finditer(expected):
-        pieces += [re.escape(expected[end : placeholder.start()]), f"({TEXT_PATTERNS[placeholder['kind']]})"]
+        pieces += [
+            re.escape(expected[end : placeholder.start()]),
+            f"({TEXT_PATTERNS[placeholder['kind']]})",
+        ]
         placeholders.append(placeholder)
         end = placeholder.end()
     pieces.append(re.escape(expected[end:]))
@@ -168,7 +175,9 @@ def match_json(expected: Any, actual: Any, variables: Variables, path: str) -> N
         raise Mismatch(f"{path}: expected {json.dumps(expected)}, got {json.dumps(actual)}")
 
 
-def _match_object(expected: dict[str, Any], actual: dict[str, Any], variables: Variables, path: str) -> None:
+def _match_object(
+    expected: dict[str, Any], actual: dict[str, Any], variables: Variables, path: str
+) -> None:
     may_have_more = "..." in expected
     missing = expected.keys() - actual.keys() - {"..."}
     extra = set() if may_have_more else actual.keys() - expected.keys()
@@ -187,8 +196,10 @@ def _match_value(placeholder: re.Match[str], actual: Any, variables: Variables, 
         "s": is_integer,
         "float": is_integer or isinstance(actual, float),
         "str": isinstance(actual, str),
-        "mailbox": isinstance(actual, str) and re.fullmatch(TEXT_PATTERNS["mailbox"], actual) is not None,
-        "secret": isinstance(actual, str) and re.fullmatch(TEXT_PATTERNS["secret"], actual) is not None,
+        "mailbox": isinstance(actual, str)
+        and re.fullmatch(TEXT_PATTERNS["mailbox"], actual) is not None,
+        "secret": isinstance(actual, str)
+        and re.fullmatch(TEXT_PATTERNS["secret"], actual) is not None,
         "any": True,
     }
     if not fits[kind]:

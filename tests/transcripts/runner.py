@@ -32,7 +32,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.raw import Closed, Frame, RawClient
-from tests.transcripts.pattern import Mismatch, Variables, escape, match_payload, match_text, unescape
+from tests.transcripts.pattern import (
+    Mismatch,
+    Variables,
+    escape,
+    match_payload,
+    match_text,
+    unescape,
+)
 
 LINE = re.compile(r"(?P<side>[CS])(?P<connection>\d*)>(?: (?P<text>.*))?")
 # JSON fields with different values in each run, and their placeholders in a rewritten transcript.
@@ -100,7 +107,9 @@ def read(path: Path) -> Transcript:
 def _directive(transcript: Transcript, line: str) -> None:
     word, *values = line[1:].split()
     if word == "server" and values:
-        transcript.settings.update((value.partition("=")[0], value.partition("=")[2]) for value in values)
+        transcript.settings.update(
+            (value.partition("=")[0], value.partition("=")[2]) for value in values
+        )
     elif word == "mq9-only":
         transcript.mq9_only = True
     else:
@@ -207,7 +216,9 @@ class Run:
             except (Mismatch, Closed, TimeoutError) as failure:
                 position = f"{self.transcript.path.name}:{step.first_line + 1}"
                 lines = "\n".join(f"{step.side}{step.connection}> {line}" for line in step.lines)
-                raise AssertionError(f"{position}\n{lines}\n{type(failure).__name__}: {failure}") from None
+                raise AssertionError(
+                    f"{position}\n{lines}\n{type(failure).__name__}: {failure}"
+                ) from None
         self._check_rest()
 
     def rewrite(self) -> str:
@@ -228,7 +239,9 @@ class Run:
         lines = list(self.transcript.lines)
         for first, (step, received) in sorted(self.differences.items(), reverse=True):
             prefix = f"S{step.connection}>"
-            lines[first : first + len(step.lines)] = [f"{prefix} {line}".rstrip() for line in received]
+            lines[first : first + len(step.lines)] = [
+                f"{prefix} {line}".rstrip() for line in received
+            ]
         return "\n".join(lines) + "\n"
 
     def close(self) -> None:
@@ -293,19 +306,25 @@ def render(frame: Frame) -> list[str]:
         return [verb]
     sizes = 2 if verb == "HMSG" else 1
     words = [verb, *(escape(arg) for arg in frame.args[:-sizes]), *(["*"] * sizes)]
-    header = [VARIABLE_HEADER.sub(r"\1<ms>", escape(line)) for line in frame.header.split(b"\r\n")[:-1]]
+    header = [
+        VARIABLE_HEADER.sub(r"\1<ms>", escape(line)) for line in frame.header.split(b"\r\n")[:-1]
+    ]
     return [" ".join(words), *header, _render_payload(frame.payload)]
 
 
 def _render_payload(payload: bytes) -> str:
     if not payload.startswith(b"{"):
         return escape(payload)
-    return json.dumps(_with_placeholders(json.loads(payload)), separators=(",", ":"), ensure_ascii=False)
+    return json.dumps(
+        _with_placeholders(json.loads(payload)), separators=(",", ":"), ensure_ascii=False
+    )
 
 
 def _with_placeholders(value: Any) -> Any:
     if isinstance(value, list):
         return [_with_placeholders(item) for item in value]
     if isinstance(value, dict):
-        return {key: VARIABLE_FIELDS.get(key, _with_placeholders(item)) for key, item in value.items()}
+        return {
+            key: VARIABLE_FIELDS.get(key, _with_placeholders(item)) for key, item in value.items()
+        }
     return value

@@ -23,16 +23,27 @@ def _name(transcript: Transcript) -> str:
 
 
 every_transcript = pytest.mark.parametrize(
-    "transcript", [pytest.param(each, marks=[pytest.mark.slow] if _name(each) in SLOW else []) for each in TRANSCRIPTS], ids=_name
+    "transcript",
+    [
+        pytest.param(each, marks=[pytest.mark.slow] if _name(each) in SLOW else [])
+        for each in TRANSCRIPTS
+    ],
+    ids=_name,
 )
 core_transcript = pytest.mark.parametrize(
     "transcript",
-    [transcript for transcript in TRANSCRIPTS if transcript.path.parent.name == "core" and not transcript.mq9_only],
+    [
+        transcript
+        for transcript in TRANSCRIPTS
+        if transcript.path.parent.name == "core" and not transcript.mq9_only
+    ],
     ids=_name,
 )
 
 
-def _run(transcript: Transcript, server: ServerProcess | NatsServer, *, rewriting: bool = False) -> None:
+def _run(
+    transcript: Transcript, server: ServerProcess | NatsServer, *, rewriting: bool = False
+) -> None:
     def dial() -> RawClient:
         if isinstance(server, ServerProcess):
             return server.dial(read_info=False)
@@ -49,13 +60,21 @@ def _run(transcript: Transcript, server: ServerProcess | NatsServer, *, rewritin
 
 
 @every_transcript
-def test_transcript(transcript: Transcript, shared_server: ServerProcess, start_server: MakeServer, *, rewriting: bool) -> None:
+def test_transcript(
+    transcript: Transcript,
+    shared_server: ServerProcess,
+    start_server: MakeServer,
+    *,
+    rewriting: bool,
+) -> None:
     server = start_server(**transcript.settings) if transcript.settings else shared_server
     _run(transcript, server, rewriting=rewriting)
 
 
 @core_transcript
-def test_core_transcript_on_nats_server(transcript: Transcript, nats_server: NatsServer, tmp_path: Path) -> None:
+def test_core_transcript_on_nats_server(
+    transcript: Transcript, nats_server: NatsServer, tmp_path: Path
+) -> None:
     if not transcript.settings:
         _run(transcript, nats_server)
         return

@@ -28,7 +28,9 @@ def fill(server: ServerProcess, box: str, numbers: Iterable[int], size_bytes: in
     assert reply["error"] == "", reply
 
 
-def member(server: ServerProcess, box: str, group: bytes = b"", *, is_slow: bool = False) -> tuple[RawClient, bytes]:
+def member(
+    server: ServerProcess, box: str, group: bytes = b"", *, is_slow: bool = False
+) -> tuple[RawClient, bytes]:
     """A new client that subscribes to a mailbox, and its subscription id. A slow one has a small buffer."""
     client = server.raw()
     if is_slow:
@@ -38,7 +40,11 @@ def member(server: ServerProcess, box: str, group: bytes = b"", *, is_slow: bool
 
 def numbers(frames: Iterable[Frame]) -> list[int]:
     """The numbers of the pushed messages."""
-    return [int(frame.payload) for frame in frames if frame.verb in (b"MSG", b"HMSG") and frame.subject.startswith(PUSHED)]
+    return [
+        int(frame.payload)
+        for frame in frames
+        if frame.verb in (b"MSG", b"HMSG") and frame.subject.startswith(PUSHED)
+    ]
 
 
 def read(client: RawClient, count: int) -> list[int]:
@@ -78,4 +84,6 @@ def is_marked(frame: Frame) -> bool:
 def difference(expected: Iterable[int], received: Iterable[int]) -> tuple[list[int], list[int]]:
     """The numbers that were lost, and those that were received more than once."""
     counts = Counter(received)
-    return [number for number in expected if not counts[number]], sorted(number for number, times in counts.items() if times > 1)
+    return [number for number in expected if not counts[number]], sorted(
+        number for number, times in counts.items() if times > 1
+    )

@@ -19,7 +19,11 @@ from tests.mailbox.hooked_client import HookedClient
 
 Factory = pytest.TempPathFactory
 SUBJECT = b"MAILBOX.MSG.box.*"
-FETCH_ONE = {"group_name": "workers", "deliver": "earliest", "config": {"num_msgs": 1, "max_wait_ms": 0}}
+FETCH_ONE = {
+    "group_name": "workers",
+    "deliver": "earliest",
+    "config": {"num_msgs": 1, "max_wait_ms": 0},
+}
 
 
 def payloads(client: InProcessClient) -> list[bytes]:
@@ -32,8 +36,12 @@ def pushed(client: InProcessClient) -> list[tuple[bytes, int]]:
     """The pushed messages since the last call: payload, and the value of `mq9-deliveries`, or 1."""
     messages = [each for each in client.received if each[0].startswith(b"$mq9.AI.MAILBOX.MSG.")]
     client.received = []
-    marks = [header.partition(b"mq9-deliveries: ")[2].partition(b"\r\n")[0] for _, header, _ in messages]
-    return [(payload, int(mark or 1)) for (_, _, payload), mark in zip(messages, marks, strict=True)]
+    marks = [
+        header.partition(b"mq9-deliveries: ")[2].partition(b"\r\n")[0] for _, header, _ in messages
+    ]
+    return [
+        (payload, int(mark or 1)) for (_, _, payload), mark in zip(messages, marks, strict=True)
+    ]
 
 
 def unmarked(sent: Iterable[bytes]) -> list[tuple[bytes, int]]:
@@ -55,7 +63,9 @@ def run_until_claimed(broker: InProcessBroker) -> None:
         broker.loop._soon.popleft()()
 
 
-def subscribe_without_running(broker: InProcessBroker, client: InProcessClient, queue: bytes = b"workers") -> Subscription:
+def subscribe_without_running(
+    broker: InProcessBroker, client: InProcessClient, queue: bytes = b"workers"
+) -> Subscription:
     """Subscribe, but leave it to the test to run the event loop."""
     sub = Subscription(client, b"$mq9.AI." + SUBJECT, queue, b"9")
     client._subs.append(sub)
@@ -97,7 +107,9 @@ def test_member_gets_at_most_one_window_at_once(broker: InProcessBroker) -> None
     other.subscribe(SUBJECT, b"workers")
     received += payloads(other)
     member.unstall()
-    assert sorted(received + payloads(member)) == [b"%03d" % number + bytes(size_bytes) for number in range(100)]
+    assert sorted(received + payloads(member)) == [
+        b"%03d" % number + bytes(size_bytes) for number in range(100)
+    ]
 
 
 def test_blocked_member_gets_no_further_claims(broker: InProcessBroker) -> None:
@@ -115,7 +127,9 @@ def test_blocked_member_gets_no_further_claims(broker: InProcessBroker) -> None:
     assert payloads(member) == []
 
 
-def claim_for_full_socket(broker: InProcessBroker, member: InProcessClient, count: int = 600) -> tuple[list[bytes], Subscription]:
+def claim_for_full_socket(
+    broker: InProcessBroker, member: InProcessClient, count: int = 600
+) -> tuple[list[bytes], Subscription]:
     """Two claims become durable when the socket of the member is already full. Returns all messages."""
     sender, dispatcher = broker.client(), broker.broker.partition.push_dispatcher
     sent = [b"%04d" % number for number in range(count)]
@@ -141,7 +155,9 @@ def test_each_waiting_claim_is_one_write(broker: InProcessBroker) -> None:
     member.on_flush = lambda: writes.append(len(member.received))
     member.unstall()
     assert payloads(member) == sent
-    assert max(later - former for former, later in pairwise([0, *writes])) < 2 * PUSH_WINDOW_MESSAGES
+    assert (
+        max(later - former for former, later in pairwise([0, *writes])) < 2 * PUSH_WINDOW_MESSAGES
+    )
 
 
 def test_last_waiting_claim_needs_no_new_message(broker: InProcessBroker) -> None:
@@ -176,7 +192,12 @@ def test_client_acks_do_not_change_claimed_messages(broker: InProcessBroker) -> 
     sender, member, other = broker.client(), blocked_member(broker), broker.client()
     sender.send("box", b"a")
     for body in ({"nack": True}, {}):
-        assert sender.command("MSG.ACK.box", {"group_name": "workers", "mail_address": "box", "msg_id": 1, **body})["error"] == ""
+        assert (
+            sender.command(
+                "MSG.ACK.box", {"group_name": "workers", "mail_address": "box", "msg_id": 1, **body}
+            )["error"]
+            == ""
+        )
     other.subscribe(SUBJECT, b"workers")
     assert payloads(other) == []
     member.close()
@@ -338,7 +359,9 @@ def test_claims_of_a_removed_mailbox_are_not_sent(broker: InProcessBroker) -> No
 
 
 @pytest.mark.parametrize("queue", [b"", b"workers"], ids=["plain", "member"])
-def test_mailbox_removed_before_delivery_sends_nothing(queue: bytes, broker: InProcessBroker) -> None:
+def test_mailbox_removed_before_delivery_sends_nothing(
+    queue: bytes, broker: InProcessBroker
+) -> None:
     sender, member = broker.client(), broker.client()
     sender.send("box", b"a")
     subscribe_without_running(broker, member, queue)
@@ -362,8 +385,18 @@ def test_waiting_claims_do_not_return_to_a_restarted_group(broker: InProcessBrok
     """They returned to the old group, and its row replaced the row of the new group on disk."""
     member, other = broker.client(), broker.client()
     sent, _ = claim_for_full_socket(broker, member)
-    assert other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0]["msg_id"] == 1
-    assert other.command("MSG.ACK.box", {"group_name": "workers", "mail_address": "box", "msg_id": 1})["error"] == ""
+    assert (
+        other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0][
+            "msg_id"
+        ]
+        == 1
+    )
+    assert (
+        other.command("MSG.ACK.box", {"group_name": "workers", "mail_address": "box", "msg_id": 1})[
+            "error"
+        ]
+        == ""
+    )
     member.close()
     broker.restart()
     later = broker.client()
@@ -375,7 +408,12 @@ def test_flushed_message_is_not_acked_in_a_restarted_group(broker: InProcessBrok
     sender, member, other = broker.client(), blocked_member(broker), broker.client()
     sender.send("box", b"a")
     assert payloads(member) == [b"a"]
-    assert other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0]["msg_id"] == 1
+    assert (
+        other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0][
+            "msg_id"
+        ]
+        == 1
+    )
     member.unstall()
     assert payloads(member) == []
     broker.restart()  # the other client still has a lease on the message
@@ -388,10 +426,17 @@ def test_waiting_fetch_gets_messages_of_a_restarted_group(broker: InProcessBroke
     sender, patient, other = broker.client(), broker.client(), broker.client()
     for payload in (b"a", b"b"):
         sender.send("box", payload)
-    broker.client().command("MSG.FETCH.box", {**FETCH_ONE, "config": {"num_msgs": 2, "max_wait_ms": 0}})
+    broker.client().command(
+        "MSG.FETCH.box", {**FETCH_ONE, "config": {"num_msgs": 2, "max_wait_ms": 0}}
+    )
     waiting = patient.publish("MSG.FETCH.box", {**FETCH_ONE, "config": {"max_wait_ms": 30_000}})
     broker.loop.run()
-    assert other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0]["msg_id"] == 1
+    assert (
+        other.command("MSG.FETCH.box", {**FETCH_ONE, "force_deliver": True})["messages"][0][
+            "msg_id"
+        ]
+        == 1
+    )
     [(_, reply)] = patient.replies(waiting)
     assert b'"msg_id":2,' in reply
 
@@ -438,7 +483,9 @@ def pushed_after_start(directory: Path) -> list[tuple[bytes, int]]:
     return pushed(client)
 
 
-def test_receipts_survive_a_kill(broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory) -> None:
+def test_receipts_survive_a_kill(
+    broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory
+) -> None:
     """The next commit would have contained the acknowledgements."""
     copy = tmp_path_factory.mktemp("copy") / "data"
     flush_and_kill(broker, copy, tmp_path)
@@ -446,7 +493,9 @@ def test_receipts_survive_a_kill(broker: InProcessBroker, tmp_path: Path, tmp_pa
     assert pushed_after_start(copy) == [(b"new", 1)]
 
 
-def test_late_receipt_survives_a_kill(broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory) -> None:
+def test_late_receipt_survives_a_kill(
+    broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory
+) -> None:
     """The socket accepts the message later, and no commit follows before the kill."""
     copy = tmp_path_factory.mktemp("copy") / "data"
     member = blocked_member(broker)
@@ -469,7 +518,9 @@ def test_messages_without_receipt_are_repeated_and_marked(
     assert pushed_after_start(copy) == [(b"new", 1)]
 
 
-def test_marks_survive_a_second_restart(broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory) -> None:
+def test_marks_survive_a_second_restart(
+    broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory
+) -> None:
     """Even if the group has claimed another message between the restarts."""
     copy = tmp_path_factory.mktemp("copy") / "data"
     flush_and_kill(broker, copy, tmp_path)
@@ -483,7 +534,9 @@ def test_marks_survive_a_second_restart(broker: InProcessBroker, tmp_path: Path,
     assert pushed_after_start(copy) == [(b"c", 2), (b"d", 2), (b"new", 1)]
 
 
-def test_damaged_receipts_are_ignored(broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory) -> None:
+def test_damaged_receipts_are_ignored(
+    broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory
+) -> None:
     copy = tmp_path_factory.mktemp("copy") / "data"
     flush_and_kill(broker, copy, tmp_path)
     receipts = copy / "pushed.receipts"
@@ -494,7 +547,9 @@ def test_damaged_receipts_are_ignored(broker: InProcessBroker, tmp_path: Path, t
 
 def test_marked_message_with_max_deliver_1_is_a_dead_letter(tmp_path: Path) -> None:
     broker = InProcessBroker(tmp_path / "data", sync=False)
-    broker.client().command("MAILBOX.CREATE", {"name": "box", "max_deliver": 1, "dead_letter": "dead"})
+    broker.client().command(
+        "MAILBOX.CREATE", {"name": "box", "max_deliver": 1, "dead_letter": "dead"}
+    )
     copy = tmp_path / "copy"
     flush_and_kill(broker, copy, tmp_path / "data")
     broker.close()
@@ -505,7 +560,9 @@ def test_marked_message_with_max_deliver_1_is_a_dead_letter(tmp_path: Path) -> N
     second.close()
 
 
-def test_connection_open_after_stop_leaves_marked_messages(broker: InProcessBroker, tmp_path: Path) -> None:
+def test_connection_open_after_stop_leaves_marked_messages(
+    broker: InProcessBroker, tmp_path: Path
+) -> None:
     """When the connection closes, the broker cannot store anything any more."""
     member = blocked_member(broker)
     broker.client().send("box", b"a")
@@ -516,11 +573,15 @@ def test_connection_open_after_stop_leaves_marked_messages(broker: InProcessBrok
 
 
 @pytest.mark.parametrize("max_deliver", [0, 1], ids=["no limit", "once"])
-def test_unflushed_messages_of_a_closed_member_are_unmarked(max_deliver: int, tmp_path: Path, tmp_path_factory: Factory) -> None:
+def test_unflushed_messages_of_a_closed_member_are_unmarked(
+    max_deliver: int, tmp_path: Path, tmp_path_factory: Factory
+) -> None:
     """This broker and one that starts after a kill both know that the member did not receive the message."""
     broker = InProcessBroker(tmp_path, sync=False)
     sender, other = broker.client(), broker.client()
-    sender.command("MAILBOX.CREATE", {"name": "box", "max_deliver": max_deliver, "dead_letter": "dead"})
+    sender.command(
+        "MAILBOX.CREATE", {"name": "box", "max_deliver": max_deliver, "dead_letter": "dead"}
+    )
     member = blocked_member(broker)
     sender.send("box", b"a")
     assert payloads(member) == [b"a"]

@@ -112,7 +112,9 @@ def test_unsubscribed_client_gets_no_more_events(broker: InProcessBroker) -> Non
 def test_unsubscribe_during_a_page_ends_it(broker: InProcessBroker) -> None:
     make(broker, "pub.a", "pub.b", "pub.c")
     client = HookedClient(broker)
-    client.after = lambda: broker.broker.unsubscribe(client, next(iter(broker.broker.directory.subscribers)))
+    client.after = lambda: broker.broker.unsubscribe(
+        client, next(iter(broker.broker.directory.subscribers))
+    )
     client.subscribe(b"PUBLIC.LIST")
     broker.advance(5)
     assert len(announced(client)) == 1

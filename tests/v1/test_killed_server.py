@@ -22,7 +22,17 @@ from mq9.limits import PUSH_WINDOW_MESSAGES
 from tests.chaos.result import report
 from tests.support.raw import Frame, RawClient
 from tests.support.server import ServerProcess
-from tests.v1.mail import difference, fill, frames_to_end, is_marked, make, member, numbers, read, read_all
+from tests.v1.mail import (
+    difference,
+    fill,
+    frames_to_end,
+    is_marked,
+    make,
+    member,
+    numbers,
+    read,
+    read_all,
+)
 
 MEMBERS = 3
 JOBS = 3000  # messages of a round: more than three members get at once
@@ -44,7 +54,9 @@ class Outcome(NamedTuple):
 @contextmanager
 def load_beside(is_wanted: bool) -> Iterator[None]:
     """Keep all processors busy."""
-    programs = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2 * is_wanted)]
+    programs = [
+        subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2 * is_wanted)
+    ]
     try:
         yield
     finally:
@@ -53,7 +65,9 @@ def load_beside(is_wanted: bool) -> Iterator[None]:
             program.wait()
 
 
-def work_and_end(server: ServerProcess, box: str, count: int, end: Callable[[], object]) -> list[Frame]:
+def work_and_end(
+    server: ServerProcess, box: str, count: int, end: Callable[[], object]
+) -> list[Frame]:
     """Restart the server when one member has read `count` messages. Returns the frames of all members."""
     members = [member(server, box, b"workers")[0] for _ in range(MEMBERS)]
     frames = [members[0].next_frame() for _ in range(count)]
@@ -64,7 +78,9 @@ def work_and_end(server: ServerProcess, box: str, count: int, end: Callable[[], 
     return frames
 
 
-def run_rounds(end: Callable[[], object], server: ServerProcess, rounds: int, *, is_busy: bool = False) -> Outcome:
+def run_rounds(
+    end: Callable[[], object], server: ServerProcess, rounds: int, *, is_busy: bool = False
+) -> Outcome:
     """End the server several times while a group works, and compare what was sent and received."""
     rng = random.Random(7)
     make(server, "ends")
@@ -82,7 +98,9 @@ def run_rounds(end: Callable[[], object], server: ServerProcess, rounds: int, *,
     assert sorted(read_all(member(server, "ends", b"auditors")[0], last)) == list(range(last + 1))
     lost, repeated = difference(range(last), numbers(frames))
     marked = sum(map(is_marked, frames))
-    title = f"queue group of {MEMBERS}, {rounds} ends{' of a busy machine' * is_busy}, {last} messages"
+    title = (
+        f"queue group of {MEMBERS}, {rounds} ends{' of a busy machine' * is_busy}, {last} messages"
+    )
     report(title, f"lost {len(lost)}", f"repeated {len(repeated)}", f"marked {marked}")
     return Outcome(lost, repeated, marked, repeated_unmarked(frames))
 
@@ -144,7 +162,9 @@ def test_sending_members_lose_nothing_when_server_stops(server: ServerProcess) -
     assert difference(range(JOBS), received) == ([], [])
 
 
-@pytest.mark.parametrize("is_busy", [pytest.param(False, marks=pytest.mark.slow), True], ids=["quiet", "busy"])
+@pytest.mark.parametrize(
+    "is_busy", [pytest.param(False, marks=pytest.mark.slow), True], ids=["quiet", "busy"]
+)
 def test_killed_server_repeats_at_most_one_write(server: ServerProcess, is_busy: bool) -> None:
     """Up to several hundred messages of one commit were lost: they were acknowledged, but not sent."""
     outcome = run_rounds(server.kill, server, ROUNDS, is_busy=is_busy)

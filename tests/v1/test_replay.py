@@ -48,7 +48,9 @@ def test_unsub_with_a_maximum_ends_a_replay_there(shared_server: ServerProcess, 
     assert numbers(client.flush()) + numbers(client.flush()) == ALL[:100]
 
 
-def test_group_keeps_messages_not_sent_before_unsub(shared_server: ServerProcess, large: str) -> None:
+def test_group_keeps_messages_not_sent_before_unsub(
+    shared_server: ServerProcess, large: str
+) -> None:
     first, sid = member(shared_server, large, b"unsub", is_slow=True)
     received = read(first, 100)
     first.send(b"UNSUB " + sid + b"\r\n")
@@ -60,7 +62,9 @@ def test_group_keeps_messages_not_sent_before_unsub(shared_server: ServerProcess
     assert first.flush() == second.flush() == []
 
 
-def test_group_keeps_messages_above_a_members_maximum(shared_server: ServerProcess, large: str) -> None:
+def test_group_keeps_messages_above_a_members_maximum(
+    shared_server: ServerProcess, large: str
+) -> None:
     first = shared_server.raw()
     first.send(b"SUB " + PUSHED + large.encode() + b".* limited 7\r\nUNSUB 7 100\r\n")
     received = read(first, 100)
@@ -70,7 +74,9 @@ def test_group_keeps_messages_above_a_members_maximum(shared_server: ServerProce
     assert first.flush() == second.flush() == []
 
 
-def test_member_that_returns_continues_where_it_was(shared_server: ServerProcess, large: str) -> None:
+def test_member_that_returns_continues_where_it_was(
+    shared_server: ServerProcess, large: str
+) -> None:
     client, sid = member(shared_server, large, b"back", is_slow=True)
     received = read(client, 10)
     for _ in range(20):
@@ -85,7 +91,9 @@ def test_member_that_returns_continues_where_it_was(shared_server: ServerProcess
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("by", ["subscription", "connection"])
-async def test_drain_leaves_the_rest_to_the_group(by: str, shared_server: ServerProcess, large: str) -> None:
+async def test_drain_leaves_the_rest_to_the_group(
+    by: str, shared_server: ServerProcess, large: str
+) -> None:
     """A drain of nats-py sends UNSUB, and then handles the messages that have already arrived.
 
     nats-py writes the PING of a drain before its UNSUB. Messages can therefore follow the PONG, and nats-py
@@ -100,7 +108,9 @@ async def test_drain_leaves_the_rest_to_the_group(by: str, shared_server: Server
             has_hundred.set()
 
     connection = await nats.connect(shared_server.url)
-    subscription = await connection.subscribe(f"$mq9.AI.MAILBOX.MSG.{large}.*", queue=f"drain.{by}", cb=handle)
+    subscription = await connection.subscribe(
+        f"$mq9.AI.MAILBOX.MSG.{large}.*", queue=f"drain.{by}", cb=handle
+    )
     await has_hundred.wait()
     if by == "subscription":
         await subscription.drain()  # type: ignore[no-untyped-call]

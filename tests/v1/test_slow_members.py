@@ -40,7 +40,9 @@ def connection(server: ServerProcess, client: RawClient) -> dict[str, Any] | Non
         with urllib.request.urlopen(url + "/connz?limit=1000", timeout=TIMEOUT_S) as response:  # noqa: S310  # our own server
             page = json.load(response)
         if page["server_id"] == client.info["server_id"]:
-            return next((row for row in page["connections"] if row["cid"] == client.info["client_id"]), None)
+            return next(
+                (row for row in page["connections"] if row["cid"] == client.info["client_id"]), None
+            )
     return None
 
 
@@ -50,7 +52,9 @@ def wait_for_end(server: ServerProcess, client: RawClient) -> None:
         assert time.monotonic() < deadline, "the server keeps the connection"
 
 
-def share_with_a_stalled_member(server: ServerProcess, box: str) -> tuple[RawClient, RawClient, list[int]]:
+def share_with_a_stalled_member(
+    server: ServerProcess, box: str
+) -> tuple[RawClient, RawClient, list[int]]:
     """Fill a mailbox for a group with a member that does not read, and one that does.
 
     Returns both members and the messages of the second one, when the group has claimed every message.
@@ -66,7 +70,10 @@ def share_with_a_stalled_member(server: ServerProcess, box: str) -> tuple[RawCli
     while unclaimed(other, box):
         received += numbers(busy.flush())
     # This commit follows the commit of the last acknowledgement.
-    other.call(b"$mq9.AI.MAILBOX.REMOVE." + str(other.call(b"$mq9.AI.MAILBOX.CREATE")["mail_address"]).encode())
+    other.call(
+        b"$mq9.AI.MAILBOX.REMOVE."
+        + str(other.call(b"$mq9.AI.MAILBOX.CREATE")["mail_address"]).encode()
+    )
     return stalled, busy, received + numbers(busy.flush())
 
 
@@ -89,7 +96,10 @@ def test_messages_of_a_disconnected_member_go_to_others(server: ServerProcess) -
     fill(server, "slow.deadline", [COUNT + 1], SIZE_BYTES)
     kept = read_to_end(stalled)
     assert kept
-    assert difference([*ALL, COUNT + 1], received + list(read_all(busy, COUNT + 1)) + kept) == ([], [])
+    assert difference([*ALL, COUNT + 1], received + list(read_all(busy, COUNT + 1)) + kept) == (
+        [],
+        [],
+    )
 
 
 @pytest.mark.slow
@@ -108,8 +118,12 @@ def test_messages_of_a_stalled_member_survive_a_stop(server: ServerProcess) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="this kernel has no limit for unsent data")
-def test_killed_member_loses_only_what_its_kernel_has(shared_server: ServerProcess, box: str) -> None:
+@pytest.mark.skipif(
+    not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="this kernel has no limit for unsent data"
+)
+def test_killed_member_loses_only_what_its_kernel_has(
+    shared_server: ServerProcess, box: str
+) -> None:
     stalled, busy, received = share_with_a_stalled_member(shared_server, box)
     stalled.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
     stalled.close()

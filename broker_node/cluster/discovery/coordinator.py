@@ -59,7 +59,9 @@ OnDiscovered = Callable[[wire.Discovered | None], None]
 class DiscoveryCoordinator:
     """Replaces the registry for the commands of clients, and has the same methods for them."""
 
-    def __init__(self, registry: Registry, view: ClusterView, clock: Clock, hooks: LoopHooks) -> None:
+    def __init__(
+        self, registry: Registry, view: ClusterView, clock: Clock, hooks: LoopHooks
+    ) -> None:
         self.registry = registry
         self.register = registry.register  # only the leader of the agent's slot gets this command
         self.view = view
@@ -90,10 +92,19 @@ class DiscoveryCoordinator:
         except NotFound as failure:
             self._change_by_mailbox(wire.Discover.UNREGISTER, payload, done, failure)
 
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC) -> None:
+    def discover(
+        self,
+        payload: bytes,
+        owner: int,
+        done: OnReply,
+        account: str = "",
+        visibility: Visibility = PUBLIC,
+    ) -> None:
         params = parse_discover(payload, visibility)
         self._check_load()
-        DiscoverQuery(self, payload, params, owner, done, account or f"#{self.view.node}.{owner}").begin()
+        DiscoverQuery(
+            self, payload, params, owner, done, account or f"#{self.view.node}.{owner}"
+        ).begin()
 
     def fit(self, query: FitQuery, done: OnFit) -> None:
         try:
@@ -104,18 +115,29 @@ class DiscoveryCoordinator:
         if query.min_confidence == 0:
             fit_in_order(self.discover, query, done)
         elif self.view.feature_level < ROUTING:
-            fit_with_older_brokers(self.discover, query, done, has_default_model=self.registry.background.has_default_model)
+            fit_with_older_brokers(
+                self.discover,
+                query,
+                done,
+                has_default_model=self.registry.background.has_default_model,
+            )
         else:
             ClusterFit(self, query, done).begin()
 
-    def _change_by_mailbox(self, kind: wire.Discover.Kind, payload: bytes, done: Done, not_found: NotFound) -> None:
+    def _change_by_mailbox(
+        self, kind: wire.Discover.Kind, payload: bytes, done: Done, not_found: NotFound
+    ) -> None:
         """Process a REPORT or UNREGISTER of an unknown agent. Named by its mailbox, it can be anywhere."""
         body = parse_agent(payload, name_only=True)
         if body.has_name:
             raise not_found
 
         def on_found(replies: Replies) -> None:
-            agents = [(reply.orders[0], reply.names[0]) for reply in replies if reply is not None and reply.names]
+            agents = [
+                (reply.orders[0], reply.names[0])
+                for reply in replies
+                if reply is not None and reply.names
+            ]
             if agents:
                 # if several agents have this mailbox, the last registered one, as on a single
                 # broker
@@ -125,7 +147,12 @@ class DiscoveryCoordinator:
             elif all(reply is not None and not reply.error for reply in replies):
                 done(not_found)
             else:
-                done(error("UNAVAILABLE", reason="not every broker replied whether it knows this mailbox"))
+                done(
+                    error(
+                        "UNAVAILABLE",
+                        reason="not every broker replied whether it knows this mailbox",
+                    )
+                )
 
         def on_changed(replies: Replies) -> None:
             reply = replies[0]
@@ -162,7 +189,10 @@ class DiscoveryCoordinator:
         self.request_all([(node, request) for node in self.nodes()], self.deadline_s(), done)
 
     def request_all(
-        self, requests: Sequence[tuple[str, wire.Discover]], deadline_s: float, done: Callable[[Replies], None]
+        self,
+        requests: Sequence[tuple[str, wire.Discover]],
+        deadline_s: float,
+        done: Callable[[Replies], None],
     ) -> None:
         """Send a request to each of these brokers. `done` gets the replies in the same order."""
         replies: list[wire.Discovered | None] = [None] * len(requests)
@@ -182,11 +212,16 @@ class DiscoveryCoordinator:
             for number in numbers:
                 self._on_reply(number, None)
 
-        numbers = [self._send(node, request, partial(on_reply, index)) for index, (node, request) in enumerate(requests)]
+        numbers = [
+            self._send(node, request, partial(on_reply, index))
+            for index, (node, request) in enumerate(requests)
+        ]
         if not requests:
             done(replies)
         elif missing:
-            timer = self.hooks.call_later(max(0.0, deadline_s - self.clock.monotonic_s()), on_timeout)
+            timer = self.hooks.call_later(
+                max(0.0, deadline_s - self.clock.monotonic_s()), on_timeout
+            )
 
     def _send(self, node: str, request: wire.Discover, on_reply: OnDiscovered) -> int:
         number = next(self._numbers)
@@ -229,7 +264,9 @@ class DiscoveryCoordinator:
 
     def on_link_down(self, link: PeerLink) -> None:
         """A link that this broker opened has closed: its requests get no reply."""
-        for number in [number for number, (node, _) in self._in_flight.items() if node == link.node]:
+        for number in [
+            number for number, (node, _) in self._in_flight.items() if node == link.node
+        ]:
             self._on_reply(number, None)
 
     def close(self) -> None:

@@ -25,7 +25,9 @@ class ClusterFit:
         self._coordinator = coordinator
         self._query = query
         self._done = done
-        self._request = wire.Discover(kind=wire.Discover.FIT, body=msgspec.msgpack.encode(query), mode=SEMANTIC)
+        self._request = wire.Discover(
+            kind=wire.Discover.FIT, body=msgspec.msgpack.encode(query), mode=SEMANTIC
+        )
         self._matches: list[Match] = []
         self._missing = set(range(coordinator.view.slots))
         self._failure: Mq9Error | None = None
@@ -38,14 +40,20 @@ class ClusterFit:
     def _ask(self) -> None:
         coordinator = self._coordinator
         if coordinator.is_closed or coordinator.clock.monotonic_s() >= self._deadline_s:
-            failure = self._failure or error("UNAVAILABLE", reason="the agents of some brokers are out of reach, retry")
+            failure = self._failure or error(
+                "UNAVAILABLE", reason="the agents of some brokers are out of reach, retry"
+            )
             self._finish(failure, Fit())
             return
-        nodes = sorted({node for slot, node in coordinator.view.leaders().items() if slot in self._missing})
+        nodes = sorted(
+            {node for slot, node in coordinator.view.leaders().items() if slot in self._missing}
+        )
         if nodes and self._request.mode != KEYWORD and not self._request.vectors:
             # it has a repeated description in its cache
             nodes = [nodes[crc32(self._query.text.encode()) % len(nodes)]]
-        coordinator.request_all([(node, self._request) for node in nodes], self._deadline_s, self._on_replies)
+        coordinator.request_all(
+            [(node, self._request) for node in nodes], self._deadline_s, self._on_replies
+        )
 
     def _on_replies(self, replies: Replies) -> None:
         missing_before = len(self._missing)
@@ -54,8 +62,12 @@ class ClusterFit:
             if reply is not None and reply.error:
                 self._failure = from_reply(reply.error, reply.text)
             elif reply is not None and reply.items:
-                shares.append((msgspec.msgpack.decode(reply.items[0], type=Share), unpack_slots(reply.slots)))
-        is_new_mode = self._request.mode != KEYWORD and any(share.mode == KEYWORD for share, _ in shares)
+                shares.append(
+                    (msgspec.msgpack.decode(reply.items[0], type=Share), unpack_slots(reply.slots))
+                )
+        is_new_mode = self._request.mode != KEYWORD and any(
+            share.mode == KEYWORD for share, _ in shares
+        )
         if is_new_mode:  # the scores of different modes cannot be compared
             self._request.mode = KEYWORD
             self._matches.clear()
@@ -72,7 +84,11 @@ class ClusterFit:
     def _add(self, share: Share, slots: frozenset[int]) -> None:
         if share.matches and share.mode != self._request.mode:
             return
-        self._matches += [each for each in share.matches if self._coordinator.slot_of(each.candidate.name) in slots]
+        self._matches += [
+            each
+            for each in share.matches
+            if self._coordinator.slot_of(each.candidate.name) in slots
+        ]
         self._missing -= slots
         if share.vectors is not None:
             self._request.space, self._request.vectors = share.vectors.space, share.vectors.data

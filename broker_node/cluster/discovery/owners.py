@@ -36,13 +36,17 @@ class _Lookup(NamedTuple):
 class OwnerLookups:
     """The lookups of this broker. Those of one batch end in the order of their calls."""
 
-    def __init__(self, view: ClusterView, hooks: LoopHooks, request_from_all: RequestFromAll) -> None:
+    def __init__(
+        self, view: ClusterView, hooks: LoopHooks, request_from_all: RequestFromAll
+    ) -> None:
         self._view = view
         self._hooks = hooks
         self._request_from_all = request_from_all
         self._waiting: list[_Lookup] = []
 
-    def find(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+    def find(
+        self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None
+    ) -> None:
         """See `Agents.find_mailbox_owner`."""
         self._waiting.append(_Lookup(address, done, on_unknown))
         if len(self._waiting) >= BATCH_MAX or self._view.feature_level < OWNER_BATCHES:
@@ -57,7 +61,9 @@ class OwnerLookups:
             self._send(batch)
 
     def _send(self, batch: list[_Lookup]) -> None:
-        request = wire.Discover(kind=wire.Discover.OWNER, names=[lookup.address for lookup in batch])
+        request = wire.Discover(
+            kind=wire.Discover.OWNER, names=[lookup.address for lookup in batch]
+        )
         self._request_from_all(request, partial(self._on_replies, batch))
 
     def _on_replies(self, batch: list[_Lookup], replies: Replies) -> None:
@@ -74,14 +80,19 @@ class OwnerLookups:
             except Exception:  # a bug in one request must not leave the others without a reply
                 log.exception("a bug after the lookup of a mailbox owner")
 
-    def _complete(self, lookup: _Lookup, owner: MailboxOwner | None, replies: list[wire.Discovered]) -> None:
+    def _complete(
+        self, lookup: _Lookup, owner: MailboxOwner | None, replies: list[wire.Discovered]
+    ) -> None:
         if owner is None and lookup.on_unknown is not None and not self._cover_all_slots(replies):
             lookup.on_unknown()
         else:
             lookup.done(owner)
 
     def _cover_all_slots(self, replies: list[wire.Discovered]) -> bool:
-        return len({slot for reply in replies for slot in unpack_slots(reply.slots)}) >= self._view.slots
+        return (
+            len({slot for reply in replies for slot in unpack_slots(reply.slots)})
+            >= self._view.slots
+        )
 
 
 def _first_owners(replies: list[wire.Discovered]) -> dict[int, MailboxOwner]:
@@ -90,7 +101,9 @@ def _first_owners(replies: list[wire.Discovered]) -> dict[int, MailboxOwner]:
     for reply in replies:
         # older brokers get one address, and omit these fields
         positions, orders = reply.sizes or [0], reply.orders or [0]
-        for position, owner_hash, account, order in zip(positions, reply.items, reply.names, orders, strict=False):
+        for position, owner_hash, account, order in zip(
+            positions, reply.items, reply.names, orders, strict=False
+        ):
             if position not in owners or order < owners[position].order:
                 owners[position] = MailboxOwner(owner_hash, account, order)
     return owners

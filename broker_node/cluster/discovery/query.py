@@ -47,7 +47,13 @@ class DiscoverQuery:
     """Ranks the agents, and sends one page of them to the client."""
 
     def __init__(
-        self, coordinator: DiscoveryCoordinator, body: bytes, params: DiscoverParams, owner: int, done: OnReply, user: str
+        self,
+        coordinator: DiscoveryCoordinator,
+        body: bytes,
+        params: DiscoverParams,
+        owner: int,
+        done: OnReply,
+        user: str,
     ) -> None:
         self._coordinator = coordinator
         self._body = body
@@ -63,14 +69,20 @@ class DiscoverQuery:
         self._shares: dict[str, ShardRanking] = {}  # by broker
         self._failure: Mq9Error | None = None
         self._deadline_s = 0.0
-        self._slots = {coordinator.slot_of(params.name)} if params.name else set(range(coordinator.view.slots))
+        self._slots = (
+            {coordinator.slot_of(params.name)}
+            if params.name
+            else set(range(coordinator.view.slots))
+        )
 
     def begin(self) -> None:
         """Use the ranking of an earlier page, or make one."""
         coordinator = self._coordinator
         coordinator.queries_in_progress += 1
         if self._params.page:
-            self._kept = coordinator.rankings.find(self._owner, self._params, coordinator.clock.wall_ms())
+            self._kept = coordinator.rankings.find(
+                self._owner, self._params, coordinator.clock.wall_ms()
+            )
             if self._kept is not None and self._kept.covers(self._params):
                 self._show(self._kept)
                 return
@@ -82,14 +94,22 @@ class DiscoverQuery:
             self._preparations = 2
             background.searches.submit(EmbedJob(self._params.query, self._on_embedded), self._user)
         request = wire.Discover(
-            kind=wire.Discover.WEIGH, body=self._body, sight=_packed(self._params.visibility), user=self._user
+            kind=wire.Discover.WEIGH,
+            body=self._body,
+            sight=_packed(self._params.visibility),
+            user=self._user,
         )
         coordinator.request_from_all(request, self._on_frequencies)
 
     def _on_frequencies(self, replies: Replies) -> None:
-        usable = [reply for reply in replies if reply is not None and _is_usable(reply, self._params)]
+        usable = [
+            reply for reply in replies if reply is not None and _is_usable(reply, self._params)
+        ]
         self._frequencies = merge_frequencies(
-            [Frequencies(reply.documents, tuple(reply.frequencies), tuple(reply.lengths)) for reply in usable]
+            [
+                Frequencies(reply.documents, tuple(reply.frequencies), tuple(reply.lengths))
+                for reply in usable
+            ]
         )
         self._on_prepared()
 
@@ -107,7 +127,11 @@ class DiscoverQuery:
 
     def _nodes(self) -> list[str]:
         """A name belongs to one slot."""
-        return [self._coordinator.leader_of(self._params.name)] if self._params.name else self._coordinator.nodes()
+        return (
+            [self._coordinator.leader_of(self._params.name)]
+            if self._params.name
+            else self._coordinator.nodes()
+        )
 
     def _rank(self, nodes: Sequence[str]) -> None:
         needed = self._params.depth
@@ -118,7 +142,9 @@ class DiscoverQuery:
             sight=_packed(self._params.visibility),
             needed=needed,
             user=self._user,
-            depth=max(needed, KEPT_DEPTH) if self._params.page or self._mode == "list" else needed + FIRST_PAGE_SPARE,
+            depth=max(needed, KEPT_DEPTH)
+            if self._params.page or self._mode == "list"
+            else needed + FIRST_PAGE_SPARE,
             newest=self._kept.newest if self._kept is not None else 0,
         )
         if self._frequencies is not None:
@@ -127,7 +153,9 @@ class DiscoverQuery:
             request.lengths.extend(self._frequencies.lengths)
         if self._vectors is not None:
             request.space, request.vectors = self._vectors.space, self._vectors.data
-        self._coordinator.request_all([(node, request) for node in nodes], self._deadline_s, partial(self._on_ranked, nodes))
+        self._coordinator.request_all(
+            [(node, request) for node in nodes], self._deadline_s, partial(self._on_ranked, nodes)
+        )
 
     def _on_ranked(self, nodes: Sequence[str], replies: Replies) -> None:
         for node, reply in zip(nodes, replies, strict=True):
@@ -140,7 +168,9 @@ class DiscoverQuery:
             else:
                 # the result is partial
                 self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))
-        is_late = self._coordinator.is_closed or self._coordinator.clock.monotonic_s() >= self._deadline_s
+        is_late = (
+            self._coordinator.is_closed or self._coordinator.clock.monotonic_s() >= self._deadline_s
+        )
         if self._missing_slots() and not is_late:
             self._coordinator.retry_later(self._rank_missing)
             return
@@ -171,7 +201,10 @@ class DiscoverQuery:
     def _merge(self) -> None:
         shares = [share for share in self._shares.values() if share.slots]
         if not shares and (self._failure is not None or not self._params.name):
-            self._finish(self._failure or error("UNAVAILABLE", reason="no broker that has agents replied"), b"")
+            self._finish(
+                self._failure or error("UNAVAILABLE", reason="no broker that has agents replied"),
+                b"",
+            )
             return
         ranking = merge(shares, self._mode, self._coordinator.clock.wall_ms())
         ranking.partial = bool(self._missing_slots()) or any(share.loading for share in shares)
@@ -196,7 +229,9 @@ class DiscoverQuery:
                 reply["partial"] = True
             self._finish(None, _encoder.encode(reply))
 
-        PageLoader(self._coordinator, self._body, self._params, ranking.page(self._params), on_loaded).load()
+        PageLoader(
+            self._coordinator, self._body, self._params, ranking.page(self._params), on_loaded
+        ).load()
 
     def _finish(self, failure: Mq9Error | None, reply: bytes) -> None:
         self._coordinator.queries_in_progress -= 1
@@ -239,7 +274,9 @@ class PageLoader:
         requests = []
         for (node, brief), hits in groups:
             names, scores = [name for name, _ in hits], [score for _, score in hits]
-            request = wire.Discover(kind=wire.Discover.SHOW, body=self._body, names=names, scores=scores, brief=brief)
+            request = wire.Discover(
+                kind=wire.Discover.SHOW, body=self._body, names=names, scores=scores, brief=brief
+            )
             request.sight = _packed(self._params.visibility)
             requests.append((node, request))
         self._coordinator.request_all(requests, self._deadline_s, partial(self._on_items, groups))
@@ -257,12 +294,21 @@ class PageLoader:
             if item is not None:
                 items.append(item.json)
             elif name not in self._lost:
-                missing.setdefault((self._coordinator.leader_of(name), room < 0), []).append((name, score))
+                missing.setdefault((self._coordinator.leader_of(name), room < 0), []).append(
+                    (name, score)
+                )
         return [item for item in items if item], missing
 
-    def _on_items(self, groups: Sequence[tuple[tuple[str, bool], list[tuple[str, float]]]], replies: Replies) -> None:
+    def _on_items(
+        self, groups: Sequence[tuple[tuple[str, bool], list[tuple[str, float]]]], replies: Replies
+    ) -> None:
         for ((_, brief), hits), reply in zip(groups, replies, strict=True):
-            if reply is None or reply.error or not reply.items or not _is_usable(reply, self._params):
+            if (
+                reply is None
+                or reply.error
+                or not reply.items
+                or not _is_usable(reply, self._params)
+            ):
                 self._lost.update(name for name, _ in hits)
                 continue
             loaded = self._brief if brief else self._full

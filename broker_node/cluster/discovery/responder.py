@@ -56,14 +56,20 @@ class DiscoveryResponder:
         elif request.kind == wire.Discover.FIT:
             self._fit(request, reply)
         elif request.kind == wire.Discover.WEIGH:
-            self._shard.weigh(_params(request), request.user, lambda terms: reply(_weighed(request, terms or Frequencies(0, ()))))
+            self._shard.weigh(
+                _params(request),
+                request.user,
+                lambda terms: reply(_weighed(request, terms or Frequencies(0, ()))),
+            )
         elif request.kind in (wire.Discover.REPORT, wire.Discover.UNREGISTER):
             self._change(request, reply)
         else:
             reply(self._read(request))
 
     def _read(self, request: wire.Discover) -> wire.Discovered:
-        reply = wire.Discovered(request=request.request, slots=pack_slots(self._registry.slots), knows_sight=True)
+        reply = wire.Discovered(
+            request=request.request, slots=pack_slots(self._registry.slots), knows_sight=True
+        )
         if request.kind == wire.Discover.SHOW:
             hits = list(zip(request.names, request.scores, strict=True))
             for item in self._shard.items(_params(request), hits, brief=request.brief):
@@ -82,11 +88,17 @@ class DiscoveryResponder:
     def _rank(self, request: wire.Discover, reply: Reply) -> None:
         query = with_mode(_params(request), request.mode)
         frequencies = (
-            Frequencies(request.documents, tuple(request.frequencies), tuple(request.lengths)) if request.documents else None
+            Frequencies(request.documents, tuple(request.frequencies), tuple(request.lengths))
+            if request.documents
+            else None
         )
 
         def on_ranked(share: ShardRanking) -> None:
-            reply(pack_share(request.request, share) if self._may_serve() else _failed(request, _no_lease()))
+            reply(
+                pack_share(request.request, share)
+                if self._may_serve()
+                else _failed(request, _no_lease())
+            )
 
         def on_failure(failure: Mq9Error) -> None:
             reply(_failed(request, failure))
@@ -110,26 +122,47 @@ class DiscoveryResponder:
                 reply(_failed(request, failure or _no_lease()))
                 return
             slots = pack_slots(slot for slot, _ in loads.items() & self._registry.slots.items())
-            reply(wire.Discovered(request=request.request, slots=slots, items=[msgspec.msgpack.encode(share)]))
+            reply(
+                wire.Discovered(
+                    request=request.request, slots=slots, items=[msgspec.msgpack.encode(share)]
+                )
+            )
 
         query = msgspec.msgpack.decode(request.body, type=FitQuery)
-        ShareSearch(self._registry, query, on_share, mode=request.mode, vectors=_vectors(request)).begin()
+        ShareSearch(
+            self._registry, query, on_share, mode=request.mode, vectors=_vectors(request)
+        ).begin()
 
     def _change(self, request: wire.Discover, reply: Reply) -> None:
         def on_changed(failure: Mq9Error | None) -> None:
-            reply(wire.Discovered(request=request.request) if failure is None else _failed(request, failure))
+            reply(
+                wire.Discovered(request=request.request)
+                if failure is None
+                else _failed(request, failure)
+            )
 
-        change = self._registry.report if request.kind == wire.Discover.REPORT else self._registry.unregister
+        change = (
+            self._registry.report
+            if request.kind == wire.Discover.REPORT
+            else self._registry.unregister
+        )
         change(request.body, on_changed, request.names[0])
 
 
 def _params(request: wire.Discover) -> DiscoverParams:
-    return parse_discover(request.body, msgspec.msgpack.decode(request.sight, type=Visibility) if request.sight else PUBLIC)
+    return parse_discover(
+        request.body,
+        msgspec.msgpack.decode(request.sight, type=Visibility) if request.sight else PUBLIC,
+    )
 
 
 def _weighed(request: wire.Discover, terms: Frequencies) -> wire.Discovered:
     return wire.Discovered(
-        request=request.request, documents=terms.documents, frequencies=terms.with_term, lengths=terms.lengths, knows_sight=True
+        request=request.request,
+        documents=terms.documents,
+        frequencies=terms.with_term,
+        lengths=terms.lengths,
+        knows_sight=True,
     )
 
 
@@ -152,7 +185,12 @@ def _failed(request: wire.Discover, failure: Mq9Error) -> wire.Discovered:
 def _vectors(request: wire.Discover) -> QueryVectors | None:
     """The embedding of the query; None if there is none, or if its size does not fit its space."""
     dimensions = request.space.rpartition("/")[2]
-    if not request.vectors or not dimensions.isdecimal() or not int(dimensions) or len(request.vectors) % (2 * int(dimensions)):
+    if (
+        not request.vectors
+        or not dimensions.isdecimal()
+        or not int(dimensions)
+        or len(request.vectors) % (2 * int(dimensions))
+    ):
         return None
     return QueryVectors(request.space, request.vectors)
 

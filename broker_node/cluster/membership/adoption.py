@@ -49,12 +49,18 @@ async def _in_thread(work: Callable[..., None], *arguments: object) -> None:
 
 
 async def adopt(
-    settings: Settings, client: MetaClient, merge_workers: MergeWorkers = cannot_merge, show: Show = _show_nothing
+    settings: Settings,
+    client: MetaClient,
+    merge_workers: MergeWorkers = cannot_merge,
+    show: Show = _show_nothing,
 ) -> None:
     """Convert the data of a server in --data-dir or --server-dir. Raises an Mq9Error; after UNAVAILABLE, call it again."""
     directory = Path(settings.data_dir)
     if (directory / DATA_FILE).exists() and not server_data.is_outside_cluster(directory):
-        if _has_server_to_copy(settings) and not (Path(settings.server_dir) / server_data.COPIED_FILE).exists():
+        if (
+            _has_server_to_copy(settings)
+            and not (Path(settings.server_dir) / server_data.COPIED_FILE).exists()
+        ):
             _warn_not_copied(settings, "this broker already is a member of a cluster")
         return
     check_no_backup(directory)
@@ -65,7 +71,9 @@ async def adopt(
             raise first_broker.refusal(directory, reason)
         await show(_REASON)
         await _in_thread(merge_workers, directory, directory)
-    if not ((directory / DATA_FILE).exists() and await _convert_own(settings, client, show)) and _has_server_to_copy(settings):
+    if not (
+        (directory / DATA_FILE).exists() and await _convert_own(settings, client, show)
+    ) and _has_server_to_copy(settings):
         await _copy_server(settings, client, merge_workers, show)
 
 
@@ -80,7 +88,10 @@ async def _convert_own(settings: Settings, client: MetaClient, show: Show) -> bo
     """Returns False if the store has nothing to convert."""
     directory = Path(settings.data_dir)
     with closing(LmdbStore(directory)) as store:
-        has_users = any((directory / name).exists() for name in (server_data.ACCESS_PATH_FILE, server_data.CARRIED_FILE))
+        has_users = any(
+            (directory / name).exists()
+            for name in (server_data.ACCESS_PATH_FILE, server_data.CARRIED_FILE)
+        )
         if not (server_data.has_data(store) or has_users):
             return False
         disk_id = disk_identity.read_id(store, disk_identity.DISK_KEY)
@@ -89,7 +100,9 @@ async def _convert_own(settings: Settings, client: MetaClient, show: Show) -> bo
             _check_first(settings)
         server_data.check_not_copied(directory)
         users = _checked(server_data.users_of(directory, settings.access_file))
-        growth = first_broker.plan_growth(await first_broker.current_view(client), directory, disk_id)
+        growth = first_broker.plan_growth(
+            await first_broker.current_view(client), directory, disk_id
+        )
         await first_broker.claim_slots(client, settings.node_id, directory, growth, users)
         await show(_REASON)
         await _in_thread(_convert, store, growth)
@@ -110,7 +123,9 @@ def _convert(store: LmdbStore, growth: Growth) -> None:
     except (Mq9Error, OSError) as failure:
         cause = failure.text if isinstance(failure, Mq9Error) else failure.strerror
         remedy = "Make room on the disk, and start again; `mq9 server` can still use the data"
-        raise error("STORAGE_FAILED", reason=f"{store.directory} cannot be converted: {cause}. {remedy}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{store.directory} cannot be converted: {cause}. {remedy}"
+        ) from failure
 
 
 # --- The data of a server in another directory ------------------------------------------------------------------------
@@ -120,7 +135,9 @@ def _has_server_to_copy(settings: Settings) -> bool:
     source, directory = Path(settings.server_dir), Path(settings.data_dir)
     if not settings.server_dir or settings.first_broker != settings.node_id:
         return False
-    if (source / server_data.COPIED_FILE).exists() and not (directory / server_data.GROWTH_FILE).exists():
+    if (source / server_data.COPIED_FILE).exists() and not (
+        directory / server_data.GROWTH_FILE
+    ).exists():
         return False
     return (source / DATA_FILE).exists() or server_data.has_processes(source)
 
@@ -128,11 +145,15 @@ def _has_server_to_copy(settings: Settings) -> bool:
 def _warn_not_copied(settings: Settings, reason: str) -> None:
     log.warning(
         "the cluster does NOT have the data of the server in %s, because %s. Only a cluster whose meta nodes and brokers all "
-        "start with empty data directories copies it", settings.server_dir, reason,
+        "start with empty data directories copies it",
+        settings.server_dir,
+        reason,
     )
 
 
-async def _copy_server(settings: Settings, client: MetaClient, merge_workers: MergeWorkers, show: Show) -> None:
+async def _copy_server(
+    settings: Settings, client: MetaClient, merge_workers: MergeWorkers, show: Show
+) -> None:
     """The store appears in --data-dir when it is complete. Each attempt makes a new copy, because the server may have run."""
     source, directory = Path(settings.server_dir), Path(settings.data_dir)
     check_no_backup(source)
@@ -158,15 +179,22 @@ async def _copy_server(settings: Settings, client: MetaClient, merge_workers: Me
             LmdbStore(source).close()
         with locked_for_reading(source):
             log.info("copying the data of the server in %s", source)
-            await _in_thread(merge_workers if has_workers else server_data.copy_store, source, folder)
-            users = _checked(server_data.carried_users(folder) or server_data.users_of(source, settings.access_file))
+            await _in_thread(
+                merge_workers if has_workers else server_data.copy_store, source, folder
+            )
+            users = _checked(
+                server_data.carried_users(folder)
+                or server_data.users_of(source, settings.access_file)
+            )
             await first_broker.claim_slots(client, settings.node_id, directory, growth, users)
             with closing(LmdbStore(folder)) as store:
                 await _in_thread(_convert, store, growth)
             server_data.mark_copied(source)
             server_data.move_store(folder, directory)
     except OSError as failure:
-        raise error("STORAGE_FAILED", reason=f"{source} cannot be copied to {directory}: {failure}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{source} cannot be copied to {directory}: {failure}"
+        ) from failure
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -188,5 +216,8 @@ async def offer_users(settings: Settings, client: MetaClient) -> str:
     if document:
         await first_broker.set_users(client, _checked(document), "")
     elif not (settings.password or settings.token or settings.oauth_issuer):
-        raise error("INVALID_REQUEST", reason=f"{path} is empty, and the cluster would accept everybody: set MQ9_TOKEN")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{path} is empty, and the cluster would accept everybody: set MQ9_TOKEN",
+        )
     return ""

@@ -146,7 +146,9 @@ class BrokerSession:
         self._runner: asyncio.Task[None] | None = None  # runs while the session lasts
         self._requests: set[asyncio.Task[None]] = set()
 
-    async def start(self, peer_address: str, client_address: str, wait: StartWait | None = None) -> None:
+    async def start(
+        self, peer_address: str, client_address: str, wait: StartWait | None = None
+    ) -> None:
         """Register, and wait for the state of the cluster and the lease. The addresses are those where other brokers and
         clients reach this broker. Raises an Mq9Error when the meta service rejects the broker, or when `wait` is stopped."""
         self.peer_address, self.client_address = peer_address, client_address
@@ -207,7 +209,9 @@ class BrokerSession:
             return
         try:
             async with asyncio.timeout(LEAVE_S):
-                await self.client.leave(meta.LeaveRequest(node=self.node, incarnation=self.incarnation))
+                await self.client.leave(
+                    meta.LeaveRequest(node=self.node, incarnation=self.incarnation)
+                )
         except (Mq9Error, TimeoutError) as failure:
             log.warning("cannot tell the meta service that this broker stops: %s", failure)
 
@@ -238,12 +242,18 @@ class BrokerSession:
         except Mq9Error as failure:  # then the meta service waits until the session expires
             log.info("cannot tell the meta service that the link to %s broke: %s", node, failure)
 
-    def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
+    def report_positions(
+        self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]
+    ) -> None:
         """Send positions of logs. `on_done` learns whether the meta service has them."""
-        request = meta.PositionsRequest(node=self.node, incarnation=self.incarnation, slots=positions)
+        request = meta.PositionsRequest(
+            node=self.node, incarnation=self.incarnation, slots=positions
+        )
         self._start(self._report_positions(request, on_done))
 
-    async def _report_positions(self, request: meta.PositionsRequest, on_done: Callable[[bool], None]) -> None:
+    async def _report_positions(
+        self, request: meta.PositionsRequest, on_done: Callable[[bool], None]
+    ) -> None:
         try:
             reply = await self.client.report_positions(request)
         except Mq9Error as failure:
@@ -253,7 +263,8 @@ class BrokerSession:
         if reply.behind:
             log.error(
                 "no replica has the newest acknowledged changes of %d slots, %d among them: all disks have an older state",
-                len(reply.behind), reply.behind[0],
+                len(reply.behind),
+                reply.behind[0],
             )
         on_done(True)
 
@@ -316,7 +327,9 @@ class BrokerSession:
         except* Exception as group:  # whatever ends a task ends the membership
             failure = group.exceptions[0]
             bug = None if isinstance(failure, Mq9Error) else failure
-            log.critical("this broker is not a member of the cluster any more: %s", failure, exc_info=bug)
+            log.critical(
+                "this broker is not a member of the cluster any more: %s", failure, exc_info=bug
+            )
             self.failure = failure if isinstance(failure, Mq9Error) else error("INTERNAL")
             self._end_lease()
             self._first_lease.set()
@@ -326,25 +339,46 @@ class BrokerSession:
     async def _register(self) -> None:
         reply = await self.client.register(
             meta.RegisterRequest(
-                node=self.node, disk_id=self._disk_id, peer_address=self.peer_address, client_address=self.client_address,
-                zone=self._settings.zone, weight=self._settings.weight, feature_level=FEATURE_LEVEL,
-                has_lost_data=self.has_lost_data, without_storage=self.without_storage, tls_name=self._settings.cluster_tls_name,
+                node=self.node,
+                disk_id=self._disk_id,
+                peer_address=self.peer_address,
+                client_address=self.client_address,
+                zone=self._settings.zone,
+                weight=self._settings.weight,
+                feature_level=FEATURE_LEVEL,
+                has_lost_data=self.has_lost_data,
+                without_storage=self.without_storage,
+                tls_name=self._settings.cluster_tls_name,
             )
         )
         self.incarnation, self.has_lost_data = reply.incarnation, False
         self._heartbeat_s, self._registered_s = reply.heartbeat_ms / 1000, self._clock.monotonic_s()
-        self._lease.begin(reply.incarnation, reply.lease_ms / 1000, short_lease_s(reply.lease_ms / 1000, self._heartbeat_s))
+        self._lease.begin(
+            reply.incarnation,
+            reply.lease_ms / 1000,
+            short_lease_s(reply.lease_ms / 1000, self._heartbeat_s),
+        )
         log.info("registered as %s, incarnation %d", self.node, self.incarnation)
 
     async def _send_heartbeats(self) -> None:
         """Keep the heartbeat thread up to date, and register again when the session has ended, until the task is cancelled."""
-        thread = HeartbeatThread(meta_addresses(self._settings), self._access, self._clock, self._add_times, self._on_reply)
+        thread = HeartbeatThread(
+            meta_addresses(self._settings),
+            self._access,
+            self._clock,
+            self._add_times,
+            self._on_reply,
+        )
         try:
             while True:
                 if self._must_reregister:
                     thread.pause()
                     await self._register_again()
-                thread.update(self._heartbeat(), self._heartbeat_s, max(self._heartbeat_s, ANSWER_SHARE * self.lease_s))
+                thread.update(
+                    self._heartbeat(),
+                    self._heartbeat_s,
+                    max(self._heartbeat_s, ANSWER_SHARE * self.lease_s),
+                )
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._heartbeat_s):
                         await self._wake_heartbeat.wait()
@@ -354,26 +388,43 @@ class BrokerSession:
 
     def _heartbeat(self) -> meta.HeartbeatRequest:
         return meta.HeartbeatRequest(
-            node=self.node, incarnation=self.incarnation, offsets_waiting=self._offset_reporter.waiting, release=__version__,
-            free_bytes=0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free,
+            node=self.node,
+            incarnation=self.incarnation,
+            offsets_waiting=self._offset_reporter.waiting,
+            release=__version__,
+            free_bytes=0
+            if self.without_storage
+            else shutil.disk_usage(self._settings.data_dir).free,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
-            archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full, lost_brokers=self._lost_brokers,
+            archive_fails=self._has_archive_problem(),
+            disk_full=self._lag_reporter.is_disk_full,
+            lost_brokers=self._lost_brokers,
             feature_level=FEATURE_LEVEL,
-            other_clusters=[meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()],
+            other_clusters=[
+                meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()
+            ],
         )
 
     def _add_times(self, request: meta.HeartbeatRequest) -> None:
         """A heartbeat is about to be sent. Runs on the heartbeat thread."""
         time = self.time
-        request.clock_ms, request.time_ms, request.time_doubt_ms = time.clock_ms(), time.time_ms(), time.doubt_ms
+        request.clock_ms, request.time_ms, request.time_doubt_ms = (
+            time.clock_ms(),
+            time.time_ms(),
+            time.doubt_ms,
+        )
         if self.feature_level >= PROMISES:
             request.lease_ms = round(self._lease.next_length_s() * 1000)
 
-    def _on_reply(self, request: meta.HeartbeatRequest, sent_s: float, reply: meta.HeartbeatReply) -> None:
+    def _on_reply(
+        self, request: meta.HeartbeatRequest, sent_s: float, reply: meta.HeartbeatReply
+    ) -> None:
         """The meta service has replied to a heartbeat. Runs on the heartbeat thread."""
         self._times.append((sent_s, self._clock.monotonic_s(), reply.time_ms, reply.real_ms))
         if reply.renewed:
-            self._lease.on_renewed(request.incarnation, sent_s, reply.changed_rev, request.lease_ms / 1000 or math.inf)
+            self._lease.on_renewed(
+                request.incarnation, sent_s, reply.changed_rev, request.lease_ms / 1000 or math.inf
+            )
         with suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._process_reply, request, reply)
 
@@ -411,7 +462,9 @@ class BrokerSession:
         known = self._known()  # before the read: the watch can bring newer changes meanwhile
         view = await self.client.view()
         # A rebuild must not learn a cluster that never had data.
-        is_taken = has_data(view.slots) or (view.config.is_rebuilding and not has_data(self.slots.values()))
+        is_taken = has_data(view.slots) or (
+            view.config.is_rebuilding and not has_data(self.slots.values())
+        )
         if known is None or (not self._is_ours(view) and is_taken):
             self._apply(view)
             return
@@ -446,7 +499,9 @@ class BrokerSession:
             self._lease_timer = None
         if holds:
             left_s = self._lease.until_s - self._clock.monotonic_s()
-            self._lease_timer = asyncio.get_running_loop().call_later(max(0.0, left_s), self._update_lease)
+            self._lease_timer = asyncio.get_running_loop().call_later(
+                max(0.0, left_s), self._update_lease
+            )
         if holds is self._had_lease:
             return
         self._had_lease = holds
@@ -499,8 +554,15 @@ class BrokerSession:
         """Apply a change to the view. A change that is older than the view comes from a meta node that lags, and is ignored."""
         if not self._is_ours(delta):
             self._is_elsewhere = True
-            remedy = "" if has_data(self.slots.values()) else "; this broker has no data, and joins it at its next start"
-            raise error("INVALID_REQUEST", reason=f"the meta service at these addresses now belongs to another cluster{remedy}")
+            remedy = (
+                ""
+                if has_data(self.slots.values())
+                else "; this broker has no data, and joins it at its next start"
+            )
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the meta service at these addresses now belongs to another cluster{remedy}",
+            )
         if self._is_outdated(delta):
             return
         news = self._store_view(delta)
@@ -525,7 +587,9 @@ class BrokerSession:
         news = delta
         if delta.full:  # each broker that is removed causes this, which must not disturb the slots
             changed = [slot for slot in delta.slots if slot != self.slots.get(slot.slot)]
-            news = meta.Delta(rev=delta.rev, full=True, config=delta.config, brokers=delta.brokers, slots=changed)
+            news = meta.Delta(
+                rev=delta.rev, full=True, config=delta.config, brokers=delta.brokers, slots=changed
+            )
             self.brokers.clear()
             self.slots.clear()
         if delta.HasField("config"):
@@ -533,7 +597,9 @@ class BrokerSession:
         self.brokers.update((broker.id, broker) for broker in delta.brokers)
         self.slots.update((slot.slot, slot) for slot in delta.slots)
         if delta.full or delta.slots:
-            self.leaders = {number: slot.primary for number, slot in self.slots.items() if slot.primary}
+            self.leaders = {
+                number: slot.primary for number, slot in self.slots.items() if slot.primary
+            }
             self._offset_reporter.hurry()
         self.rev = delta.rev
         return news
@@ -548,7 +614,11 @@ class BrokerSession:
         return is_replaced or is_fenced
 
     def _is_ours(self, delta: meta.Delta) -> bool:
-        return self.config is None or not delta.config.cluster_id or delta.config.cluster_id == self.config.cluster_id
+        return (
+            self.config is None
+            or not delta.config.cluster_id
+            or delta.config.cluster_id == self.config.cluster_id
+        )
 
     def _notify(self, hook: Callable[[Any], None], what: Any) -> None:
         try:

@@ -54,7 +54,10 @@ class ClusterTime:
         if self._is_known and abs(change_ms) <= SMALL_MS:
             change_ms = max(-STEP_MS_MAX, min(STEP_MS_MAX, change_ms))
         elif abs(change_ms) > SMALL_MS:
-            log.info("this broker uses the time of the cluster, which differs from its own by %+.1f s", change_ms / 1000)
+            log.info(
+                "this broker uses the time of the cluster, which differs from its own by %+.1f s",
+                change_ms / 1000,
+            )
         self._clock.move(change_ms / 1000)
         self._is_known, self.doubt_ms = True, 0
         if real_ms:

@@ -40,7 +40,10 @@ def combine_stores(sources: Sequence[Path], target: Path) -> None:
     caller deletes `target`.
     """
     if missing := [source for source in sources if not (source / DATA_FILE).exists()]:
-        raise error("INVALID_REQUEST", reason=f"{missing[0] / DATA_FILE} is missing, which has some slots: restore a backup")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{missing[0] / DATA_FILE} is missing, which has some slots: restore a backup",
+        )
     with ExitStack() as stack:
         stores = [stack.enter_context(closing(LmdbStore(source))) for source in sources]
         newest = _newest(stores)
@@ -65,7 +68,12 @@ def combine_stores(sources: Sequence[Path], target: Path) -> None:
 
 def _newest(stores: Sequence[LmdbStore]) -> dict[tuple[LmdbStore, range], set[int]]:
     """By store and shard, the slots whose newest complete copy is there. The stores can have different shards."""
-    logs = {log: store for store in stores for shard in stored_shards(store) if not (log := ShardLog(store, shard)).is_empty}
+    logs = {
+        log: store
+        for store in stores
+        for shard in stored_shards(store)
+        if not (log := ShardLog(store, shard)).is_empty
+    }
     complete = [log for log in logs if not log.needs_snapshot]
     left, found = {slot for log in logs for slot in log.shard}, {}
     for log in sorted(complete, key=lambda log: (log.last_epoch, log.last), reverse=True):
@@ -73,7 +81,9 @@ def _newest(stores: Sequence[LmdbStore]) -> dict[tuple[LmdbStore, range], set[in
         left.difference_update(log.shard)
     if left:
         remedy = "start the brokers as before, and see `mq9 cluster status`"
-        raise error("INVALID_REQUEST", reason=f"no broker has a complete copy of slot {min(left)}: {remedy}")
+        raise error(
+            "INVALID_REQUEST", reason=f"no broker has a complete copy of slot {min(left)}: {remedy}"
+        )
     return found
 
 

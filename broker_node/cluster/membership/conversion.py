@@ -63,7 +63,10 @@ def needs_conversion(store: LmdbStore) -> bool:
     Raises INVALID_REQUEST for a member of a cluster.
     """
     if read_id(store, CLUSTER_KEY):
-        raise error("INVALID_REQUEST", reason=f"{store.directory} is the data directory of one member of a cluster")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{store.directory} is the data directory of one member of a cluster",
+        )
     return not read_id(store, DISK_KEY)
 
 
@@ -186,7 +189,9 @@ def _count_mailboxes(store: LmdbStore, batch: Batch) -> None:
         key = account_key(name, slot)
         batch.put(Table.ACCOUNT, key, seal(key, msgspec.msgpack.encode(row)))
     counters = store.get(Table.META, SEQUENCE_KEY)
-    last_sequence = COUNTERS.unpack(unseal(SEQUENCE_KEY, counters))[0] if counters is not None else 0
+    last_sequence = (
+        COUNTERS.unpack(unseal(SEQUENCE_KEY, counters))[0] if counters is not None else 0
+    )
     batch.delete(Table.META, SEQUENCE_KEY)
     for slot, count in enumerate(mailboxes):
         key = sequence_key(slot)
@@ -197,7 +202,11 @@ def _size_of(store: LmdbStore, mailbox: int) -> int:
     """The bytes of all messages in a mailbox."""
     key = pack_u64(mailbox)
     value = store.get(Table.STATE, key)
-    return unpack_state(key, value).size if _unseal(key, value) is not None and value is not None else 0
+    return (
+        unpack_state(key, value).size
+        if _unseal(key, value) is not None and value is not None
+        else 0
+    )
 
 
 def _slot_of_key(key: bytes) -> int:

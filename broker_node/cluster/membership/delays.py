@@ -51,7 +51,11 @@ class Delays:
 
     def jobs(self) -> list[meta.Job]:
         """For the meta service."""
-        self._delays = {key: each for key, each in self._delays.items() if self._now_s() < each.tried_s + FORGET_S}
+        self._delays = {
+            key: each
+            for key, each in self._delays.items()
+            if self._now_s() < each.tried_s + FORGET_S
+        }
         return [each.job for each in self._delays.values()]
 
 

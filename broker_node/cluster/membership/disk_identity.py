@@ -26,7 +26,8 @@ def disk_id(store: Store) -> bytes:
         return known
     if store.get(Table.META, SEQUENCE_KEY) is not None:
         raise error(
-            "INVALID_REQUEST", reason="the data directory is that of a single broker; a member of a cluster needs its own"
+            "INVALID_REQUEST",
+            reason="the data directory is that of a single broker; a member of a cluster needs its own",
         )
     new = secrets.token_bytes(16)
     _write(store, DISK_KEY, new)
@@ -54,11 +55,14 @@ def take_moment(store: Store) -> bytes:
 def check_single(store: Store) -> None:
     """Raises INVALID_REQUEST for the directory of a cluster member: its replicas would not get changes."""
     if read_id(store, CLUSTER_KEY):
-        reason = "the data directory is that of a member of a cluster; --node-id and --meta are missing"
+        reason = (
+            "the data directory is that of a member of a cluster; --node-id and --meta are missing"
+        )
         raise error("INVALID_REQUEST", reason=reason)
     if read_id(store, DISK_KEY):
         raise error(
-            "INVALID_REQUEST", reason="the data is converted for `mq9 server --workers N`; start the server with this option"
+            "INVALID_REQUEST",
+            reason="the data is converted for `mq9 server --workers N`; start the server with this option",
         )
 
 

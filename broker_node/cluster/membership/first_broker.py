@@ -58,7 +58,10 @@ def must_wait(view: meta.Delta, node: str, first: str) -> bool:
 def check_view(view: meta.Delta, settings: Settings) -> None:
     """Raises Postponed while this broker `must_wait`; without storage UNAVAILABLE, because no other broker needs it ready."""
     if must_wait(view, settings.node_id, settings.first_broker):
-        first = next((broker.id for broker in view.brokers if broker.peer_address == CONVERTING), settings.first_broker)
+        first = next(
+            (broker.id for broker in view.brokers if broker.peer_address == CONVERTING),
+            settings.first_broker,
+        )
         reason = f"the cluster is new, and waits for its first broker, {first} (--first-broker)"
         raise Postponed(reason) if settings.weight else error("UNAVAILABLE", reason=reason)
 
@@ -70,7 +73,10 @@ async def check_turn(client: MetaClient, settings: Settings) -> None:
 
 def client_of(settings: Settings) -> MetaClient:
     """A client of the meta service for the time before and beside the session."""
-    return MetaClient(meta_addresses(settings), Access(settings.cluster_token, certificates=cluster_certificates(settings)))
+    return MetaClient(
+        meta_addresses(settings),
+        Access(settings.cluster_token, certificates=cluster_certificates(settings)),
+    )
 
 
 def load_growth(directory: Path) -> Growth | None:
@@ -82,7 +88,9 @@ def load_growth(directory: Path) -> Growth | None:
         return None
     except (OSError, msgspec.MsgspecError) as failure:
         remedy = "delete it, and set the number of replicas with `mq9 cluster config`"
-        raise error("DATA_DAMAGED", reason=f"{path} cannot be read ({failure}): {remedy}") from failure
+        raise error(
+            "DATA_DAMAGED", reason=f"{path} cannot be read ({failure}): {remedy}"
+        ) from failure
 
 
 def obstacle(view: meta.Delta, node: str, disk_id: bytes) -> str:
@@ -104,7 +112,9 @@ def refusal(directory: Path, reason: str) -> Mq9Error:
         "Start a new cluster: meta nodes and other brokers with empty data directories, and --first-broker on all brokers. "
         "Or give this broker an empty --data-dir. `mq9 server` can still use the data"
     )
-    return error("INVALID_REQUEST", reason=f"{directory} has the data of a server, and {reason}. {remedy}")
+    return error(
+        "INVALID_REQUEST", reason=f"{directory} has the data of a server, and {reason}. {remedy}"
+    )
 
 
 async def current_view(client: MetaClient) -> meta.Delta:
@@ -119,11 +129,18 @@ def plan_growth(view: meta.Delta, directory: Path, disk_id: bytes = b"") -> Grow
     """The growth that an earlier start has begun with this cluster, or a new one. `disk_id` is that of converted data."""
     growth, config = load_growth(directory), view.config
     if growth is None or growth.cluster_id != config.cluster_id:
-        return Growth(config.cluster_id, disk_id or secrets.token_bytes(16), config.replication_factor, config.min_in_sync)
+        return Growth(
+            config.cluster_id,
+            disk_id or secrets.token_bytes(16),
+            config.replication_factor,
+            config.min_in_sync,
+        )
     return growth
 
 
-async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Growth, users: str) -> None:
+async def claim_slots(
+    client: MetaClient, node: str, directory: Path, growth: Growth, users: str
+) -> None:
     """Make this broker the only replica of all slots, and give the cluster the access document `users`, if it is not empty.
 
     Raises INVALID_REQUEST for an `obstacle`. After UNAVAILABLE, or after the end of the process, call this again.
@@ -136,7 +153,10 @@ async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Gr
         if _claim_of(view, node) is None:  # also if its session has expired
             await client.register(
                 meta.RegisterRequest(
-                    node=node, disk_id=growth.disk_id, peer_address=CONVERTING, client_address=CONVERTING,
+                    node=node,
+                    disk_id=growth.disk_id,
+                    peer_address=CONVERTING,
+                    client_address=CONVERTING,
                     feature_level=FEATURE_LEVEL,
                 )
             )
@@ -150,7 +170,9 @@ async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Gr
     await _configure(client, replication_factor=growth.replication_factor, min_in_sync=1)
 
 
-async def _checked_view(client: MetaClient, node: str, directory: Path, growth: Growth) -> meta.Delta:
+async def _checked_view(
+    client: MetaClient, node: str, directory: Path, growth: Growth
+) -> meta.Delta:
     view = await current_view(client)
     if reason := obstacle(view, node, growth.disk_id):
         raise refusal(directory, reason)
@@ -159,19 +181,31 @@ async def _checked_view(client: MetaClient, node: str, directory: Path, growth: 
 
 def _claim_of(view: meta.Delta, node: str) -> meta.Broker | None:
     """The session of the claim, while it lasts."""
-    claims = (each for each in view.brokers if (each.id, each.peer_address) == (node, CONVERTING) and each.state != meta.FENCED)
+    claims = (
+        each
+        for each in view.brokers
+        if (each.id, each.peer_address) == (node, CONVERTING) and each.state != meta.FENCED
+    )
     return next(claims, None)
 
 
 async def set_users(client: MetaClient, document: str, previous: str) -> None:
     """Replace the access document `previous`. Raises UNAVAILABLE if the cluster has another one."""
-    await _configure(client, access=meta.AccessChange(document=document, previous=hashlib.sha256(previous.encode()).digest()))
+    await _configure(
+        client,
+        access=meta.AccessChange(
+            document=document, previous=hashlib.sha256(previous.encode()).digest()
+        ),
+    )
 
 
 async def _configure(client: MetaClient, **change: Any) -> None:
     result = (await client.admin(meta.AdminRequest(configure=meta.Configure(**change)))).result
     if result.outcome != meta.OK:
-        raise error("UNAVAILABLE", reason=f"the meta service has rejected a change of the cluster: {result.text}")
+        raise error(
+            "UNAVAILABLE",
+            reason=f"the meta service has rejected a change of the cluster: {result.text}",
+        )
 
 
 async def finish_growth(client: MetaClient, directory: Path, growth: Growth) -> None:
@@ -185,7 +219,10 @@ async def finish_growth(client: MetaClient, directory: Path, growth: Growth) -> 
                 break
             if all(len(slot.replicas) >= needed and len(slot.isr) >= needed for slot in view.slots):
                 await _configure(client, min_in_sync=needed)
-                log.info("all slots are copied to other brokers: each change now needs %d replicas", needed)
+                log.info(
+                    "all slots are copied to other brokers: each change now needs %d replicas",
+                    needed,
+                )
                 break
         except Mq9Error as failure:
             log.debug("cannot see whether the slots are copied: %s", failure.text)

@@ -43,7 +43,13 @@ KEEP_S: Final = 10.0  # before the next attempt with a slot that clients need he
 class HandOvers:
     """Asks the meta service for work, and does it."""
 
-    def __init__(self, session: BrokerSession, slots: Replicator, find: Callable[[int], Partition | None], clock: Clock) -> None:
+    def __init__(
+        self,
+        session: BrokerSession,
+        slots: Replicator,
+        find: Callable[[int], Partition | None],
+        clock: Clock,
+    ) -> None:
         """`find` returns the partition of a slot that this broker serves."""
         self._session = session
         self._slots = slots
@@ -88,12 +94,18 @@ class HandOvers:
 
     async def _ask(self) -> meta.HandOverReply:
         now_s = self._now_s()
-        self._kept_until_s = {slot: until_s for slot, until_s in self._kept_until_s.items() if now_s < until_s}
+        self._kept_until_s = {
+            slot: until_s for slot, until_s in self._kept_until_s.items() if now_s < until_s
+        }
         session = self._session
-        request = meta.HandOverRequest(node=session.node, incarnation=session.incarnation, kept=self._kept_until_s)
+        request = meta.HandOverRequest(
+            node=session.node, incarnation=session.incarnation, kept=self._kept_until_s
+        )
         request.is_full = session.node in self._slots.rooms
         request.jobs.extend((*self._delays.jobs(), *self._slots.releases.jobs()))
-        request.jobs.extend(job for leader in self._slots.leaders.values() for job in leader.snapshots.jobs())
+        request.jobs.extend(
+            job for leader in self._slots.leaders.values() for job in leader.snapshots.jobs()
+        )
         for partition in filter(None, map(self._find, self._slots.leaders)):
             request.kept.extend(partition.kept_slots())
         return await session.client.plan_hand_overs(request)
@@ -111,12 +123,18 @@ class HandOvers:
     async def _reshape(self, planned: meta.Reshape, *, stores_ahead: bool = True) -> None:
         """Split or merge, if that is harmless now, or overdue. Otherwise the next plan contains it again."""
         served = self._served(planned.shards)
-        jobs = {leader: new_job(leader.shard, SPLIT if planned.cuts else MERGE) for leader in served}
+        jobs = {
+            leader: new_job(leader.shard, SPLIT if planned.cuts else MERGE) for leader in served
+        }
         # Lists, because a partition begins to prepare when it is asked.
-        if not served or False in [self._is_prepared(leader, served[leader], job) for leader, job in jobs.items()]:
+        if not served or False in [
+            self._is_prepared(leader, served[leader], job) for leader, job in jobs.items()
+        ]:
             return
         is_overdue = any(map(self._delays.is_overdue, jobs.values()))
-        are_quiet = [self._is_quiet(served[leader], job, stays=True) for leader, job in jobs.items()]
+        are_quiet = [
+            self._is_quiet(served[leader], job, stays=True) for leader, job in jobs.items()
+        ]
         if not (all(are_quiet) or is_overdue):
             return
         if stores_ahead and await self._store_ahead(planned.shards):
@@ -124,9 +142,20 @@ class HandOvers:
             return
         for leader, partition in served.items():
             self._stage(partition, jobs[leader], is_quiet=all(are_quiet))
-        first, last = min(leader.shard.start for leader in served), max(leader.shard[-1] for leader in served)
-        log.info("slots %d-%d: changing from %d to %d shards", first, last, len(served), len(planned.cuts) + 1)
-        await self._finish(SplitOrMerge(self._slots, list(served), planned.cuts, is_patient=is_overdue))
+        first, last = (
+            min(leader.shard.start for leader in served),
+            max(leader.shard[-1] for leader in served),
+        )
+        log.info(
+            "slots %d-%d: changing from %d to %d shards",
+            first,
+            last,
+            len(served),
+            len(planned.cuts) + 1,
+        )
+        await self._finish(
+            SplitOrMerge(self._slots, list(served), planned.cuts, is_patient=is_overdue)
+        )
 
     async def _finish(self, attempt: SplitOrMerge) -> None:
         """Run the steps of a split or a merge, and repeat its request until the meta service replies."""
@@ -134,9 +163,15 @@ class HandOvers:
             await asyncio.sleep(POLL_S)
             if (request := attempt.step()) is not None:
                 try:
-                    attempt.on_reply((await self._session.client.admin(meta.AdminRequest(reshape=request))).result.outcome)
+                    attempt.on_reply(
+                        (
+                            await self._session.client.admin(meta.AdminRequest(reshape=request))
+                        ).result.outcome
+                    )
                 except Mq9Error as failure:
-                    log.warning("shards stay closed until the meta service replies: %s", failure.text)
+                    log.warning(
+                        "shards stay closed until the meta service replies: %s", failure.text
+                    )
                     await asyncio.sleep(NEXT_S)
 
     def _is_prepared(self, leader: Leader, partition: Partition, job: meta.Job) -> bool:
@@ -145,7 +180,11 @@ class HandOvers:
             job.reason = f"{', '.join(lagging)} must be in sync"
         elif not partition.prepare_reshape():
             job.is_expected = partition.durable.is_writable
-            job.reason = "its leader sorts idempotency keys" if job.is_expected else "there is no room to sort idempotency keys"
+            job.reason = (
+                "its leader sorts idempotency keys"
+                if job.is_expected
+                else "there is no room to sort idempotency keys"
+            )
         else:
             return True
         self._delays.add(job)
@@ -171,7 +210,13 @@ class HandOvers:
 
     def _stage(self, partition: Partition, job: meta.Job, *, is_quiet: bool) -> None:
         if not is_quiet and job.reason:
-            log.warning("the %s of slots %d-%d waits no longer, although %s", job.kind, job.slot, job.last_slot, job.reason)
+            log.warning(
+                "the %s of slots %d-%d waits no longer, although %s",
+                job.kind,
+                job.slot,
+                job.last_slot,
+                job.reason,
+            )
         self._delays.remove(job)
         partition.stage_hand_over()
 
@@ -188,7 +233,9 @@ class HandOvers:
             if not _is_in_sync(leader, planned.to) or partition.kept_slots():
                 return
             job = new_job(leader.shard, HAND_OVER, planned.to)
-            if (is_quiet := self._is_quiet(partition, job, stays=False)) or self._now_s() >= until_s:
+            if (
+                is_quiet := self._is_quiet(partition, job, stays=False)
+            ) or self._now_s() >= until_s:
                 break
             await asyncio.sleep(QUIET_RETRY_S)
         if not (is_quiet or planned.is_required or self._delays.is_overdue(job)):
@@ -200,7 +247,9 @@ class HandOvers:
         self._stage(partition, job, is_quiet=is_quiet)
         self._slots.close_for_hand_over(leader)
         try:
-            if await self._store_last_changes(leader, planned.to, STORE_S if is_quiet else PATIENT_STORE_S):
+            if await self._store_last_changes(
+                leader, planned.to, STORE_S if is_quiet else PATIENT_STORE_S
+            ):
                 await self._transfer(leader, planned.to)
         finally:
             self._slots.reopen(leader)
@@ -222,7 +271,9 @@ class HandOvers:
 
     async def _transfer(self, leader: Leader, to: str) -> None:
         """Request the change, and wait until this broker knows it."""
-        change = meta.TransferPrimary(slot=leader.slot, epoch=leader.epoch, ver=leader.view.ver, to=to)
+        change = meta.TransferPrimary(
+            slot=leader.slot, epoch=leader.epoch, ver=leader.view.ver, to=to
+        )
         try:
             async with asyncio.timeout(TRANSFER_S):
                 reply = await self._session.client.admin(meta.AdminRequest(transfer=change))

@@ -37,7 +37,14 @@ OnReply = Callable[[meta.HeartbeatRequest, float, meta.HeartbeatReply], None]
 class HeartbeatThread:
     """Sends the request of the latest `update` again and again, until `pause` or `close`. Create it on the event loop."""
 
-    def __init__(self, addresses: Sequence[str], access: Access, clock: Clock, on_send: OnSend, on_reply: OnReply) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        access: Access,
+        clock: Clock,
+        on_send: OnSend,
+        on_reply: OnReply,
+    ) -> None:
         """`addresses`: of the meta nodes; the first one is tried first."""
         self._addresses = list(addresses)
         self._access = access
@@ -61,7 +68,10 @@ class HeartbeatThread:
     def update(self, request: meta.HeartbeatRequest, interval_s: float, timeout_s: float) -> None:
         """The event loop runs, and the next heartbeats have this content. Another incarnation or lost broker is sent at once."""
         before = self._request
-        is_new = before is None or (before.incarnation, before.lost_brokers) != (request.incarnation, request.lost_brokers)
+        is_new = before is None or (before.incarnation, before.lost_brokers) != (
+            request.incarnation,
+            request.lost_brokers,
+        )
         self._interval_s, self._timeout_s = interval_s, timeout_s
         self._updated_s = self._worked_s = self._now_s()
         self._request = request
@@ -115,8 +125,12 @@ class HeartbeatThread:
         request.seq = self._seq
         self._on_send(request)
         # The method is a stream for both sides, and a stream may have one message. So this call needs no further thread.
-        call = channel.unary_unary(f"/{SERVICE}/Heartbeat", serialize, meta.HeartbeatReply.FromString)
-        metadata = (("authorization", f"Bearer {self._access.token}"),) if self._access.token else ()
+        call = channel.unary_unary(
+            f"/{SERVICE}/Heartbeat", serialize, meta.HeartbeatReply.FromString
+        )
+        metadata = (
+            (("authorization", f"Bearer {self._access.token}"),) if self._access.token else ()
+        )
         try:
             reply = call(request, timeout=self._timeout_s, metadata=metadata)
         except (grpc.RpcError, ValueError) as failure:  # ValueError: `close` has closed the channel
@@ -147,7 +161,9 @@ class HeartbeatThread:
                 self._channel = grpc.insecure_channel(self._address, options)
             else:
                 cert, key, ca = (pem or None for pem in tls.contents)
-                self._channel = grpc.secure_channel(self._address, grpc.ssl_channel_credentials(ca, key, cert), options)
+                self._channel = grpc.secure_channel(
+                    self._address, grpc.ssl_channel_credentials(ca, key, cert), options
+                )
         return self._channel
 
     def _close_channel(self) -> None:

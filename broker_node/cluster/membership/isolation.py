@@ -42,7 +42,13 @@ STEP_S_MAX: Final = 0.5
 class IsolationDetector:
     """Calls `on_change` when this broker becomes isolated, and when it no longer is."""
 
-    def __init__(self, session: BrokerSession, statuses: PeerStatuses, clock: Clock, on_change: Callable[[bool], None]) -> None:
+    def __init__(
+        self,
+        session: BrokerSession,
+        statuses: PeerStatuses,
+        clock: Clock,
+        on_change: Callable[[bool], None],
+    ) -> None:
         self.is_isolated = False
         self._session = session
         self._itself = 0 if session.without_storage else 1
@@ -56,7 +62,9 @@ class IsolationDetector:
         """Check the conditions: called at every tick, and when the lease changes."""
         has_lease, (others, connected) = self._session.has_meta_lease(), self._count_others()
         is_connected = 2 * (self._itself + connected) >= self._itself + others
-        is_as_good_as_others = has_lease or (self._session.lease_lasts() and not self._may_others_serve())
+        is_as_good_as_others = has_lease or (
+            self._session.lease_lasts() and not self._may_others_serve()
+        )
         now_s = self._clock.monotonic_s()
         passed_s, self._updated_s = min(now_s - self._updated_s, STEP_S_MAX), now_s
         if is_as_good_as_others and is_connected:
@@ -70,28 +78,39 @@ class IsolationDetector:
         else:
             self._true_s += passed_s
             is_alone = not (connected or self._session.lease_lasts())
-            if self._true_s >= (ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES) * self._session.lease_s:
+            if (
+                self._true_s
+                >= (ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES) * self._session.lease_s
+            ):
                 self._set_isolated(True)
 
     def _count_others(self) -> tuple[int, int]:
         """How many other brokers live, and how many of them are connected."""
         brokers = self._session.brokers.values()
-        others = {broker.id for broker in brokers if broker.state != meta.FENCED and not broker.without_storage} - {
-            self._session.node
-        }
+        others = {
+            broker.id
+            for broker in brokers
+            if broker.state != meta.FENCED and not broker.without_storage
+        } - {self._session.node}
         return len(others), len({link.node for link in self._statuses.received} & others)
 
     def _may_others_serve(self) -> bool:
         others, connected = self._count_others()
         has_lease = any(status.lease for status in self._statuses.received.values())
-        return bool(others) and (has_lease or 2 * (self._itself + connected) <= self._itself + others)
+        return bool(others) and (
+            has_lease or 2 * (self._itself + connected) <= self._itself + others
+        )
 
     def _set_isolated(self, is_isolated: bool) -> None:
         if is_isolated is self.is_isolated:
             return
         self.is_isolated = is_isolated
         if is_isolated:
-            reason = "reaches too few other brokers" if self._session.has_meta_lease() else "has no valid lease"
+            reason = (
+                "reaches too few other brokers"
+                if self._session.has_meta_lease()
+                else "has no valid lease"
+            )
             log.warning("this broker is isolated: it %s, and other brokers may serve", reason)
         else:
             log.info("this broker is not isolated any more")

@@ -53,7 +53,9 @@ class IsrClient:
     async def _send(self, changes: list[meta.IsrChange]) -> list[meta.SlotResult]:
         """One result for each change, or none if the request failed."""
         session = self._session
-        request = meta.AlterIsrRequest(node=session.node, incarnation=session.incarnation, changes=changes)
+        request = meta.AlterIsrRequest(
+            node=session.node, incarnation=session.incarnation, changes=changes
+        )
         try:
             return list((await session.client.alter_isr(request)).results)
         except Mq9Error as failure:

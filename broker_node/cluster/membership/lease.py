@@ -65,21 +65,33 @@ class Lease:
 
     def begin(self, incarnation: int, duration_s: float, short_s: float = math.inf) -> None:
         """A new session. The lease begins with its first renewal."""
-        self._incarnation, self.duration_s, self._short_s = incarnation, duration_s, min(short_s, duration_s)
+        self._incarnation, self.duration_s, self._short_s = (
+            incarnation,
+            duration_s,
+            min(short_s, duration_s),
+        )
 
     def end(self) -> None:
         """The session has ended, or this broker gives up its slots."""
         self._incarnation = 0
-        self._renewed_s = self._renewed_until_s = self._promised_s = self._promised_until_s = -math.inf
+        self._renewed_s = self._renewed_until_s = self._promised_s = (
+            self._promised_until_s
+        ) = -math.inf
 
     def next_length_s(self) -> float:
         """The length of the renewal that the next heartbeat asks for."""
         return self._short_s if self._now_s() >= self._missed_s + STEADY_S else self.duration_s
 
-    def on_renewed(self, incarnation: int, sent_s: float, rev: int, length_s: float = math.inf) -> None:
+    def on_renewed(
+        self, incarnation: int, sent_s: float, rev: int, length_s: float = math.inf
+    ) -> None:
         """The meta service has replied to a heartbeat that was sent at `sent_s`, and has asked for `length_s`."""
         before, now_s = self._answered, self._now_s()
-        if before is not None and before.incarnation == incarnation and now_s > before.sent_s + self._short_s:
+        if (
+            before is not None
+            and before.incarnation == incarnation
+            and now_s > before.sent_s + self._short_s
+        ):
             self._missed_s = now_s
         self._answered = _Renewal(incarnation, sent_s, rev, length_s)
         self._renewals.append(self._answered)
@@ -128,4 +140,6 @@ class Lease:
             renewal = self._renewals.popleft()
             if renewal.incarnation == self._incarnation:
                 self._renewed_s = max(self._renewed_s, renewal.sent_s)
-                self._renewed_until_s = max(self._renewed_until_s, renewal.sent_s + min(renewal.length_s, self.duration_s))
+                self._renewed_until_s = max(
+                    self._renewed_until_s, renewal.sent_s + min(renewal.length_s, self.duration_s)
+                )

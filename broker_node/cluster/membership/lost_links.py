@@ -27,13 +27,23 @@ class LostLinks:
         self._incarnation = 0
         self._ticks_left: dict[tuple[str, int], int] = {}  # by broker and incarnation
 
-    def tick(self, incarnation: int, brokers: Iterable[meta.Broker], links: Collection[LinkEnd]) -> list[str]:
+    def tick(
+        self, incarnation: int, brokers: Iterable[meta.Broker], links: Collection[LinkEnd]
+    ) -> list[str]:
         """The names of the lost brokers with storage. `incarnation` is that of this broker."""
         before = self._ticks_left if incarnation == self._incarnation else {}
         self._incarnation, self._ticks_left = incarnation, {}
-        linked = {link.node for link in links if link.is_dialed} & {link.node for link in links if not link.is_dialed}
+        linked = {link.node for link in links if link.is_dialed} & {
+            link.node for link in links if not link.is_dialed
+        }
         for broker in brokers:
-            if broker.id != self._node and broker.state != meta.FENCED and not broker.without_storage:
+            if (
+                broker.id != self._node
+                and broker.state != meta.FENCED
+                and not broker.without_storage
+            ):
                 key = broker.id, broker.incarnation
-                self._ticks_left[key] = REOPEN_TICKS if broker.id in linked else before.get(key, OPEN_TICKS) - 1
+                self._ticks_left[key] = (
+                    REOPEN_TICKS if broker.id in linked else before.get(key, OPEN_TICKS) - 1
+                )
         return sorted(name for (name, _), left in self._ticks_left.items() if left <= 0)

@@ -43,7 +43,12 @@ _Change = tuple[bytes, bytes | None]
 class OffsetReporter:
     """The changes that leaders on this broker have committed and the meta service does not know."""
 
-    def __init__(self, client: MetaClient, slots: Mapping[int, meta.Slot], interval_s: float = REPORT_INTERVAL_S) -> None:
+    def __init__(
+        self,
+        client: MetaClient,
+        slots: Mapping[int, meta.Slot],
+        interval_s: float = REPORT_INTERVAL_S,
+    ) -> None:
         """`slots` is the view, which the session keeps up to date."""
         self._client = client
         self._slots = slots
@@ -92,7 +97,9 @@ class OffsetReporter:
         # A new group can get the number of a removed one, and must not inherit its floors. The meta service forgets only whole
         # mailboxes, so this comes before the new floors. Those of the other groups return with their next change.
         changes: list[_Change] = [(key, None) for key in self._removed if len(key) > 8]
-        changes += [(key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed]
+        changes += [
+            (key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed
+        ]
         changes += [(key, None) for key in self._removed if len(key) == 8]
         self._groups, self._removed = {}, set()
         for first in range(0, len(changes), _PER_REQUEST):
@@ -120,7 +127,9 @@ class OffsetReporter:
             group = _decode(unseal(key, row))
             for tier, floor in enumerate(group.floors):
                 if floor:
-                    by_slot[slot].floors.add(mailbox=mailbox, consumer=group.group_id, tier=tier, floor=floor)
+                    by_slot[slot].floors.add(
+                        mailbox=mailbox, consumer=group.group_id, tier=tier, floor=floor
+                    )
         return request
 
     def _put_back(self, changes: Iterable[_Change]) -> None:

@@ -64,11 +64,16 @@ class PeerStatuses:
                 self.received[link] = standing
                 if standing.stage == Standing.SETTLED:
                     self.settled.add(link)
-            if self.moment and standing.moment not in (b"", self.moment) and link.node not in self._of_other_moments:
+            if (
+                self.moment
+                and standing.moment not in (b"", self.moment)
+                and link.node not in self._of_other_moments
+            ):
                 self._of_other_moments.add(link.node)
                 log.error(
                     "%s and this broker were restored from backups of different moments: messages between slots can be lost "
-                    "or doubled. Restore all directories from one `mq9 cluster backup`", link.node,
+                    "or doubled. Restore all directories from one `mq9 cluster backup`",
+                    link.node,
                 )
 
     def broadcast(self) -> None:
@@ -79,8 +84,14 @@ class PeerStatuses:
 
     def _send(self, link: Link) -> None:
         status = Standing(
-            lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
-            websocket_address=self.websocket_address, moment=self.moment, room=self._room, standstill=self._standstill,
+            lease=self._lease_holds(),
+            stage=self._stage,
+            backlog=self._backlog,
+            is_stopping=self._is_stopping,
+            websocket_address=self.websocket_address,
+            moment=self.moment,
+            room=self._room,
+            standstill=self._standstill,
             **self.addresses,
         )
         link.send("standings", status)
@@ -103,11 +114,19 @@ class PeerStatuses:
 
     def addresses_in(self, field: str) -> dict[str, str]:
         """The addresses of the other brokers in a field of `Standing`, by name."""
-        return {link.node: address for link, status in self.received.items() if (address := getattr(status, field))}
+        return {
+            link.node: address
+            for link, status in self.received.items()
+            if (address := getattr(status, field))
+        }
 
     def websocket_addresses(self) -> dict[str, str]:
         """The addresses of the other brokers for WebSocket clients, by name."""
-        return {link.node: status.websocket_address for link, status in self.received.items() if status.websocket_address}
+        return {
+            link.node: status.websocket_address
+            for link, status in self.received.items()
+            if status.websocket_address
+        }
 
     # --- Monitoring -----------------------------------------------------------------------------------------------
 
@@ -120,7 +139,11 @@ class PeerStatuses:
 
     def backlogs(self) -> list[Backlog]:
         """The backlog of each other broker. There can be two links to a broker."""
-        found = {link.node: standing.backlog for link, standing in self.received.items() if standing.backlog}
+        found = {
+            link.node: standing.backlog
+            for link, standing in self.received.items()
+            if standing.backlog
+        }
         return [msgspec.msgpack.decode(each, type=Backlog) for each in found.values()]
 
     # --- Stopping together ----------------------------------------------------------------------------------------
@@ -132,7 +155,10 @@ class PeerStatuses:
 
     def accepts_clients(self) -> bool:
         """Whether another broker does."""
-        return any(each.lease and not each.is_stopping and each.stage == Standing.SERVES for each in self.received.values())
+        return any(
+            each.lease and not each.is_stopping and each.stage == Standing.SERVES
+            for each in self.received.values()
+        )
 
     def set_stage(self, stage: Standing.Stage) -> None:
         """This broker stops, and has reached this stage."""

@@ -75,29 +75,45 @@ class Readiness:
         view = self._view
         if unassigned := sum(not slot.replicas for slot in view.slots.values()):
             cause = shortage(self._config, view.brokers.values(), view.slots.values())
-            return f"{unassigned} slots are not assigned to brokers yet" + (f": {cause}" if cause else "")
+            return f"{unassigned} slots are not assigned to brokers yet" + (
+                f": {cause}" if cause else ""
+            )
         if (mine := view.brokers.get(view.node)) is not None and mine.without_storage:
             return self._missing_links(linked)
-        counts = {"are not in sync on this broker": self._lagging(), "are not copied to this broker yet": self._coming()}
+        counts = {
+            "are not in sync on this broker": self._lagging(),
+            "are not copied to this broker yet": self._coming(),
+        }
         return "; ".join(f"{count} slots {text}" for text, count in counts.items() if count)
 
     def _missing_links(self, linked: Collection[str]) -> str:
         """A broker without storage must have reached all leaders once. If one fails later, the other slots still need it."""
         if self._has_reached_leaders:
             return ""
-        missing = {slot.primary for slot in self._view.slots.values() if self._is_running(slot.primary)} - {*linked}
+        missing = {
+            slot.primary for slot in self._view.slots.values() if self._is_running(slot.primary)
+        } - {*linked}
         self._has_reached_leaders = not missing
         return f"this broker has no link to {', '.join(sorted(missing))} yet" if missing else ""
 
     def needed_slots(self) -> int:
         """How many slots would have too few in-sync replicas without this broker, until a running broker has caught up."""
         config = self._config
-        may_get_slots = {name for name in places_of(self._view.brokers.values()) if self._is_running(name)}
+        may_get_slots = {
+            name for name in places_of(self._view.brokers.values()) if self._is_running(name)
+        }
 
         def is_catching_up(slot: meta.Slot) -> bool:
-            if config.rebalance and len(slot.replicas) < config.replication_factor and may_get_slots - {*slot.replicas}:
+            if (
+                config.rebalance
+                and len(slot.replicas) < config.replication_factor
+                and may_get_slots - {*slot.replicas}
+            ):
                 return True
-            return any(name not in slot.isr and self._is_running(name) for name in (*slot.replicas, *slot.adding))
+            return any(
+                name not in slot.isr and self._is_running(name)
+                for name in (*slot.replicas, *slot.adding)
+            )
 
         own = filter(self._is_in_sync, self._view.slots.values())
         return sum(len(slot.isr) <= config.min_in_sync and is_catching_up(slot) for slot in own)
@@ -106,12 +122,19 @@ class Readiness:
         """Return when there are no `needed_slots`, when `must_end` says so, or after this time."""
         if not wait_s or must_end() or not (needed := self.needed_slots()):
             return
-        log.warning("%d slots need this broker until other replicas have caught up: it stops within %g s", needed, wait_s)
+        log.warning(
+            "%d slots need this broker until other replicas have caught up: it stops within %g s",
+            needed,
+            wait_s,
+        )
         until_s = self._now_s() + wait_s
         while self.needed_slots() and not must_end() and self._now_s() < until_s:  # noqa: ASYNC110  # three kinds of events
             await asyncio.sleep(POLL_S)
         if needed := self.needed_slots():
-            log.warning("the broker stops, although %d slots need it until other replicas have caught up", needed)
+            log.warning(
+                "the broker stops, although %d slots need it until other replicas have caught up",
+                needed,
+            )
 
     @property
     def _config(self) -> meta.ClusterConfig:
@@ -130,7 +153,11 @@ class Readiness:
     def _lagging(self) -> int:
         """The replicas that have not been in sync in this session, or not for a long time."""
         slots = self._view.slots.values()
-        lagging = [slot for slot in slots if self._view.node in slot.replicas and not self._is_in_sync(slot)]
+        lagging = [
+            slot
+            for slot in slots
+            if self._view.node in slot.replicas and not self._is_in_sync(slot)
+        ]
         # the clients of these slots need a ready broker
         if any(self._is_running(slot.primary) for slot in slots):
             lagging = [slot for slot in lagging if not self._waits_for_operator(slot)]
@@ -141,7 +168,9 @@ class Readiness:
 
     def _waits_for_operator(self, slot: meta.Slot) -> bool:
         """Whether the slot has no leader because a disk or another broker is missing."""
-        return not slot.primary and (bool(slot.lost_disk) or not all(map(self._is_running, (*slot.isr, *slot.eligible))))
+        return not slot.primary and (
+            bool(slot.lost_disk) or not all(map(self._is_running, (*slot.isr, *slot.eligible)))
+        )
 
     def _lags_least(self) -> bool:
         """Whether this broker is the best of the running replicas. If all of them lag, it must stay ready."""
@@ -166,8 +195,14 @@ class Readiness:
         coming = [slot for slot in lacking if node in slot.adding or self._is_planned(slot)]
         self._has_share = not coming
         # The same conditions as in meta_service/controller.py. The broker does not wait for a move that cannot start.
-        may_move = config.rebalance and all(len(slot.isr) >= min(config.min_in_sync, len(slot.replicas)) for slot in slots)
-        return sum(node in slot.adding or (may_move and self._has_brokers(slot)) for slot in coming if slot.primary)
+        may_move = config.rebalance and all(
+            len(slot.isr) >= min(config.min_in_sync, len(slot.replicas)) for slot in slots
+        )
+        return sum(
+            node in slot.adding or (may_move and self._has_brokers(slot))
+            for slot in coming
+            if slot.primary
+        )
 
     def _may_get(self, slot: meta.Slot) -> bool:
         """Whether this broker lacks the slot, and would wait for it."""
@@ -178,7 +213,9 @@ class Readiness:
 
     def _is_planned(self, slot: meta.Slot) -> bool:
         """Whether the meta service must move a replica of the slot to this broker."""
-        return self._view.node in self._plan.targets[slot.slot].replicas and not self._plan.is_optional
+        return (
+            self._view.node in self._plan.targets[slot.slot].replicas and not self._plan.is_optional
+        )
 
     def _has_brokers(self, slot: meta.Slot) -> bool:
         """Whether the brokers run that the move of a slot needs: its new replicas, and for a split also the present ones."""

@@ -38,7 +38,9 @@ _POLL_S: Final = 0.2
 _SESSION_END_S: Final = 15.0
 
 
-async def start_member(settings: Settings, build: Callable[[Store], Broker], wait: StartWait) -> Broker:
+async def start_member(
+    settings: Settings, build: Callable[[Store], Broker], wait: StartWait
+) -> Broker:
     """Open the store, and `build` the broker. Raises an Mq9Error."""
     check_cluster(settings)
     if not settings.weight:
@@ -74,7 +76,10 @@ def _build(settings: Settings, build: Callable[[Store], Broker]) -> Broker:
 def _check_pages(directory: Path) -> None:
     """A leader with a wrong page would hide messages that the other replicas have."""
     if not is_damage_accepted(directory) and not check_pages(directory, PAGE_CHECK_S):
-        log.warning("the data file is too large to check all its pages in %d s: `mq9 verify` checks them", PAGE_CHECK_S)
+        log.warning(
+            "the data file is too large to check all its pages in %d s: `mq9 verify` checks them",
+            PAGE_CHECK_S,
+        )
 
 
 async def _own_slots(settings: Settings, damage: Mq9Error) -> list[meta.Slot]:
@@ -87,14 +92,18 @@ async def _own_slots(settings: Settings, damage: Mq9Error) -> list[meta.Slot]:
             # Until the old session has ended, the in-sync sets are out of date, and the meta service rejects a new disk.
             while state != meta.FENCED:
                 view = await client.view()
-                state = next((broker.state for broker in view.brokers if broker.id == settings.node_id), None)
+                state = next(
+                    (broker.state for broker in view.brokers if broker.id == settings.node_id), None
+                )
                 if state is None:
                     raise damage  # the data is not of this cluster
                 await anyio.sleep(_POLL_S)
     return [slot for slot in view.slots if settings.node_id in (*slot.replicas, *slot.adding)]
 
 
-def repair(directory: Path, slots: list[meta.Slot], node: str, damage: Mq9Error, *, may_keep_data: bool) -> None:
+def repair(
+    directory: Path, slots: list[meta.Slot], node: str, damage: Mq9Error, *, may_keep_data: bool
+) -> None:
     """Accept the loss of the broker `node`, which has replicas of `slots`. Raises `damage` if one of them has no other."""
     if any(set(slot.replicas) <= {node} for slot in slots):
         raise damage
@@ -111,7 +120,9 @@ def repair(directory: Path, slots: list[meta.Slot], node: str, damage: Mq9Error,
     state = "the commits before the damage" if folder else "an empty disk"
     log.error(
         "damaged data: %s. The broker continues with %s, and gets the rest from other replicas. The damaged files are in %s",
-        _reason(damage), state, folder or set_aside(directory),
+        _reason(damage),
+        state,
+        folder or set_aside(directory),
     )
 
 

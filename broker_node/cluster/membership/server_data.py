@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY
-from broker_node.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE, make_directory, sync_directory
+from broker_node.storage.directory import (
+    ACKNOWLEDGED_FILE,
+    LOCK_FILE,
+    make_directory,
+    sync_directory,
+)
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.journal import JOURNAL_FILE, decode_commit
 from broker_node.storage.layout import FORMAT_KEY, SEQUENCE_KEY, slot_range
@@ -49,7 +54,10 @@ MergeWorkers = Callable[[Path, Path], None]
 
 def cannot_merge(source: Path, _target: Path) -> None:
     """The `MergeWorkers` of a program that cannot read the data of a meta node."""
-    raise error("INVALID_REQUEST", reason=f"{source} has the data of several processes: start the broker with `mq9 broker`")
+    raise error(
+        "INVALID_REQUEST",
+        reason=f"{source} has the data of several processes: start the broker with `mq9 broker`",
+    )
 
 
 def is_outside_cluster(directory: Path) -> bool:
@@ -58,11 +66,18 @@ def is_outside_cluster(directory: Path) -> bool:
     bad: list[BadPage] = []
     try:
         found = examine(directory)
-        with closing(PageReader(path, check_file(path, found.checkpoint.meta_pages if found.checkpoint else None))) as reader:
+        with closing(
+            PageReader(
+                path, check_file(path, found.checkpoint.meta_pages if found.checkpoint else None)
+            )
+        ) as reader:
             table = reader.tables(bad.append).get(Table.META.name.encode())
-            keys = {key for key, _ in reader.rows(table, bad.append)} if table is not None else set()
+            keys = (
+                {key for key, _ in reader.rows(table, bad.append)} if table is not None else set()
+            )
         is_member = CLUSTER_KEY in keys or any(
-            CLUSTER_KEY in decode_commit(record.content).tables[Table.META] for record in found.records
+            CLUSTER_KEY in decode_commit(record.content).tables[Table.META]
+            for record in found.records
         )
     except (Mq9Error, OSError):
         return False
@@ -71,28 +86,36 @@ def is_outside_cluster(directory: Path) -> bool:
 
 def has_processes(directory: Path) -> bool:
     """Whether the data is in the directories of several processes, or is being taken from there."""
-    has_brokers = (directory / PROCESSES_FILE).exists() and any(directory.glob(f"broker*/{DATA_FILE}"))
+    has_brokers = (directory / PROCESSES_FILE).exists() and any(
+        directory.glob(f"broker*/{DATA_FILE}")
+    )
     return has_brokers or (directory / MERGING_FOLDER / PROCESSES_FILE).exists()
 
 
 def has_data(store: Store) -> bool:
     """Whether clients have ever stored something."""
     tables = (table for table in Table if table != Table.META)
-    return store.get(Table.META, SEQUENCE_KEY) is not None or any(store.keys(table, *slot_range(None), 1) for table in tables)
+    return store.get(Table.META, SEQUENCE_KEY) is not None or any(
+        store.keys(table, *slot_range(None), 1) for table in tables
+    )
 
 
 def write_file(path: Path, text: str) -> None:
     """Replace a small private file atomically and durably. Raises STORAGE_FAILED."""
     draft = path.with_name(f"{path.name}.new")
     try:
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+        with os.fdopen(
+            os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8"
+        ) as file:
             file.write(text)
             file.flush()
             sync_file(file.fileno())
         draft.replace(path)
         sync_directory(path.parent)
     except OSError as failure:
-        raise error("STORAGE_FAILED", reason=f"{path} cannot be written: {failure.strerror}") from failure
+        raise error(
+            "STORAGE_FAILED", reason=f"{path} cannot be written: {failure.strerror}"
+        ) from failure
 
 
 def copy_store(source: Path, target: Path) -> None:
@@ -128,7 +151,11 @@ def move_store(source: Path, target: Path) -> None:
 
 def note_access_file(directory: Path, access_file: str) -> None:
     """Remember the --access-file of a server, or that it has none. The note stays valid if the directory moves with the file."""
-    note, path, root = directory / ACCESS_PATH_FILE, Path(access_file).absolute(), directory.absolute()
+    note, path, root = (
+        directory / ACCESS_PATH_FILE,
+        Path(access_file).absolute(),
+        directory.absolute(),
+    )
     text = str(path.relative_to(root) if path.is_relative_to(root) else path)
     try:
         if not access_file:
@@ -136,7 +163,11 @@ def note_access_file(directory: Path, access_file: str) -> None:
         elif not note.exists() or note.read_text(encoding="utf-8") != text:
             write_file(note, text)
     except (Mq9Error, OSError, ValueError) as failure:  # a server with a full disk must start
-        log.warning("%s cannot be written, so a cluster with this data needs --access-file: %s", note, failure)
+        log.warning(
+            "%s cannot be written, so a cluster with this data needs --access-file: %s",
+            note,
+            failure,
+        )
 
 
 def carried_users(directory: Path) -> str:
@@ -161,10 +192,15 @@ def users_of(directory: Path, access_file: str) -> str:
         return document
     if not note.exists():
         return read_users(access_file)
-    path = Path(access_file) if access_file else directory / note.read_text(encoding="utf-8").strip()
+    path = (
+        Path(access_file) if access_file else directory / note.read_text(encoding="utf-8").strip()
+    )
     if not path.exists():
         remedy = f"name the file with --access-file (MQ9_ACCESS_FILE), or delete {note} for a cluster without these users"
-        raise error("INVALID_REQUEST", reason=f"the server in {directory} has its users in {path}, which is missing: {remedy}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the server in {directory} has its users in {path}, which is missing: {remedy}",
+        )
     return read_text(str(path))
 
 
@@ -173,7 +209,10 @@ def users_of(directory: Path, access_file: str) -> str:
 
 def mark_copied(directory: Path) -> None:
     """A cluster has this data now. Raises STORAGE_FAILED."""
-    write_file(directory / COPIED_FILE, "A cluster has copied this data. `mq9 server` does not start while this file exists.\n")
+    write_file(
+        directory / COPIED_FILE,
+        "A cluster has copied this data. `mq9 server` does not start while this file exists.\n",
+    )
 
 
 def check_not_copied(directory: Path) -> None:
@@ -181,4 +220,7 @@ def check_not_copied(directory: Path) -> None:
     if (directory / COPIED_FILE).exists():
         command = f"rm {shlex.quote(str(directory / COPIED_FILE))}"
         reason = f"a cluster has copied the data in {directory}, and has all later changes: use the cluster"
-        raise error("INVALID_REQUEST", reason=f"{reason}. To run a server with the older data, first run `{command}`")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{reason}. To run a server with the older data, first run `{command}`",
+        )

@@ -33,5 +33,9 @@ class Shortages:
         """Cause and remedy for this slot, or for any slot. Empty if there is none, or if the brokers may still be starting."""
         if not self._slots:
             return ""
-        cause, since_s = self._slots.get(slot, ("", 0.0)) if slot is not None else next(iter(self._slots.values()))
+        cause, since_s = (
+            self._slots.get(slot, ("", 0.0))
+            if slot is not None
+            else next(iter(self._slots.values()))
+        )
         return cause if self._now_s() >= since_s + SHORTAGE_WAIT_S else ""

@@ -32,21 +32,34 @@ _Entry = tuple[int, ...]  # see ENTRY
 def ranges_of(slot: int) -> list[tuple[Table, bytes, bytes]]:
     """Table, start and stop of all rows of a slot, without the log."""
     counters = sequence_key(slot)
-    return [(table, *slot_range(slot)) for table in SLOT_TABLES] + [(Table.META, counters, counters + b"\0")]
+    return [(table, *slot_range(slot)) for table in SLOT_TABLES] + [
+        (Table.META, counters, counters + b"\0")
+    ]
 
 
-def rows_of(read: Read, shard: range, slots: Collection[int]) -> Iterator[tuple[Table, bytes, bytes]]:
+def rows_of(
+    read: Read, shard: range, slots: Collection[int]
+) -> Iterator[tuple[Table, bytes, bytes]]:
     """The rows of some slots of a shard. Each slot gets its part of the shared ids. A later row replaces one with its key."""
     for slot in sorted(slots):
         shared_start, shared_stop = ids_range(ids_scope(slot), OF_SHARD)
         for table, start, stop in ranges_of(slot):
-            for part in ((start, shared_start), (shared_stop, stop)) if table == Table.IDS else ((start, stop),):
+            for part in (
+                ((start, shared_start), (shared_stop, stop))
+                if table == Table.IDS
+                else ((start, stop),)
+            ):
                 yield from ((table, *row) for row in read(table, *part))
     for shared in read(Table.IDS, *ids_range(ids_scope(shard.start), OF_SHARD)) if slots else ():
         for slot, entries in _by_slot(shared, slots).items():
             key = moved_ids_key(shared[0], ids_scope(slot))
-            entries.extend(entry for own in read(Table.IDS, key, key + b"\0") for entry in _entries(own))
-            newest = {(entry[0], entry[3]): ENTRY.pack(*entry) for entry in sorted(entries, key=lambda entry: entry[2])}
+            entries.extend(
+                entry for own in read(Table.IDS, key, key + b"\0") for entry in _entries(own)
+            )
+            newest = {
+                (entry[0], entry[3]): ENTRY.pack(*entry)
+                for entry in sorted(entries, key=lambda entry: entry[2])
+            }
             payload = b"".join(newest.values())
             expiry = expiry_key(slot, last_end_ms(payload), ExpiryKind.IDS, key)
             yield Table.IDS, key, seal(key, payload)

@@ -56,4 +56,6 @@ class Standstills:
         if not (lengths_s := [length_s for _, length_s in self._in_window()]):
             return 0.0
         longest_s = max(lengths_s)
-        return round(min(1.0, (sum(lengths_s) - longest_s) / max(WINDOW_S - longest_s, longest_s)), 1)
+        return round(
+            min(1.0, (sum(lengths_s) - longest_s) / max(WINDOW_S - longest_s, longest_s)), 1
+        )

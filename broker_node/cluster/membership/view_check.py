@@ -12,7 +12,12 @@ from typing import Final, NoReturn
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.stored_view import ACCESS_KEY, VIEW_KEY, endangered_shard, load_view
+from broker_node.cluster.replication.stored_view import (
+    ACCESS_KEY,
+    VIEW_KEY,
+    endangered_shard,
+    load_view,
+)
 from broker_node.storage.interface import Batch, Store, Table
 from mq9.errors import error
 from mq9.meta.client import MetaClient
@@ -39,7 +44,9 @@ def _leave_unused_cluster(store: Store, view: meta.Delta) -> None:
         return
     known = load_view(store)
     if cluster_id == config.founding_id or (known is not None and not has_data(known.shards)):
-        log.warning("the data directory leaves the cluster %s, which never had data", cluster_id.hex())
+        log.warning(
+            "the data directory leaves the cluster %s, which never had data", cluster_id.hex()
+        )
         batch = Batch()
         for key in (CLUSTER_KEY, VIEW_KEY, ACCESS_KEY):
             batch.delete(Table.META, key)
@@ -62,23 +69,44 @@ class ViewCheck:
         if self._store is None or not cluster_id:
             return await self.teach(client, view, None)
         if cluster_id != view.config.cluster_id and not view.config.is_rebuilding:
-            raise error("INVALID_REQUEST", reason=f"the data directory belongs to another cluster; {REBUILD}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the data directory belongs to another cluster; {REBUILD}",
+            )
         known = load_view(self._store)
-        if known is None and not view.config.is_rebuilding and (shard := endangered_shard(self._store, self._node, view)):
-            self._refuse(f"the meta service has an older state than the data of {describe_shard(shard)}. {_KEEPS_DATA}")
+        if (
+            known is None
+            and not view.config.is_rebuilding
+            and (shard := endangered_shard(self._store, self._node, view))
+        ):
+            self._refuse(
+                f"the meta service has an older state than the data of {describe_shard(shard)}. {_KEEPS_DATA}"
+            )
         return await self.teach(client, view, known)
 
-    async def teach(self, client: MetaClient, view: meta.Delta, known: meta.KnownView | None) -> meta.Delta:
+    async def teach(
+        self, client: MetaClient, view: meta.Delta, known: meta.KnownView | None
+    ) -> meta.Delta:
         """The present view, with all changes in `known`. `view` is the result of a linearizable read. Raises UNAVAILABLE."""
         if known is None and view.config.is_rebuilding:
-            self._refuse("the meta service is being rebuilt, and waits for a broker that has stored its view of the cluster")
-        if known is not None and known.config.cluster_id != view.config.cluster_id and not view.config.is_rebuilding:
+            self._refuse(
+                "the meta service is being rebuilt, and waits for a broker that has stored its view of the cluster"
+            )
+        if (
+            known is not None
+            and known.config.cluster_id != view.config.cluster_id
+            and not view.config.is_rebuilding
+        ):
             self._refuse(f"the meta service belongs to another cluster; {REBUILD}")
         if is_behind(view, known):
             result = (await client.admin(meta.AdminRequest(learn=known))).result
             if result.outcome != meta.OK:
-                self._refuse(f"the meta service has an older state, and cannot learn this one: {result.text}. {_KEEPS_DATA}")
-            log.warning("the meta service had an older state, and has learned the newer one from this broker")
+                self._refuse(
+                    f"the meta service has an older state, and cannot learn this one: {result.text}. {_KEEPS_DATA}"
+                )
+            log.warning(
+                "the meta service had an older state, and has learned the newer one from this broker"
+            )
             return await self.teach(client, await client.view(), known)
         self.problem = ""
         return view

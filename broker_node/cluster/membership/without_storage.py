@@ -29,7 +29,15 @@ def check_cluster_level(view: meta.Delta) -> None:
     if view.config.feature_level >= WITHOUT_STORAGE:
         return
     if not view.brokers:
-        raise error("UNAVAILABLE", reason="a broker without storage waits until a broker with storage has joined the cluster")
-    older = ", ".join(sorted(broker.id for broker in view.brokers if broker.feature_level < WITHOUT_STORAGE))
+        raise error(
+            "UNAVAILABLE",
+            reason="a broker without storage waits until a broker with storage has joined the cluster",
+        )
+    older = ", ".join(
+        sorted(broker.id for broker in view.brokers if broker.feature_level < WITHOUT_STORAGE)
+    )
     reason = f"a broker without storage needs feature level {WITHOUT_STORAGE}, and the cluster has {view.config.feature_level}"
-    raise error("UNAVAILABLE", reason=f"{reason}: upgrade all meta nodes, then start {older} with the new release")
+    raise error(
+        "UNAVAILABLE",
+        reason=f"{reason}: upgrade all meta nodes, then start {older} with the new release",
+    )

@@ -42,7 +42,9 @@ class Peer:
     # changed here since; the count that the peer knows
     pending_updates: dict[Key, int] = field(default_factory=dict)
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Never called: `Interest.forward` sends each message once for all subscriptions of a peer."""
 
 
@@ -65,7 +67,10 @@ class Interest:
     """The interest of all other brokers."""
 
     def __init__(
-        self, deliver: Callable[[wire.CoreMessage], None], hooks: LoopHooks, random_unit: Callable[[], float] = random.random
+        self,
+        deliver: Callable[[wire.CoreMessage], None],
+        hooks: LoopHooks,
+        random_unit: Callable[[], float] = random.random,
     ) -> None:
         """`deliver` gets messages for local subscribers. `random_unit` returns numbers in [0, 1)."""
         self._deliver = deliver
@@ -164,7 +169,12 @@ class Interest:
             (subject, queue), _ = updates.popitem()
             count = self._local.get((subject, queue), 0)
             self.interests_out += 1
-            link.send("interests", wire.Interest(subject=subject, queue=queue, count=count if queue else min(count, 1)))
+            link.send(
+                "interests",
+                wire.Interest(
+                    subject=subject, queue=queue, count=count if queue else min(count, 1)
+                ),
+            )
         return True
 
     # --- Subscriptions on other brokers -------------------------------------------------------------------------
@@ -223,7 +233,11 @@ class Interest:
         `found` is the result of `match`. In the queue groups of `served`, a local member has received the
         message. Returns the number of brokers with plain subscriptions, plus the number of queue groups.
         """
-        plain = {sub.peer for sub in cast("tuple[RemoteSub, ...]", found.plain) if sub.count and sub.peer.link is not None}
+        plain = {
+            sub.peer
+            for sub in cast("tuple[RemoteSub, ...]", found.plain)
+            if sub.count and sub.peer.link is not None
+        }
         queues: dict[Peer, list[bytes]] = {}
         count = len(plain)
         for members in cast("tuple[tuple[RemoteSub, ...], ...]", found.queues):

@@ -43,7 +43,9 @@ class ClusterRouter(CoreRouter):
     def announce(self) -> None:
         self.interest.send_updates()
 
-    def publish(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, exclude: Receiver | None) -> int:
+    def publish(
+        self, subject: bytes, reply: bytes, header: bytes, payload: bytes, exclude: Receiver | None
+    ) -> int:
         """Deliver a message in the cluster, except to `exclude`: a publisher that wants no echo.
 
         Returns the number of receivers, or INVALID_SUBJECT. All plain subscriptions of another broker count
@@ -56,9 +58,13 @@ class ClusterRouter(CoreRouter):
         count = 0
         served: list[bytes] = []  # queue groups
         if (fanout := self.fanout) is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
-            count = self._deliver_in_turns(fanout, found, Publish(subject, reply, header, payload), exclude)
+            count = self._deliver_in_turns(
+                fanout, found, Publish(subject, reply, header, payload), exclude
+            )
             if remote.queues:
-                served = [members[0].queue for members in found.queues if self._choose(members, exclude)]
+                served = [
+                    members[0].queue for members in found.queues if self._choose(members, exclude)
+                ]
             found = NO_MATCH
         for sub in found.plain:
             if sub.client is not exclude:
@@ -79,7 +85,9 @@ class ClusterRouter(CoreRouter):
         return super().has_subscribers(subject) or self.interest.match(subject) is not NO_MATCH
 
     def queue_groups(self, subject: bytes) -> set[bytes]:
-        return super().queue_groups(subject) | {members[0].queue for members in (self.interest.match(subject) or NO_MATCH).queues}
+        return super().queue_groups(subject) | {
+            members[0].queue for members in (self.interest.match(subject) or NO_MATCH).queues
+        }
 
     def takes_burst(self, subject: bytes) -> bool:
         """`publish_burst` delivers only to subscribers of this broker."""
@@ -94,11 +102,21 @@ class ClusterRouter(CoreRouter):
         found = self.sublist.match(message.subject)
         if found is None or found is NO_MATCH:
             return
-        subject, reply, header, payload = message.subject, message.reply_to, message.header, message.payload
+        subject, reply, header, payload = (
+            message.subject,
+            message.reply_to,
+            message.header,
+            message.payload,
+        )
         if (fanout := self.fanout) is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
             names = set(message.queues)
-            found = Match(found.plain if message.plain else (), tuple(each for each in found.queues if each[0].queue in names))
-            self._deliver_in_turns(fanout, found, Publish(subject, reply, header, payload), None, in_turn=False)
+            found = Match(
+                found.plain if message.plain else (),
+                tuple(each for each in found.queues if each[0].queue in names),
+            )
+            self._deliver_in_turns(
+                fanout, found, Publish(subject, reply, header, payload), None, in_turn=False
+            )
             return
         if message.plain:
             for sub in found.plain:

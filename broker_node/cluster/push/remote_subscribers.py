@@ -48,10 +48,14 @@ class RemoteSubscriber(RemoteClient):
         """The partition calls `receive` next, with this message."""
         self._current = (mailbox.id, item.tier, item.msg_id)
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         mailbox, tier, msg_id = self._current
         self.queued += len(subject) + len(header) + len(payload) + _OVERHEAD_BYTES
-        pushed = peer.Pushed(sub=self.number, subject=subject, header=header, payload=payload, offset=self.queued)
+        pushed = peer.Pushed(
+            sub=self.number, subject=subject, header=header, payload=payload, offset=self.queued
+        )
         pushed.mailbox, pushed.tier, pushed.msg_id = mailbox, tier, msg_id
         self.link.send("pushes", pushed)
 
@@ -90,7 +94,11 @@ class RemoteSubscribers:
                 link.send("pushes", peer.Pushed(sub=request.sub, over=True))
                 continue
             subscriber = self._all[link, request.sub] = RemoteSubscriber(link, request, partition)
-            position = (request.mailbox, list(request.after)) if request.mailbox and len(request.after) == TIERS else None
+            position = (
+                (request.mailbox, list(request.after))
+                if request.mailbox and len(request.after) == TIERS
+                else None
+            )
             partition.subscribe(subscriber, subscriber.sub, position, subscriber.on_message)
 
     def _on_gone(self, link: PeerLink, request: peer.RemoteSub) -> None:

@@ -100,7 +100,9 @@ class RoutedSubscriptions:
         client.dialect = client.dialect or Dialect.V1
         if sub.queue:
             client.limit_send_buffer()
-        routed = RoutedSubscription(client, sub, slot_of(subscribed_address(sub.subject)[0], self._view.slots))
+        routed = RoutedSubscription(
+            client, sub, slot_of(subscribed_address(sub.subject)[0], self._view.slots)
+        )
         self._by_sub[sub] = routed
         self._by_slot[routed.slot][routed] = None
         self._by_client.setdefault(client.id, {})[routed] = None
@@ -126,7 +128,12 @@ class RoutedSubscriptions:
 
     def _forget(self, routed: RoutedSubscription) -> None:
         if routed.link is not None:
-            routed.link.send("subs", peer.RemoteSub(sub=routed.number, gone=True, closed=True, flushed=routed.flushed_offset))
+            routed.link.send(
+                "subs",
+                peer.RemoteSub(
+                    sub=routed.number, gone=True, closed=True, flushed=routed.flushed_offset
+                ),
+            )
             del self._by_number[routed.number]
         elif routed.partition is not None:
             routed.partition.unsubscribe(routed.sub)
@@ -146,7 +153,11 @@ class RoutedSubscriptions:
         partition = self._partitions.get(routed.slot)
         if partition is not None:
             routed.partition = partition
-            partition.subscribe(routed.client, routed.sub, (routed.mailbox, list(routed.after)) if routed.mailbox else None)
+            partition.subscribe(
+                routed.client,
+                routed.sub,
+                (routed.mailbox, list(routed.after)) if routed.mailbox else None,
+            )
         else:
             node = self._view.leader(routed.slot)
             link = self._view.link(node) if node and node != self._view.node else None
@@ -173,8 +184,18 @@ class RoutedSubscriptions:
         routed.was_ready = True
         self._by_number[routed.number] = routed
         client, sub = routed.client, routed.sub
-        request = peer.RemoteSub(sub=routed.number, client=client.id, slot=routed.slot, subject=sub.subject, queue=sub.queue)
-        request.dialect, request.client_name, request.account = client.dialect, client.name, client.account.name
+        request = peer.RemoteSub(
+            sub=routed.number,
+            client=client.id,
+            slot=routed.slot,
+            subject=sub.subject,
+            queue=sub.queue,
+        )
+        request.dialect, request.client_name, request.account = (
+            client.dialect,
+            client.name,
+            client.account.name,
+        )
         if routed.mailbox:
             request.mailbox = routed.mailbox
             request.after.extend(routed.after)
@@ -285,7 +306,10 @@ class RoutedSubscriptions:
             routed.link.send(
                 "credits",
                 peer.PushCredit(
-                    sub=routed.number, received=routed.received_offset, flushed=routed.flushed_offset, ready=is_ready
+                    sub=routed.number,
+                    received=routed.received_offset,
+                    flushed=routed.flushed_offset,
+                    ready=is_ready,
                 ),
             )
 
@@ -298,7 +322,10 @@ class RoutedSubscriptions:
         """Whether messages of queue groups are not flushed to the client's socket yet."""
         flushed = client.flushed_offset()
         of_client = self._by_client.get(client.id, ())
-        return any(routed.sub.queue and routed.pending and routed.pending[-1][0] > flushed for routed in of_client)
+        return any(
+            routed.sub.queue and routed.pending and routed.pending[-1][0] > flushed
+            for routed in of_client
+        )
 
     def close(self) -> None:
         """The broker stops."""

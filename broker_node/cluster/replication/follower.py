@@ -36,7 +36,13 @@ from broker_node.cluster.replication.shard_log import (
     unpack_history,
 )
 from broker_node.cluster.replication.snapshot import copy_history
-from broker_node.cluster.replication.spans import NEXT, KeyRange, has_rows_after, has_same_rows, ranges_in
+from broker_node.cluster.replication.spans import (
+    NEXT,
+    KeyRange,
+    has_rows_after,
+    has_same_rows,
+    ranges_in,
+)
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import sequence_key, shard_range
@@ -129,7 +135,11 @@ class Follower:
         """A newer release sent a table that this one does not know. The leader continues without this replica."""
         if not self._is_outdated:
             self._is_outdated = True
-            log.error("slot %d: %s runs a newer release and sends unknown data: upgrade this broker", self.slot, link.node)
+            log.error(
+                "slot %d: %s runs a newer release and sends unknown data: upgrade this broker",
+                self.slot,
+                link.node,
+            )
         self._reply(link, peer.AppendAck.FAILED)
 
     def on_durable(self, failure: Mq9Error | None, link: PeerLink, epoch: int, offset: int) -> None:
@@ -141,7 +151,14 @@ class Follower:
         else:
             incarnation = self.host.session.incarnation
             link.send(
-                "acks", peer.AppendAck(slot=self.slot, epoch=epoch, offset=offset, result=_ACCEPTED, incarnation=incarnation)
+                "acks",
+                peer.AppendAck(
+                    slot=self.slot,
+                    epoch=epoch,
+                    offset=offset,
+                    result=_ACCEPTED,
+                    incarnation=incarnation,
+                ),
             )
 
     def _reply_to_probe(self, failure: Mq9Error | None, link: PeerLink, probe: peer.Append) -> None:
@@ -149,11 +166,15 @@ class Follower:
         if failure is not None or probe.epoch != self.epoch:
             return
         position = peer.Position(
-            offset=self.log.last, log_start=self.log.log_start, needs_snapshot=self.log.needs_snapshot or self.is_wiping
+            offset=self.log.last,
+            log_start=self.log.log_start,
+            needs_snapshot=self.log.needs_snapshot or self.is_wiping,
         )
         position.knows_spans, position.copy, position.part = True, self._snapshot, self._part
         position.history.extend(pack_history(self.log.history))
-        common = common_point(self.log.history, self.log.last, unpack_history(probe.history), probe.offset)
+        common = common_point(
+            self.log.history, self.log.last, unpack_history(probe.history), probe.offset
+        )
         if common + 1 < self.log.log_start:
             position.needs_snapshot = True  # the log does not contain all of the keys any more
         keys = b""
@@ -166,7 +187,11 @@ class Follower:
         self._reply(link, peer.AppendAck.PROBED, common, probe.probe, position, keys)
 
     def _apply_repair(self, link: PeerLink, message: peer.Append) -> None:
-        if not message.probe or message.probe not in (self._replied_probe, self._snapshot) or self.is_wiping:
+        if (
+            not message.probe
+            or message.probe not in (self._replied_probe, self._snapshot)
+            or self.is_wiping
+        ):
             self._reply(link, peer.AppendAck.MISMATCH, self.log.last)
             return
         rows = self._read_rows(link, message.rows)
@@ -191,7 +216,13 @@ class Follower:
         keys: bytes = b"",
     ) -> None:
         ack = peer.AppendAck(
-            slot=self.slot, epoch=self.epoch, offset=offset, result=result, position=position, probe=probe, keys=keys
+            slot=self.slot,
+            epoch=self.epoch,
+            offset=offset,
+            result=result,
+            position=position,
+            probe=probe,
+            keys=keys,
         )
         ack.incarnation = self.host.session.incarnation
         link.send("acks", ack)
@@ -217,7 +248,11 @@ class Follower:
             self._store_part(link, message)
 
     def _expects(self, message: peer.CopyRows) -> bool:
-        return (message.epoch, message.copy, message.part) == (self.epoch, self._snapshot, self._part)
+        return (message.epoch, message.copy, message.part) == (
+            self.epoch,
+            self._snapshot,
+            self._part,
+        )
 
     def _store_part(self, link: PeerLink, message: peer.CopyRows) -> None:
         if not self._expects(message) or (rows := self._read_rows(link, message.rows)) is None:
@@ -225,12 +260,19 @@ class Follower:
         if message.digest and not has_same_rows(self.host.store, self.log.shard, message):
             self._reply_to_part(link, message, differs=True)
         elif message.HasField("span") and not message.digest:
-            self._replace_rows(None, link, message, rows, deque(ranges_in(message.span, self.log.shard)))
+            self._replace_rows(
+                None, link, message, rows, deque(ranges_in(message.span, self.log.shard))
+            )
         else:
             self._stage_part(link, message, rows)
 
     def _replace_rows(
-        self, failure: Mq9Error | None, link: PeerLink, message: peer.CopyRows, rows: Rows, ranges: deque[KeyRange]
+        self,
+        failure: Mq9Error | None,
+        link: PeerLink,
+        message: peer.CopyRows,
+        rows: Rows,
+        ranges: deque[KeyRange],
     ) -> None:
         """Delete the rows in `ranges` that the part does not have, in as many commits as that needs. Then stage the part."""
         if failure is not None or not self._expects(message):
@@ -256,17 +298,29 @@ class Follower:
         batch.update(rows)
         if message.offset:
             self.log.truncate(batch, self._common)
-            self.log.restart(batch, message.offset, needs_snapshot=True, history=copy_history(self.epoch))
+            self.log.restart(
+                batch, message.offset, needs_snapshot=True, history=copy_history(self.epoch)
+            )
         self.host.commit.then(self._on_part_durable, link, message)
 
-    def _on_part_durable(self, failure: Mq9Error | None, link: PeerLink, message: peer.CopyRows) -> None:
+    def _on_part_durable(
+        self, failure: Mq9Error | None, link: PeerLink, message: peer.CopyRows
+    ) -> None:
         if failure is None and (message.epoch, message.copy) == (self.epoch, self._snapshot):
             self._reply_to_part(link, message, differs=False)
 
     def _reply_to_part(self, link: PeerLink, message: peer.CopyRows, *, differs: bool) -> None:
-        ack = peer.AppendAck(slot=self.slot, epoch=self.epoch, result=peer.AppendAck.PART_STORED, differs=differs)
-        ack.probe, ack.offset, ack.incarnation = message.copy, message.part, self.host.session.incarnation
-        ack.has_no_later_rows = message.HasField("span") and not has_rows_after(self.host.store, self.log.shard, message.span)
+        ack = peer.AppendAck(
+            slot=self.slot, epoch=self.epoch, result=peer.AppendAck.PART_STORED, differs=differs
+        )
+        ack.probe, ack.offset, ack.incarnation = (
+            message.copy,
+            message.part,
+            self.host.session.incarnation,
+        )
+        ack.has_no_later_rows = message.HasField("span") and not has_rows_after(
+            self.host.store, self.log.shard, message.span
+        )
         link.send("acks", ack)
 
     def invalidate(self) -> None:
@@ -275,7 +329,9 @@ class Follower:
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
         self.host.commit.then(ignore_result)
 
-    def wipe(self, then: Callable[[], None], *, forget: bool = False, keeps_rows: bool = False) -> None:
+    def wipe(
+        self, then: Callable[[], None], *, forget: bool = False, keeps_rows: bool = False
+    ) -> None:
         """Delete all data of the shard, in several commits, and call `then`. With `keeps_rows`, only its log and its counters.
 
         The first commit stores that the data is incomplete. With `forget`, the last one deletes this row too.
@@ -284,9 +340,17 @@ class Follower:
         if forget:
             self._snapshot = 0
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
-        self.host.commit.then(self._wipe_step, (Table.SLOT_LOG,) if keeps_rows else _WIPED_TABLES, then, forget)
+        self.host.commit.then(
+            self._wipe_step, (Table.SLOT_LOG,) if keeps_rows else _WIPED_TABLES, then, forget
+        )
 
-    def _wipe_step(self, failure: Mq9Error | None, tables: Sequence[Table], then: Callable[[], None], forget: bool) -> None:
+    def _wipe_step(
+        self,
+        failure: Mq9Error | None,
+        tables: Sequence[Table],
+        then: Callable[[], None],
+        forget: bool,
+    ) -> None:
         if failure is not None or self._is_ended:
             self.is_wiping = False
             return

@@ -48,10 +48,16 @@ class Session(Protocol):
     def reregister(self) -> None:
         """Give up all shards that this broker leads, and register as a new incarnation."""
 
-    def request_isr(self, change: meta.IsrChange, on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None]) -> None:
+    def request_isr(
+        self,
+        change: meta.IsrChange,
+        on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None],
+    ) -> None:
         """Request a change of an in-sync set. The result is None if it is unknown."""
 
-    def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
+    def report_positions(
+        self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]
+    ) -> None:
         """Send positions to the meta service. `on_done` learns whether it has them."""
 
     def on_floors_changed(self, changes: Changes) -> None:

@@ -60,7 +60,13 @@ from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
 from mq9.features import WITHHELD_POSITIONS
-from mq9.limits import COPY_BYTES, REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
+from mq9.limits import (
+    COPY_BYTES,
+    REPAIR_BYTES_MAX,
+    REPLICA_LAG_S_MAX,
+    SHORTAGE_WAIT_S,
+    UNCOMMITTED_S_MAX,
+)
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
@@ -167,7 +173,11 @@ class Leader:
         staged, waiting = self.commit.take()
         shard_log = self.log
         size_bytes = staged.bytes_staged or 1  # a broker that stops waits for empty entries too
-        rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
+        rows = (
+            staged.tables
+            if all(staged.tables.values())
+            else {table: each for table, each in staged.tables.items() if each}
+        )
         previous = shard_log.last
         offset = previous + 1
         self.pending.append(Entry(offset, waiting, rows, size_bytes, now_s))
@@ -245,16 +255,23 @@ class Leader:
         nodes = {*self.view.replicas, *self.view.adding, *self.view.isr} - {self.node}
         now_s, known = self.host.now_s(), self.log.log_start - 1
         self.replicas = {
-            node: self.replicas.get(node) or Replica(node, now_s, now_s, needed_offset=known) for node in sorted(nodes)
+            node: self.replicas.get(node) or Replica(node, now_s, now_s, needed_offset=known)
+            for node in sorted(nodes)
         }
         self._update_members()
 
     def _update_members(self) -> None:
         """Call this after each change of `view` or `pending_isr_change`: reading them for each entry would take long."""
         isr = set(self.view.isr)
-        members = isr.union(self.pending_isr_change.isr if self.pending_isr_change is not None else ())
+        members = isr.union(
+            self.pending_isr_change.isr if self.pending_isr_change is not None else ()
+        )
         self._members = [self.replicas[node] for node in members - {self.node}]
-        self._isr_size, self._ver, self._has_eligible = len(isr), self.view.ver, bool(self.view.eligible)
+        self._isr_size, self._ver, self._has_eligible = (
+            len(isr),
+            self.view.ver,
+            bool(self.view.eligible),
+        )
         for replica in self.replicas.values():
             replica.is_in_sync = replica.node in isr
 
@@ -307,7 +324,9 @@ class Leader:
             self._probe(replica)
         elif ack.result == peer.AppendAck.FAILED:
             replica.rejections += replica.state is State.REPLICATE
-            replica.enter(State.FULL if self.lacks_room(node) else State.UNREACHABLE, self.host.now_s())
+            replica.enter(
+                State.FULL if self.lacks_room(node) else State.UNREACHABLE, self.host.now_s()
+            )
         return False
 
     @contextmanager
@@ -344,8 +363,14 @@ class Leader:
         common = common_point(self.log.history, self.log.last, history, position.offset)
         replica.common_offset = common
         is_left_out = self._is_left_out(replica.node) and replica not in self._members
-        if history == copy_history(self.epoch) and self._can_keep_rows(replica) and not self.lacks_room(replica.node):
-            self.snapshots.begin_changes(replica, Difference(position.offset, {}, is_complete=False))
+        if (
+            history == copy_history(self.epoch)
+            and self._can_keep_rows(replica)
+            and not self.lacks_room(replica.node)
+        ):
+            self.snapshots.begin_changes(
+                replica, Difference(position.offset, {}, is_complete=False)
+            )
         elif position.needs_snapshot or ack.offset != common or is_left_out:
             self.snapshots.begin(replica)
         else:
@@ -356,7 +381,11 @@ class Leader:
         probe = replica.probe
 
         def run() -> None:
-            is_current = not self.is_ended and self.replicas.get(replica.node) is replica and replica.probe == probe
+            is_current = (
+                not self.is_ended
+                and self.replicas.get(replica.node) is replica
+                and replica.probe == probe
+            )
             if is_current and replica.state in {State.PROBE, State.SNAPSHOT}:
                 with self._reading_for(replica):
                     self._catch_up(replica, common, keys)
@@ -378,7 +407,9 @@ class Leader:
         # a holder must stay complete
         needs_one_step = replica.node in self.holders() or not self._can_keep_rows(replica)
         changes = self.log.changes(
-            common, also, copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES
+            common,
+            also,
+            copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES,
         )
         if changes.is_complete:
             self._send_repair(replica, common, changes)
@@ -397,12 +428,16 @@ class Leader:
         offset = changes.offset
         message = self._append(common, offset, encode(changes.rows))
         message.repair, message.probe = True, replica.probe
-        message.history.extend(pack_history([(epoch, start) for epoch, start in self.log.history if start <= offset]))
+        message.history.extend(
+            pack_history([(epoch, start) for epoch, start in self.log.history if start <= offset])
+        )
         replica.enter(State.REPLICATE, self.host.now_s())
         self._send_entry(replica, message)
         for entry in self.pending:
             if entry.offset > offset and replica.state is State.REPLICATE:
-                self._send_entry(replica, self._append(entry.offset - 1, entry.offset, encode(entry.rows)))
+                self._send_entry(
+                    replica, self._append(entry.offset - 1, entry.offset, encode(entry.rows))
+                )
         replica.behind_since_s = self.host.now_s()
 
     # --- Room -----------------------------------------------------------------------------------------------------
@@ -414,11 +449,19 @@ class Leader:
 
     def waits_for_room(self) -> bool:
         """Whether a holder has every committed entry, and has had no room for the next ones."""
-        full = (each for each in self.replicas.values() if each.state is State.FULL and each.rejections and each.is_complete)
-        has_all = (each for each in full if max(each.match_offset, each.common_offset) >= self.committed)
+        full = (
+            each
+            for each in self.replicas.values()
+            if each.state is State.FULL and each.rejections and each.is_complete
+        )
+        has_all = (
+            each for each in full if max(each.match_offset, each.common_offset) >= self.committed
+        )
         config = self.host.session.config
         # Before its first commit, the leader does not know the committed entries. Then the election must check the holder.
-        is_safe = self.committed >= self.epoch_start_offset or (config is not None and config.feature_level >= WITHHELD_POSITIONS)
+        is_safe = self.committed >= self.epoch_start_offset or (
+            config is not None and config.feature_level >= WITHHELD_POSITIONS
+        )
         return is_safe and any(each.node in self.holders() for each in has_all)
 
     def lacks_room(self, node: str) -> bool:
@@ -427,7 +470,10 @@ class Leader:
 
     def _is_left_out(self, node: str) -> bool:
         """Whether a replica has no room, and the shard accepts new messages without it."""
-        return self.lacks_room(node) and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
+        return (
+            self.lacks_room(node)
+            and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
+        )
 
     # --- The in-sync set ------------------------------------------------------------------------------------------
 
@@ -459,7 +505,12 @@ class Leader:
             self.isr_change_sent_s = self.host.now_s() - ISR_RETRY_S
             return
         if result.outcome != meta.OK:
-            log.info("slot %d: the meta service rejected the in-sync set %s: %s", self.slot, list(change.isr), result.text)
+            log.info(
+                "slot %d: the meta service rejected the in-sync set %s: %s",
+                self.slot,
+                list(change.isr),
+                result.text,
+            )
         self.isr_change_sent_s = self.host.now_s()
         if result.slot.epoch == self.epoch and result.slot.ver > self.view.ver:
             self.on_slot_changed(result.slot)
@@ -484,10 +535,15 @@ class Leader:
 
     def _request_isr(self, isr: Iterable[str], ineligible: Container[str] = ()) -> bool:
         """Request another in-sync set. False: not now, the last request is recent or has no result."""
-        if self.pending_isr_change is not None or self.host.now_s() - self.isr_change_sent_s < ISR_RETRY_S:
+        if (
+            self.pending_isr_change is not None
+            or self.host.now_s() - self.isr_change_sent_s < ISR_RETRY_S
+        ):
             return False
         members = sorted(isr)
-        eligible = [node for node in self.holders() if node not in members and node not in ineligible]
+        eligible = [
+            node for node in self.holders() if node not in members and node not in ineligible
+        ]
         incarnations = [
             self.host.session.incarnation
             if node == self.node
@@ -495,7 +551,12 @@ class Leader:
             for node in members
         ]
         self.pending_isr_change = meta.IsrChange(
-            slot=self.slot, epoch=self.epoch, ver=self.view.ver, isr=members, incarnations=incarnations, eligible=eligible
+            slot=self.slot,
+            epoch=self.epoch,
+            ver=self.view.ver,
+            isr=members,
+            incarnations=incarnations,
+            eligible=eligible,
         )
         self._update_members()
         self._send_isr_change(self.pending_isr_change)
@@ -526,12 +587,23 @@ class Leader:
             replica = self.replicas.get(node)
             if replica is None or len(isr) <= self.host.min_in_sync():
                 continue
-            limit_s = UNREACHABLE_LAG_S_MAX if replica.state in {State.UNREACHABLE, State.FULL} else REPLICA_LAG_S_MAX
+            limit_s = (
+                UNREACHABLE_LAG_S_MAX
+                if replica.state in {State.UNREACHABLE, State.FULL}
+                else REPLICA_LAG_S_MAX
+            )
             lag_s = now_s - max(replica.behind_since_s, self._oldest_s(now_s))
-            if (replica.match_offset < self.log.last and lag_s > limit_s) or self._is_dispensable(node):
+            if (replica.match_offset < self.log.last and lag_s > limit_s) or self._is_dispensable(
+                node
+            ):
                 isr.remove(node)
         if len(isr) < len(self.view.isr) and self._request_isr(isr):
-            log.info("slot %d continues with the in-sync set %s instead of %s", self.slot, isr, list(self.view.isr))
+            log.info(
+                "slot %d continues with the in-sync set %s instead of %s",
+                self.slot,
+                isr,
+                list(self.view.isr),
+            )
 
     def _is_dispensable(self, node: str) -> bool:
         """Whether a replica is slow or has no room, and the other members of the in-sync set are enough and work."""
@@ -539,7 +611,9 @@ class Leader:
         if not (is_slow or self._is_left_out(node)):
             return False
         others = [self.replicas[other] for other in self.view.isr if other not in {node, self.node}]
-        return len(others) + 1 >= self.host.min_in_sync() and all(other.state is State.REPLICATE for other in others)
+        return len(others) + 1 >= self.host.min_in_sync() and all(
+            other.state is State.REPLICATE for other in others
+        )
 
     def _oldest_s(self, now_s: float) -> float:
         """When the oldest entry that is not committed was made."""
@@ -563,16 +637,24 @@ class Leader:
         if self._has_eligible:
             self._advance()
         running = 1 + sum(bool(self.host.registered_incarnation(node)) for node in self.replicas)
-        self._short_since_s = min(self._short_since_s, now_s) if running < self.host.min_in_sync() else math.inf
+        self._short_since_s = (
+            min(self._short_since_s, now_s) if running < self.host.min_in_sync() else math.inf
+        )
         # from then on, the replies name this cause
         is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S
-        return (is_short and bool(self.pending)) or now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
+        return (is_short and bool(self.pending)) or now_s - self._oldest_s(
+            now_s
+        ) > UNCOMMITTED_S_MAX
 
     def _keep_log(self) -> None:
         """The log is long while it has all entries that a replica lacks. Once it has lost some, that replica needs a snapshot."""
         for replica in self.replicas.values():
             replica.update_needed_offset()
-        behind = (each for each in self.replicas.values() if each.state is not _REPLICATE or not each.is_in_sync)
+        behind = (
+            each
+            for each in self.replicas.values()
+            if each.state is not _REPLICATE or not each.is_in_sync
+        )
         self.log.set_long(any(each.needed_offset + 1 >= self.log.log_start for each in behind))
 
     def _is_probe_due(self, replica: Replica, now_s: float) -> bool:
@@ -597,7 +679,11 @@ class Leader:
             self._probe(replica)
         elif replica.snapshot is not None and replica.snapshot.is_unsent:
             self.snapshots.send_part(replica, replica.snapshot, replica.snapshot.latest)
-        elif replica.state is State.REPLICATE and self._is_left_out(replica.node) and replica not in self._members:
+        elif (
+            replica.state is State.REPLICATE
+            and self._is_left_out(replica.node)
+            and replica not in self._members
+        ):
             replica.enter(State.FULL, now_s)
         elif replica.state is State.REPLICATE and replica.node not in self.view.isr:
             self._expand_isr(replica)
@@ -610,7 +696,8 @@ class Leader:
             and self._isr_size == 1 + len(self.replicas)
             and not (self.host.slow_brokers.names or self.host.rooms)
             and all(
-                replica.state is State.REPLICATE and replica.incarnation == self.host.link_incarnation(replica.node)
+                replica.state is State.REPLICATE
+                and replica.incarnation == self.host.link_incarnation(replica.node)
                 for replica in self.replicas.values()
             )
         )
@@ -622,13 +709,20 @@ class Leader:
         if self.damage is None:
             self.damage = failure
             if not self.has_intact_replica():
-                log.error("slot %d is damaged here (%s), and no other broker has an intact copy", self.slot, failure.text)
+                log.error(
+                    "slot %d is damaged here (%s), and no other broker has an intact copy",
+                    self.slot,
+                    failure.text,
+                )
 
     def replica_states(self) -> list[ReplicaState]:
         """For monitoring."""
         states = []
         for each in self.replicas.values():
-            lag, is_reachable = max(self.committed - each.match_offset, 0), each.state is not State.UNREACHABLE
+            lag, is_reachable = (
+                max(self.committed - each.match_offset, 0),
+                each.state is not State.UNREACHABLE,
+            )
             behind_s = self.host.now_s() - each.behind_since_s if lag or not is_reachable else 0.0
             states.append(ReplicaState(each.node, each.is_in_sync, is_reachable, lag, behind_s))
         return states
@@ -642,6 +736,10 @@ class Leader:
         start, isr, holders = self.epoch_start_offset, self.view.isr, self.holders()
         return any(
             (node in isr and replica.match_offset >= start)
-            or (node in holders and replica.is_complete and self.host.link_incarnation(node) == replica.incarnation)
+            or (
+                node in holders
+                and replica.is_complete
+                and self.host.link_incarnation(node) == replica.incarnation
+            )
             for node, replica in self.replicas.items()
         )

@@ -27,7 +27,9 @@ WITHHOLD_S_MAX: Final = 10.0
 class PositionReporter:
     """The reports of one broker."""
 
-    def __init__(self, host: Host, leaders: Mapping[int, Leader], log_of: Callable[[int], ShardLog]) -> None:
+    def __init__(
+        self, host: Host, leaders: Mapping[int, Leader], log_of: Callable[[int], ShardLog]
+    ) -> None:
         self._host = host
         self._leaders = leaders
         self._log_of = log_of
@@ -48,7 +50,11 @@ class PositionReporter:
         """The follower of the shard knows the epoch already, so it stores nothing from an earlier leader any more."""
         if slot.primary and slot.epoch > self._withheld.get(slot.slot, math.inf):
             del self._withheld[slot.slot]
-        if slot.primary or slot.slots_before or self._host.session.node not in (*slot.replicas, *slot.adding):
+        if (
+            slot.primary
+            or slot.slots_before
+            or self._host.session.node not in (*slot.replicas, *slot.adding)
+        ):
             self._leaderless.pop(slot.slot, None)
         elif slot.slot not in self._leaderless or self._leaderless[slot.slot][0] != slot.epoch:
             self._leaderless[slot.slot] = slot.epoch, self._host.now_s()
@@ -57,7 +63,12 @@ class PositionReporter:
     def report(self) -> None:
         """Send the next report if it is due."""
         now_s, config = self._host.now_s(), self._host.session.config
-        if self._is_sending or now_s < self._due_s or config is None or config.feature_level < VERIFIED_REPLICAS:
+        if (
+            self._is_sending
+            or now_s < self._due_s
+            or config is None
+            or config.feature_level < VERIFIED_REPLICAS
+        ):
             return
         self._due_s = now_s + POSITION_REPORT_S
         positions = [*self._committed(), *self._log_ends(now_s)]
@@ -68,7 +79,11 @@ class PositionReporter:
 
     def _committed(self) -> list[meta.SlotPosition]:
         return [
-            meta.SlotPosition(slot=slot, epoch=each.epoch, position=meta.LogPosition(epoch=each.epoch, offset=each.committed))
+            meta.SlotPosition(
+                slot=slot,
+                epoch=each.epoch,
+                position=meta.LogPosition(epoch=each.epoch, offset=each.committed),
+            )
             for slot, each in self._leaders.items()
             if each.replicas and each.committed >= each.epoch_start_offset
             if self._marks.get(slot) != (each.epoch, each.committed)
@@ -79,12 +94,20 @@ class PositionReporter:
         for slot, (epoch, since_s) in self._leaderless.items():
             log = self._log_of(slot)
             is_withheld = slot in self._withheld and now_s - since_s < WITHHOLD_S_MAX
-            position = None if log.needs_snapshot or is_withheld else meta.LogPosition(epoch=log.last_epoch, offset=log.last)
+            position = (
+                None
+                if log.needs_snapshot or is_withheld
+                else meta.LogPosition(epoch=log.last_epoch, offset=log.last)
+            )
             waited_ms = min(round((now_s - since_s) * 1000), 2**31)
-            ends.append(meta.SlotPosition(slot=slot, epoch=epoch, position=position, waited_ms=waited_ms))
+            ends.append(
+                meta.SlotPosition(slot=slot, epoch=epoch, position=position, waited_ms=waited_ms)
+            )
         return ends
 
-    def _send(self, failure: Mq9Error | None, positions: list[meta.SlotPosition], incarnation: int) -> None:
+    def _send(
+        self, failure: Mq9Error | None, positions: list[meta.SlotPosition], incarnation: int
+    ) -> None:
         if failure is None and incarnation == self._host.session.incarnation:
             self._host.session.report_positions(positions, partial(self._on_done, positions))
         else:
@@ -93,4 +116,6 @@ class PositionReporter:
     def _on_done(self, positions: list[meta.SlotPosition], is_stored: bool) -> None:
         self._is_sending = False
         if is_stored:
-            self._marks.update((each.slot, (each.position.epoch, each.position.offset)) for each in positions)
+            self._marks.update(
+                (each.slot, (each.position.epoch, each.position.offset)) for each in positions
+            )

@@ -45,19 +45,29 @@ class Promises:
 
     def on_view_changed(self, known: meta.KnownView | None) -> None:
         """Call this before the shards learn of the change."""
-        self._version = known.version if known is not None and known.config.feature_level >= PROMISES else None
+        self._version = (
+            known.version if known is not None and known.config.feature_level >= PROMISES else None
+        )
         self._got = {each: self._got.get(each, -math.inf) for each in self._needed()}
         now_s = self._now_s()
-        self._given_until_s = {name: until_s for name, until_s in self._given_until_s.items() if now_s < until_s}
+        self._given_until_s = {
+            name: until_s for name, until_s in self._given_until_s.items() if now_s < until_s
+        }
         self._renew()
 
     def _needed(self) -> list[tuple[str, int]]:
         """All running brokers, because each could change the rights of users; and all that could take a shard over."""
         session = self._session
-        own = (shard for shard in shards_in(session.slots.values()) if shard.primary == session.node)
+        own = (
+            shard for shard in shards_in(session.slots.values()) if shard.primary == session.node
+        )
         holders = {name for shard in own for name in (*shard.isr, *shard.eligible)}
         others = (broker for broker in session.brokers.values() if broker.id != session.node)
-        return [(broker.id, broker.incarnation) for broker in others if broker.state != meta.FENCED or broker.id in holders]
+        return [
+            (broker.id, broker.incarnation)
+            for broker in others
+            if broker.state != meta.FENCED or broker.id in holders
+        ]
 
     def tick(self, links: Mapping[str, PeerLink]) -> None:
         """Ask the other brokers, if that is necessary."""
@@ -66,7 +76,9 @@ class Promises:
         if self._version is None or not is_due or not self._session.is_renewal_late():
             return
         self._asked_s, version = now_s, self._version
-        question = peer.Promise(asked_s=now_s, length_s=self._length_s, run=version.run, rev=version.rev)
+        question = peer.Promise(
+            asked_s=now_s, length_s=self._length_s, run=version.run, rev=version.rev
+        )
         for link in links.values():
             link.send("promises", question)
         self._renew()
@@ -78,7 +90,11 @@ class Promises:
             if message.is_given and sender in self._got:
                 self._got[sender] = max(self._got[sender], message.asked_s)
                 self._renew()
-            elif not message.is_given and version is not None and (message.run, message.rev) == (version.run, version.rev):
+            elif (
+                not message.is_given
+                and version is not None
+                and (message.run, message.rev) == (version.run, version.rev)
+            ):
                 until_s = self._now_s() + message.length_s * CLOCK_RATES
                 self._given_until_s[link.node] = max(until_s, self.given_until_s(link.node))
                 link.send("promises", peer.Promise(asked_s=message.asked_s, is_given=True))

@@ -54,8 +54,14 @@ class Releases:
 
     def jobs(self) -> list[meta.Job]:
         """For the operator."""
-        node, reason = self._host.session.node, "its leader has not confirmed that the replicas hold the data"
-        return [new_job(follower.log.shard, DELETION, node, reason) for follower in self.waiting.values()]
+        node, reason = (
+            self._host.session.node,
+            "its leader has not confirmed that the replicas hold the data",
+        )
+        return [
+            new_job(follower.log.shard, DELETION, node, reason)
+            for follower in self.waiting.values()
+        ]
 
     def on_confirmed(self, reply: peer.Release) -> None:
         """Delete the data, unless something has changed since the question.
@@ -69,12 +75,17 @@ class Releases:
         question.is_confirmed = True
         if reply == question:
             del self.waiting[reply.slot]
-            log.info("deleting the data of %s, which other brokers hold", describe_shard(follower.log.shard))
+            log.info(
+                "deleting the data of %s, which other brokers hold",
+                describe_shard(follower.log.shard),
+            )
             follower.wipe(lambda: self._on_deleted(follower), forget=True)
 
 
 def _question(view: meta.Slot, follower: Follower) -> peer.Release:
-    return peer.Release(slot=view.slot, ver=view.ver, epoch=follower.log.last_epoch, offset=follower.log.last)
+    return peer.Release(
+        slot=view.slot, ver=view.ver, epoch=follower.log.last_epoch, offset=follower.log.last
+    )
 
 
 def may_release(leader: Leader, node: str, question: peer.Release) -> bool:
@@ -82,7 +93,10 @@ def may_release(leader: Leader, node: str, question: peer.Release) -> bool:
     view = leader.view
     if view.ver < question.ver or node in leader.replicas or leader.damage is not None:
         return False
-    if leader.committed < leader.epoch_start_offset or (leader.epoch, leader.committed) < (question.epoch, question.offset):
+    if leader.committed < leader.epoch_start_offset or (leader.epoch, leader.committed) < (
+        question.epoch,
+        question.offset,
+    ):
         return False
     running = (each for each in leader.replicas.values() if each.state is State.REPLICATE)
     holding = [each for each in running if each.match_offset >= leader.committed]

@@ -48,7 +48,9 @@ class Replica:
     def enter(self, state: State, now_s: float) -> None:
         self.state, self.since_s, self.timed = state, now_s, None
         if state is not State.SNAPSHOT:
-            self.interrupted = None if state is State.REPLICATE else self.snapshot or self.interrupted
+            self.interrupted = (
+                None if state is State.REPLICATE else self.snapshot or self.interrupted
+            )
             self.snapshot = None
 
     def update_needed_offset(self) -> None:

@@ -87,7 +87,14 @@ class _FormerLeader(NamedTuple):
 class Replicator:
     """All shards of this broker. It is the `Host` of its leaders and followers."""
 
-    def __init__(self, store: Store, commit: GroupCommit, clock: Clock, session: Session, partitions: Partitions) -> None:
+    def __init__(
+        self,
+        store: Store,
+        commit: GroupCommit,
+        clock: Clock,
+        session: Session,
+        partitions: Partitions,
+    ) -> None:
         self.store = store
         self.commit = commit
         self.session = session
@@ -137,7 +144,9 @@ class Replicator:
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         link = self._links.get(node)
-        if link is None or (self._lag_bytes(link) > PEER_QUEUE_BYTES_MAX and not self._is_awaited(node, message)):
+        if link is None or (
+            self._lag_bytes(link) > PEER_QUEUE_BYTES_MAX and not self._is_awaited(node, message)
+        ):
             return False
         link.send(kind, message)
         return True
@@ -161,18 +170,28 @@ class Replicator:
 
     def is_storing(self, node: str) -> bool:
         """Whether a broker has a session, and storage."""
-        return bool(self.registered_incarnation(node)) and not self.session.brokers[node].without_storage
+        return (
+            bool(self.registered_incarnation(node))
+            and not self.session.brokers[node].without_storage
+        )
 
     def min_in_sync(self) -> int:
-        assert self.session.config is not None, "the state of the cluster contains its configuration"
+        assert self.session.config is not None, (
+            "the state of the cluster contains its configuration"
+        )
         return self.session.config.min_in_sync
 
     def may_send_snapshot(self, node: str) -> bool:
         replicas = (leader.replicas.get(node) for leader in self.leaders.values())
-        return sum(replica is not None and replica.snapshot is not None for replica in replicas) < COPIES_PER_PEER_MAX
+        return (
+            sum(replica is not None and replica.snapshot is not None for replica in replicas)
+            < COPIES_PER_PEER_MAX
+        )
 
     def may_copy(self, size_bytes: int) -> bool:
-        assert self.session.config is not None, "the state of the cluster contains its configuration"
+        assert self.session.config is not None, (
+            "the state of the cluster contains its configuration"
+        )
         return self._copy_rate.take(size_bytes, self.session.config.copy_bytes_per_s, self.now_s())
 
     def run_repair(self, repair: Callable[[], None]) -> None:
@@ -221,7 +240,9 @@ class Replicator:
         Replicas may have stored these entries. Then the next leader keeps them. A broker that only follows keeps its
         session if its disk is full: the leaders learn that, and wait until it has room.
         """
-        log.error("a commit failed (%s): this broker gives up %d slots", failure.text, len(self.leaders))
+        log.error(
+            "a commit failed (%s): this broker gives up %d slots", failure.text, len(self.leaders)
+        )
         keeps_session = failure.code == "STORAGE_FULL" and not (self.leaders or self._opening)
         self._to_seal = []
         self.close()
@@ -229,7 +250,9 @@ class Replicator:
             self.session.reregister()
         epochs = {slot: follower.epoch for slot, follower in self.followers.items()}
         self.followers.clear()
-        self._to_recheck.update(slot for slot in epochs if self.session.slots[slot].primary != self.session.node)
+        self._to_recheck.update(
+            slot for slot in epochs if self.session.slots[slot].primary != self.session.node
+        )
         self.releases.waiting.clear()
         self._stored_view.reset(self.store)
         self._store_view_s = self.now_s() + STORE_VIEW_RETRY_S
@@ -245,9 +268,18 @@ class Replicator:
 
         After a takeover, a broker with little processor time needs seconds for all shards, and serves the first ones meanwhile.
         """
-        if leader.slot in self.serving or leader.is_closed or not self._has_lease or self._open_s >= OPEN_S_PER_TICK:
+        if (
+            leader.slot in self.serving
+            or leader.is_closed
+            or not self._has_lease
+            or self._open_s >= OPEN_S_PER_TICK
+        ):
             return
-        if not leader.is_ready() or self._may_others_serve(leader) or not self.session.lease_holds():
+        if (
+            not leader.is_ready()
+            or self._may_others_serve(leader)
+            or not self.session.lease_holds()
+        ):
             return
         start_s = self.now_s()
         self.serving.add(leader.slot)
@@ -264,9 +296,13 @@ class Replicator:
         for node, (incarnation, lease_until_s, promised_until_s) in list(former.items()):
             replica = leader.replicas.get(node)
             has_new_epoch = (
-                replica is not None and replica.incarnation == incarnation and replica.match_offset >= leader.epoch_start_offset
+                replica is not None
+                and replica.incarnation == incarnation
+                and replica.match_offset >= leader.epoch_start_offset
             )
-            has_lease = self.now_s() < lease_until_s and (not incarnation or self.registered_incarnation(node) == incarnation)
+            has_lease = self.now_s() < lease_until_s and (
+                not incarnation or self.registered_incarnation(node) == incarnation
+            )
             if has_new_epoch or not (has_lease or self.now_s() < promised_until_s):
                 del former[node]
         return bool(former)
@@ -301,15 +337,28 @@ class Replicator:
         The meta service still receives the heartbeats of the other members. So it may be this broker that the
         others cannot reach. If the next leader cannot commit either, it does the same, and the shard returns.
         """
-        others = [node for node in slot.isr if node != self.session.node and self.registered_incarnation(node)]
+        others = [
+            node
+            for node in slot.isr
+            if node != self.session.node and self.registered_incarnation(node)
+        ]
         if self.session.has_meta_lease() and others and self.now_s() >= self._next_hand_over_s:
             self._next_hand_over_s = self.now_s() + HAND_OVER_INTERVAL_S
-            log.warning("slot %d: %s; this broker gives up its slots, and %s can lead", slot.slot, reason, " or ".join(others))
+            log.warning(
+                "slot %d: %s; this broker gives up its slots, and %s can lead",
+                slot.slot,
+                reason,
+                " or ".join(others),
+            )
             self.session.reregister()
 
     def _hand_over_if_alone(self) -> None:
         """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards."""
-        others = [name for name in self.session.brokers if name != self.session.node and self.is_storing(name)]
+        others = [
+            name
+            for name in self.session.brokers
+            if name != self.session.node and self.is_storing(name)
+        ]
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
         self._alone_periods = self._alone_periods + 1 if is_alone else 0
         if self._alone_periods > ALONE_PERIODS_MAX:
@@ -329,22 +378,36 @@ class Replicator:
         that needs long makes its broker slow too, so this one must first have been slow for as long.
         """
         node, patience = self.session.node, self._partitions.takeover_s()
-        sets = [slot.isr for slot in self.session.slots.values() if slot.primary not in {"", node} and node in slot.replicas]
+        sets = [
+            slot.isr
+            for slot in self.session.slots.values()
+            if slot.primary not in {"", node} and node in slot.replicas
+        ]
         is_left_out = bool(sets) and not any(node in isr for isr in sets) and node not in self.rooms
         self._left_out_periods = self._left_out_periods + 1 if is_left_out else 0
-        if self.slow_brokers.is_slow_for(node, patience) or self._left_out_periods > LEFT_OUT_PERIODS_MAX + patience:
+        if (
+            self.slow_brokers.is_slow_for(node, patience)
+            or self._left_out_periods > LEFT_OUT_PERIODS_MAX + patience
+        ):
             self._give_up_slots("this broker is much slower than the others", self.min_in_sync())
 
     def _give_up_entries(self, leader: Leader) -> None:
         """The data here stays complete, because a full disk could not receive a snapshot."""
-        log.error("slot %d: a replica has no room for the last entries: the next leader undoes them", leader.slot)
+        log.error(
+            "slot %d: a replica has no room for the last entries: the next leader undoes them",
+            leader.slot,
+        )
         self._end(leader)
         self._positions.withhold(leader.slot, leader.epoch)
         self.session.reregister()
 
     def _replace_copy(self, leader: Leader, damage: str) -> None:
         """The data here is of no use, and another broker has all committed entries: it leads, and sends a snapshot."""
-        log.error("slot %d is damaged here (%s): another broker leads it, and sends a copy", leader.slot, damage)
+        log.error(
+            "slot %d is damaged here (%s): another broker leads it, and sends a copy",
+            leader.slot,
+            damage,
+        )
         self._end(leader)
         self.followers[leader.slot].invalidate()
         self.session.reregister()
@@ -405,7 +468,9 @@ class Replicator:
     def _follow_shards(self) -> None:
         """Shards were split or merged, or are new here. The next commit stores their logs."""
         with self.commit.atomic():
-            for number in self._logs.follow(self.commit.batch, shards_in(self.session.slots.values())):
+            for number in self._logs.follow(
+                self.commit.batch, shards_in(self.session.slots.values())
+            ):
                 if number in self.leaders:
                     self._end(self.leaders[number])
                 if number in self.followers:
@@ -433,7 +498,10 @@ class Replicator:
                 self._serve_if_possible(leader)
             elif not self._is_view_of_session():
                 self._to_recheck.add(number)
-            elif number not in self._opening and self._follower(number, slot.epoch).epoch <= slot.epoch:
+            elif (
+                number not in self._opening
+                and self._follower(number, slot.epoch).epoch <= slot.epoch
+            ):
                 self._opening.add(number)
                 # after everything that the follower has staged
                 self.commit.then(self._become_leader, number)
@@ -457,7 +525,9 @@ class Replicator:
         if primary and primary != self.session.node:
             broker = self.session.brokers.get(primary)
             incarnation = broker.incarnation if broker is not None else 0
-            former[primary] = _FormerLeader(incarnation, until_s, self.promises.given_until_s(primary))
+            former[primary] = _FormerLeader(
+                incarnation, until_s, self.promises.given_until_s(primary)
+            )
         if slot.epoch > epoch + 1:
             # This broker missed an epoch, and does not know its leader.
             former[""] = _FormerLeader(0, until_s, self.promises.given_until_s(""))
@@ -483,7 +553,12 @@ class Replicator:
             return  # the replicator has closed
         self._opening.remove(number)
         slot = self.session.slots.get(number)
-        if failure is not None or slot is None or slot.primary != self.session.node or number in self.leaders:
+        if (
+            failure is not None
+            or slot is None
+            or slot.primary != self.session.node
+            or number in self.leaders
+        ):
             return
         if not self._is_view_of_session():
             self._to_recheck.add(number)
@@ -535,7 +610,11 @@ class Replicator:
     def on_appends(self, link: PeerLink, messages: Iterable[peer.Append]) -> None:
         """Leaders on another broker sent entries, repairs and probes."""
         for message in messages:
-            if message.origin_epoch and message.origin_epoch > self.session.slots.get(message.slot, _UNKNOWN).origin_epoch:
+            if (
+                message.origin_epoch
+                and message.origin_epoch
+                > self.session.slots.get(message.slot, _UNKNOWN).origin_epoch
+            ):
                 self._early_probes[message.slot] = link, message
             elif (follower := self._follower_for(message.slot, message.epoch)) is not None:
                 follower.on_append(link, message)
@@ -546,7 +625,9 @@ class Replicator:
     def _reject_leader(self, link: PeerLink, slot: int) -> None:
         """Tell the other broker if this one leads the shard by now."""
         if slot in self.leaders:
-            ack = peer.AppendAck(slot=slot, epoch=self.leaders[slot].epoch, incarnation=self.session.incarnation)
+            ack = peer.AppendAck(
+                slot=slot, epoch=self.leaders[slot].epoch, incarnation=self.session.incarnation
+            )
             ack.result = peer.AppendAck.STALE_EPOCH
             link.send("acks", ack)
 
@@ -571,7 +652,9 @@ class Replicator:
         for message in messages:
             if message.is_confirmed:
                 self.releases.on_confirmed(message)
-            elif (leader := self.leaders.get(message.slot)) is not None and may_release(leader, link.node, message):
+            elif (leader := self.leaders.get(message.slot)) is not None and may_release(
+                leader, link.node, message
+            ):
                 message.is_confirmed = True
                 link.send("releases", message)
 
@@ -623,7 +706,9 @@ class Replicator:
             self._serve_if_possible(leader)
             if leader.damage is not None and not leader.is_ended and leader.has_intact_replica():
                 self._replace_copy(leader, leader.damage.text)
-        self._stalled_bytes = sum(each.pending_bytes for each in self.leaders.values() if each.slot not in self.serving)
+        self._stalled_bytes = sum(
+            each.pending_bytes for each in self.leaders.values() if each.slot not in self.serving
+        )
         slots, self._to_recheck = self._to_recheck, set()
         for slot in slots:
             self._on_slot_changed(self.session.slots[slot])

@@ -107,5 +107,6 @@ class ShardCommit:
 def outcome_unknown() -> Mq9Error:
     """The error for changes that another leader may keep or undo."""
     return error(
-        "UNAVAILABLE", reason="the mailbox moved to another broker; it is not known whether the request was processed, retry"
+        "UNAVAILABLE",
+        reason="the mailbox moved to another broker; it is not known whether the request was processed, retry",
     )

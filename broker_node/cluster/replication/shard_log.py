@@ -37,7 +37,12 @@ from broker_node.storage.interface import Batch, Changes, Store, Table
 from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.errors import StorageError
-from mq9.limits import SHARD_LOG_BYTES_MAX, SHARD_LOG_ENTRIES_MAX, SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from mq9.limits import (
+    SHARD_LOG_BYTES_MAX,
+    SHARD_LOG_ENTRIES_MAX,
+    SLOT_LOG_BYTES_MAX,
+    SLOT_LOG_ENTRIES_MAX,
+)
 from mq9.v1 import peer_pb2 as peer
 
 Rows = Mapping[int, Mapping[bytes, bytes | None]]
@@ -56,7 +61,9 @@ _SLOT: Final = Table.SLOT  # reading a member of an enum is slow
 _OTHER_BYTES: Final = 27
 
 # Every table whose keys begin with the slot, except the tables of this log.
-SLOT_TABLES: Final = tuple(table for table in Table if table not in (Table.META, Table.SLOT, Table.SLOT_LOG))
+SLOT_TABLES: Final = tuple(
+    table for table in Table if table not in (Table.META, Table.SLOT, Table.SLOT_LOG)
+)
 
 
 class SlotRow(msgspec.Struct, array_like=True):
@@ -91,10 +98,22 @@ decode_keys: Final = msgspec.msgpack.Decoder(Keys).decode
 encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def common_point(ours: Sequence[tuple[int, int]], our_last: int, theirs: Sequence[tuple[int, int]], their_last: int) -> int:
+def common_point(
+    ours: Sequence[tuple[int, int]],
+    our_last: int,
+    theirs: Sequence[tuple[int, int]],
+    their_last: int,
+) -> int:
     """The last offset up to which two logs have the same entries; 0 if they have no common epoch."""
     ends = _ends(ours, our_last)
-    return max((min(end, ends[epoch]) for epoch, end in _ends(theirs, their_last).items() if epoch in ends), default=0)
+    return max(
+        (
+            min(end, ends[epoch])
+            for epoch, end in _ends(theirs, their_last).items()
+            if epoch in ends
+        ),
+        default=0,
+    )
 
 
 def _ends(history: Sequence[tuple[int, int]], last: int) -> dict[int, int]:
@@ -146,7 +165,11 @@ def stored_epoch(store: Store, slot: int) -> int | None:
 def _limits(shard: range, *, is_long: bool) -> tuple[int, int]:
     """The entries and the bytes that a log keeps."""
     entries, size = SLOT_LOG_ENTRIES_MAX * len(shard), SLOT_LOG_BYTES_MAX * len(shard)
-    return (entries, size) if is_long else (min(entries, SHARD_LOG_ENTRIES_MAX), min(size, SHARD_LOG_BYTES_MAX))
+    return (
+        (entries, size)
+        if is_long
+        else (min(entries, SHARD_LOG_ENTRIES_MAX), min(size, SHARD_LOG_BYTES_MAX))
+    )
 
 
 class ShardLog:
@@ -201,7 +224,9 @@ class ShardLog:
         offset, size = last, 0
         while offset > floor and size < self._bytes_max:
             offset, stop = max(offset - _WINDOW_OFFSETS, floor), _LOG.pack(self.slot, offset + 1)
-            rows = self.store.scan(Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _WINDOW_OFFSETS)
+            rows = self.store.scan(
+                Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _WINDOW_OFFSETS
+            )
             size += sum(len(row) for _, row in rows)
         return offset
 
@@ -214,7 +239,9 @@ class ShardLog:
 
     def _shorten(self) -> None:
         """Forget the entries above the limits. They can be millions, so `sweep` deletes their rows in steps."""
-        while len(self._sizes) > 1 and (len(self._sizes) > self._entries_max or self._bytes > self._bytes_max):
+        while len(self._sizes) > 1 and (
+            len(self._sizes) > self._entries_max or self._bytes > self._bytes_max
+        ):
             self._bytes -= self._sizes.popleft()
             self.has_unused_rows = True
 
@@ -319,7 +346,9 @@ class ShardLog:
         if self._sizes and not self._sizes[-1]:
             self._forget()
 
-    def restart(self, batch: Batch, offset: int, *, needs_snapshot: bool, history: History | None = None) -> None:
+    def restart(
+        self, batch: Batch, offset: int, *, needs_snapshot: bool, history: History | None = None
+    ) -> None:
         """Start an empty log at `offset`. If the store has entries after it, the caller deletes them before the next one."""
         self._forget()
         self.last, self.needs_snapshot = offset, needs_snapshot
@@ -339,7 +368,9 @@ class ShardLog:
 
     def sweep(self, batch: Batch, count: int) -> bool:
         """Delete up to `count` entries from before the start of the log, or of earlier shards. Returns whether there were any."""
-        keys = self.store.keys(Table.SLOT_LOG, self._slot_key, _LOG.pack(self.slot, self.log_start), count)
+        keys = self.store.keys(
+            Table.SLOT_LOG, self._slot_key, _LOG.pack(self.slot, self.log_start), count
+        )
         keys = keys or self.store.keys(Table.SLOT_LOG, *shard_range(self.shard[1:]), count)
         for key in keys:
             batch.delete(Table.SLOT_LOG, key)
@@ -351,7 +382,9 @@ class ShardLog:
     def _entries_after(self, offset: int) -> Iterator[tuple[int, LogRow, int]]:
         """The stored entries, each with its last offset and its size."""
         stop = slot_range(self.slot)[1]
-        while rows := self.store.scan(Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _CHUNK_ROWS, _CHUNK_BYTES):
+        while rows := self.store.scan(
+            Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _CHUNK_ROWS, _CHUNK_BYTES
+        ):
             for key, row in rows:
                 offset = _LOG.unpack(key)[1]
                 yield offset, _decode_log(unseal(key, row)), len(row)
@@ -380,7 +413,10 @@ class ShardLog:
         for last, entry, entry_size in self._entries_after(offset):
             if last > stored:
                 break
-            unread = {table: [key for key in keys if key not in rows.get(table, ())] for table, keys in entry.keys.items()}
+            unread = {
+                table: [key for key in keys if key not in rows.get(table, ())]
+                for table, keys in entry.keys.items()
+            }
             size += entry_size + self._add_values(rows, unread)
             if size > bytes_max and last < stored:
                 return Difference(last, rows, is_complete=False)
@@ -393,7 +429,11 @@ class ShardLog:
 
     def _add_values(self, rows: dict[int, Changes], keys: Keys) -> int:
         """Returns their size."""
-        places = [(table, key) for table, changed in zip(map(Table, keys), keys.values(), strict=True) for key in changed]
+        places = [
+            (table, key)
+            for table, changed in zip(map(Table, keys), keys.values(), strict=True)
+            for key in changed
+        ]
         size = 0
         for (table, key), value in zip(places, self.store.get_many(places), strict=True):
             if value is not None:

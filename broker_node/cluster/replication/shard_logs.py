@@ -41,7 +41,14 @@ class ShardLogs:
         """Stage a log for each of the shards of the cluster. Returns the first slots of the logs that have ended."""
         covering = {slot: log for log in self.by_slot.values() for slot in log.shard}
         changes = [
-            (slot, list(dict.fromkeys(covering[number] for number in shard_of(slot) if number in covering)))
+            (
+                slot,
+                list(
+                    dict.fromkeys(
+                        covering[number] for number in shard_of(slot) if number in covering
+                    )
+                ),
+            )
             for slot in shards
             if not self.fits(slot)
         ]
@@ -56,7 +63,10 @@ class ShardLogs:
 
     def sweep(self, batch: Batch) -> bool:
         """Delete some entries that no log needs. Returns whether there were any."""
-        return any(log.has_unused_rows and log.sweep(batch, _SWEPT_ROWS_MAX) for log in self.by_slot.values())
+        return any(
+            log.has_unused_rows and log.sweep(batch, _SWEPT_ROWS_MAX)
+            for log in self.by_slot.values()
+        )
 
 
 def _continue_logs(batch: Batch, slot: meta.Slot, old: list[ShardLog], new: ShardLog) -> None:

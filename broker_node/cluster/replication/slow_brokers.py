@@ -79,8 +79,14 @@ class SlowBrokers:
             broker.sum_s, broker.count = 0.0, 0
         halting = self._halting(needed)
         for name in sorted({*measured, *halting, *self._was_halting}):
-            problem = f"stands still {self.standstills[name]:.0%} of the time" if name in halting else ""
-            self._judge(name, now_s, problem or (self._long_delay(name, now_s, needed) if name in measured else ""))
+            problem = (
+                f"stands still {self.standstills[name]:.0%} of the time" if name in halting else ""
+            )
+            self._judge(
+                name,
+                now_s,
+                problem or (self._long_delay(name, now_s, needed) if name in measured else ""),
+            )
         self._was_halting = halting
         for name in list(self.names):
             broker = self._brokers[name]
@@ -96,8 +102,14 @@ class SlowBrokers:
 
     def _halting(self, needed: int) -> set[str]:
         """The brokers that stand still often, if enough others do not."""
-        has_enough = sum(share <= OTHER_STANDSTILL_MAX for share in self.standstills.values()) >= needed
-        return {name for name, share in self.standstills.items() if has_enough and share >= STANDSTILL_MIN}
+        has_enough = (
+            sum(share <= OTHER_STANDSTILL_MAX for share in self.standstills.values()) >= needed
+        )
+        return {
+            name
+            for name, share in self.standstills.items()
+            if has_enough and share >= STANDSTILL_MIN
+        }
 
     def _long_delay(self, name: str, now_s: float, needed: int) -> str:
         """For the log; empty if the delay is not much longer than that of the others."""
@@ -117,7 +129,9 @@ class SlowBrokers:
         broker.slow_periods += 1
         if not broker.is_slow and (is_relapse or broker.slow_periods >= SLOW_PERIODS):
             broker.is_slow = True
-            broker.penalty_s = next_pause(broker.penalty_s if is_relapse else 0.0, PENALTY_S_MIN, PENALTY_S_MAX)
+            broker.penalty_s = next_pause(
+                broker.penalty_s if is_relapse else 0.0, PENALTY_S_MIN, PENALTY_S_MAX
+            )
             self.names.add(name)
             log.warning("%s %s", name, problem)
         if broker.is_slow:

@@ -17,7 +17,14 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final
 
-from broker_node.cluster.replication.shard_log import SLOT_TABLES, Difference, History, Rows, ShardLog, encode
+from broker_node.cluster.replication.shard_log import (
+    SLOT_TABLES,
+    Difference,
+    History,
+    Rows,
+    ShardLog,
+    encode,
+)
 from broker_node.cluster.replication.spans import NEXT, digest_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
@@ -45,7 +52,9 @@ def copy_history(epoch: int) -> History:
 class SnapshotTransfer:
     """One snapshot for one replica. `number` identifies it, and `part` counts the parts that were made."""
 
-    def __init__(self, number: int, epoch: int, log: ShardLog, offset: int, *, kind: Kind = Kind.ROWS) -> None:
+    def __init__(
+        self, number: int, epoch: int, log: ShardLog, offset: int, *, kind: Kind = Kind.ROWS
+    ) -> None:
         self.number = number
         self.kind = kind
         self.offset = offset  # the copy will lack only the changes after this entry
@@ -73,7 +82,9 @@ class SnapshotTransfer:
     @property
     def changes_bytes(self) -> int:
         """The size for the next part with changes. It exceeds what clients have written meanwhile, so that the copy ends."""
-        return min(COPY_BYTES + 2 * (self._log.appended_bytes - self._appended_bytes), REPAIR_BYTES_MAX)
+        return min(
+            COPY_BYTES + 2 * (self._log.appended_bytes - self._appended_bytes), REPAIR_BYTES_MAX
+        )
 
     @property
     def total_bytes(self) -> int:
@@ -85,7 +96,11 @@ class SnapshotTransfer:
     def limited_bytes(self) -> int:
         """How much the newest part counts for the limit of the rate. Changes count less, so that the copy ends."""
         size = len(self.latest.rows)
-        return min(size, COPY_BYTES) if self.latest.offset and not self.latest.HasField("span") else size
+        return (
+            min(size, COPY_BYTES)
+            if self.latest.offset and not self.latest.HasField("span")
+            else size
+        )
 
     def next_part(self) -> peer.CopyRows:
         """Read the next part. Raises DATA_DAMAGED if a record cannot be read."""
@@ -93,7 +108,9 @@ class SnapshotTransfer:
         counters = self._counters() if self.part == 0 else {}
         rows, size = self._read_rows()
         self._count(rows, size)
-        span.last_table, span.stop = (self._tables[0], self._start) if self._tables else (SLOT_TABLES[-1], self._stop)
+        span.last_table, span.stop = (
+            (self._tables[0], self._start) if self._tables else (SLOT_TABLES[-1], self._stop)
+        )
         if self.compares and rows:
             self._held_rows = counters | rows
             part = self._pack(counters)
@@ -122,11 +139,15 @@ class SnapshotTransfer:
         for key, value in rows.get(Table.STATE, {}).items() if self.kind is not Kind.KEYS else ():
             with suppress(struct.error):  # an estimate must not end a copy
                 self._unread_bytes += unpack_state(key, value).size
-        self._unread_bytes -= sum(len(value) for table in _MESSAGES for value in rows.get(table, {}).values())
+        self._unread_bytes -= sum(
+            len(value) for table in _MESSAGES for value in rows.get(table, {}).values()
+        )
 
     def _counters(self) -> dict[int, dict[bytes, bytes]]:
         keys = map(sequence_key, self._log.shard)
-        found = {key: value for key in keys if (value := self._store.get(Table.META, key)) is not None}
+        found = {
+            key: value for key in keys if (value := self._store.get(Table.META, key)) is not None
+        }
         return {Table.META: found} if found else {}
 
     def _read_rows(self) -> tuple[dict[int, dict[bytes, bytes]], int]:
@@ -145,7 +166,9 @@ class SnapshotTransfer:
 
     def _scan(self, table: Table, bytes_max: int) -> list[Row]:
         if self.kind is Kind.KEYS:
-            return [(key, b"") for key in self._store.keys(table, self._start, self._stop, COPY_ROWS)]
+            return [
+                (key, b"") for key in self._store.keys(table, self._start, self._stop, COPY_ROWS)
+            ]
         found = self._store.scan(table, self._start, self._stop, COPY_ROWS, bytes_max)
         for key, value in found:
             unseal(key, value)  # damaged records must not reach another broker
@@ -156,8 +179,15 @@ class SnapshotTransfer:
         self._appended_bytes = self._log.appended_bytes
         has_only_keys = self.kind is Kind.KEYS
         self.latest = peer.CopyRows(
-            slot=self._log.slot, epoch=self._epoch, copy=self.number, part=part, first=part == 0, last=self.has_read_tables,
-            rows=encode(rows), keeps_rows=self.kind is Kind.CHANGES, has_only_keys=has_only_keys,
+            slot=self._log.slot,
+            epoch=self._epoch,
+            copy=self.number,
+            part=part,
+            first=part == 0,
+            last=self.has_read_tables,
+            rows=encode(rows),
+            keeps_rows=self.kind is Kind.CHANGES,
+            has_only_keys=has_only_keys,
             offset=self.offset if self.has_read_tables and not has_only_keys else 0,
         )
         return self.latest

@@ -36,7 +36,9 @@ class SnapshotSender:
     def begin(self, replica: Replica) -> None:
         """Begin a snapshot, if that is possible now. Otherwise `tick` tries again. A replica without room gets only the keys."""
         now_s, is_full = self._host.now_s(), self._leader.lacks_room(replica.node)
-        if is_full and (now_s < replica.next_keys_s or replica.freed_offset == self._leader.log.last):
+        if is_full and (
+            now_s < replica.next_keys_s or replica.freed_offset == self._leader.log.last
+        ):
             replica.enter(State.FULL, now_s)
             return
         replica.enter(State.UNREACHABLE, now_s)
@@ -51,7 +53,9 @@ class SnapshotSender:
             copy.compares &= not replica.is_empty
             if not is_full:
                 log.info(
-                    "sending a snapshot of %s to %s, which is too far behind", describe_shard(self._leader.shard), replica.node
+                    "sending a snapshot of %s to %s, which is too far behind",
+                    describe_shard(self._leader.shard),
+                    replica.node,
                 )
             self.send_part(replica, copy, copy.next_part())
 
@@ -62,14 +66,20 @@ class SnapshotSender:
         self.send_part(replica, copy, copy.part_with(changes))
 
     def _new_transfer(self, replica: Replica, offset: int, kind: Kind) -> SnapshotTransfer:
-        replica.snapshot = SnapshotTransfer(replica.probe, self._leader.epoch, self._leader.log, offset, kind=kind)
+        replica.snapshot = SnapshotTransfer(
+            replica.probe, self._leader.epoch, self._leader.log, offset, kind=kind
+        )
         replica.snapshot.began_s = self._host.now_s()
         return replica.snapshot
 
     def resume(self, replica: Replica, position: peer.Position) -> bool:
         """Continue an interrupted snapshot. False: there is none that the replica expects, and has the room for."""
         copy = replica.interrupted
-        if copy is None or position.copy != copy.number or position.part not in {copy.part - 1, copy.part}:
+        if (
+            copy is None
+            or position.copy != copy.number
+            or position.part not in {copy.part - 1, copy.part}
+        ):
             return False
         if (copy.kind is Kind.KEYS) != self._leader.lacks_room(replica.node):
             return False
@@ -83,12 +93,16 @@ class SnapshotSender:
 
     def send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
         """If the part must wait, `Leader.tick` calls this again."""
-        may_send = self._host.link_incarnation(replica.node) and self._host.may_copy(copy.limited_bytes)
+        may_send = self._host.link_incarnation(replica.node) and self._host.may_copy(
+            copy.limited_bytes
+        )
         copy.is_unsent = not (may_send and self._host.send(replica.node, "copies", part))
         self._host.copied_bytes += 0 if copy.is_unsent else len(part.rows)
         replica.since_s = self._host.now_s()
 
-    def on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
+    def on_part_stored(
+        self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck
+    ) -> None:
         """The replica has replied to a part."""
         if (ack.probe, ack.offset) != (snapshot.number, snapshot.part - 1):
             return
@@ -119,7 +133,11 @@ class SnapshotSender:
 
     def jobs(self) -> list[meta.Job]:
         """One for each replica that is not in sync."""
-        return [self._job(replica) for replica in self._leader.replicas.values() if not replica.is_in_sync]
+        return [
+            self._job(replica)
+            for replica in self._leader.replicas.values()
+            if not replica.is_in_sync
+        ]
 
     def _job(self, replica: Replica) -> meta.Job:
         job = new_job(self._leader.shard, COPY, replica.node)
@@ -128,7 +146,9 @@ class SnapshotSender:
         if copy is not None and copy.kind is not Kind.KEYS:
             job.done_bytes, job.total_bytes = copy.done_bytes, copy.total_bytes
         if copy is not None and job.total_bytes:
-            job.remaining_s = math.ceil((self._host.now_s() - copy.began_s) * (job.total_bytes / job.done_bytes - 1))
+            job.remaining_s = math.ceil(
+                (self._host.now_s() - copy.began_s) * (job.total_bytes / job.done_bytes - 1)
+            )
         return job
 
     def _obstacle(self, replica: Replica) -> tuple[str, bool]:
@@ -142,4 +162,6 @@ class SnapshotSender:
             return ("the copy rate is limited", True) if replica.snapshot.is_unsent else ("", False)
         if node in self._host.slow_brokers.names:
             return f"{node} is much slower than the other brokers", False
-        return ("", False) if self._host.may_send_snapshot(node) else ("other copies come first", True)
+        return (
+            ("", False) if self._host.may_send_snapshot(node) else ("other copies come first", True)
+        )

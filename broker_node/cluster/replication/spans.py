@@ -50,5 +50,10 @@ def has_same_rows(store: Store, shard: range, part: peer.CopyRows) -> bool:
 
 def has_rows_after(store: Store, shard: range, span: peer.Span) -> bool:
     """Whether the store has a row of the shard after the end of the span."""
-    rest = peer.Span(first_table=span.last_table, start=span.stop, last_table=SLOT_TABLES[-1], stop=shard_range(shard)[1])
+    rest = peer.Span(
+        first_table=span.last_table,
+        start=span.stop,
+        last_table=SLOT_TABLES[-1],
+        stop=shard_range(shard)[1],
+    )
     return any(store.keys(*each, 1) for each in ranges_in(rest, shard))

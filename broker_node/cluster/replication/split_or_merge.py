@@ -25,7 +25,12 @@ class SplitOrMerge:
     """One attempt. Until it `is_over`, the caller calls `step`, and sends the result to the meta service."""
 
     def __init__(
-        self, replicator: Replicator, leaders: Sequence[Leader], cuts: Sequence[int], *, is_patient: bool = False
+        self,
+        replicator: Replicator,
+        leaders: Sequence[Leader],
+        cuts: Sequence[int],
+        *,
+        is_patient: bool = False,
     ) -> None:
         """This broker serves the shards of `leaders`, so no former leader does.
 
@@ -46,14 +51,24 @@ class SplitOrMerge:
     def step(self) -> meta.Reshape | None:
         """The request, while it has no reply."""
         if self._request is not None:
-            if any(self._replicator.session.slots[each.slot].ver > each.ver for each in self._request.shards):
+            if any(
+                self._replicator.session.slots[each.slot].ver > each.ver
+                for each in self._request.shards
+            ):
                 self._end()
         elif all(map(self._has_stored_all, self._leaders)):
             self._request = meta.Reshape(cuts=self._cuts)
             for leader in self._leaders:
                 leader.on_partition_closed()  # then nothing can stage a change
-                self._request.shards.add(slot=leader.slot, epoch=leader.epoch, ver=leader.view.ver, offset=leader.log.last)
-        elif self._replicator.now_s() >= self._until_s or any(leader.is_ended for leader in self._leaders):
+                self._request.shards.add(
+                    slot=leader.slot,
+                    epoch=leader.epoch,
+                    ver=leader.view.ver,
+                    offset=leader.log.last,
+                )
+        elif self._replicator.now_s() >= self._until_s or any(
+            leader.is_ended for leader in self._leaders
+        ):
             self._end()
         return None if self.is_over or self._has_reply else self._request
 

@@ -46,7 +46,9 @@ class StoredView:
     def reset(self, store: Store) -> None:
         """What was staged is lost. A disk without room must not get the same large document again."""
         stored = load_view(store)
-        self._version, self._access = (stored.version, stored.config.access) if stored else (meta.ViewVersion(), None)
+        self._version, self._access = (
+            (stored.version, stored.config.access) if stored else (meta.ViewVersion(), None)
+        )
 
 
 def load_view(store: Store) -> meta.KnownView | None:
@@ -70,7 +72,9 @@ def endangered_shard(store: Store, node: str, view: meta.Delta) -> range | None:
     for record in shards_in(view.slots):
         shard = shard_of(record)
         is_newer = any(epochs.get(slot, 0) > record.epoch for slot in shard)
-        is_usable = node in (*record.replicas, *record.adding) and all(slot in epochs for slot in shard)
+        is_usable = node in (*record.replicas, *record.adding) and all(
+            slot in epochs for slot in shard
+        )
         if is_newer and not is_usable:
             return shard
     return None

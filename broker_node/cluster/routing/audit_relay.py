@@ -69,7 +69,12 @@ class AuditRelay:
     def _send(self) -> None:
         if not self._is_closed:
             events = list(islice(self._events, AUDIT_EVENTS_PER_RELAY))
-            self._requests.request_slot(self._slot(), ADD, msgspec.msgpack.encode(events), partial(self._on_reply, len(events)))
+            self._requests.request_slot(
+                self._slot(),
+                ADD,
+                msgspec.msgpack.encode(events),
+                partial(self._on_reply, len(events)),
+            )
 
     def _slot(self) -> int:
         """Always the same one while its leader can be reached, so that the events of this broker are in one partition."""
@@ -100,9 +105,14 @@ class AuditRelay:
         """The broker stops."""
         self._is_closed = True
         if self._events:
-            log.warning("%d audit events are lost: no broker with storage has confirmed them", len(self._events) + self._dropped)
+            log.warning(
+                "%d audit events are lost: no broker with storage has confirmed them",
+                len(self._events) + self._dropped,
+            )
 
-    def on_request(self, slot: int, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def on_request(
+        self, slot: int, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         """Store the events of another broker, and reply when they are durable."""
         partition = self._requests.partitions_here.get(slot)
         if partition is None:

@@ -74,7 +74,12 @@ class ConnectionMoves:
     """The `TallyHost` of all connections of a broker in a cluster."""
 
     def __init__(
-        self, clients: ConnectionManager, router: MailboxRouter, view: ClusterView, address: str, sockets: Sockets | None = None
+        self,
+        clients: ConnectionManager,
+        router: MailboxRouter,
+        view: ClusterView,
+        address: str,
+        sockets: Sockets | None = None,
     ) -> None:
         """`address` is that of this broker for clients."""
         self.now_s = clients.clock.monotonic_s
@@ -107,22 +112,30 @@ class ConnectionMoves:
         route = self._clients.broker.route(subject)
         if route.command.scope not in _OF_MAILBOX:
             return ""
-        return self._view.leader(slot_of_mailbox(address_in(route.command.scope, route.argument), self._view.slots))
+        return self._view.leader(
+            slot_of_mailbox(address_in(route.command.scope, route.argument), self._view.slots)
+        )
 
     def on_round(self, session: Session, tally: Tally) -> None:
         if session.tally is not tally or session.id in self._departing:
             return
         leader = max(tally.counts, key=tally.counts.__getitem__)
-        is_elsewhere = leader not in ("", self._view.node) and tally.counts[leader] >= MAJORITY * tally.total
+        is_elsewhere = (
+            leader not in ("", self._view.node) and tally.counts[leader] >= MAJORITY * tally.total
+        )
         rest_s = self._rest_s(session, tally, is_elsewhere=is_elsewhere)
         may_still_leave = self.now_s() < tally.tried_s + ANSWER_S  # only a tally notices LEAVE
         if tally.is_full or (rest_s and not may_still_leave):
             session.tally = None  # counting costs time
-            self._clients.timers.at(self.now_s() + (rest_s or REST_S), self._observe_again, session.id)
+            self._clients.timers.at(
+                self.now_s() + (rest_s or REST_S), self._observe_again, session.id
+            )
         elif not rest_s and self._is_due(tally):
             tally.tried_s = self.now_s()
             count = len(self._clients.sessions) - self._count_recent(self._leaving)
-            self._router.request_node(leader, InternalRequest(ROOM, b"%d" % count, partial(self._on_room, session, tally)))
+            self._router.request_node(
+                leader, InternalRequest(ROOM, b"%d" % count, partial(self._on_room, session, tally))
+            )
 
     def _rest_s(self, session: Session, tally: Tally, *, is_elsewhere: bool) -> float:
         """For how long the connection needs no tally; 0 if it should move."""
@@ -157,17 +170,23 @@ class ConnectionMoves:
             times_s.popleft()
         return len(times_s)
 
-    def _on_room_request(self, _slot: int, payload: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def _on_room_request(
+        self, _slot: int, payload: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         clients, room = self._clients, _Room()
         count = len(clients.sessions) + self._count_recent(self._arriving)
         is_balanced = count < CLIENTS_RATIO_MAX * int(payload) + CLIENTS_SLACK
-        is_accepting = not (self._is_closed or clients.is_rejecting_new or clients.settings.keep_connections)
+        is_accepting = not (
+            self._is_closed or clients.is_rejecting_new or clients.settings.keep_connections
+        )
         if is_balanced and is_accepting and count + CLIENTS_SLACK < clients.max_connections:
             self._arriving.append(self.now_s())
             room = _Room(self._address, self._sockets.own_path() if self._is_worker else "")
         done(None, msgspec.msgpack.encode(room))
 
-    def _on_room(self, session: Session, tally: Tally, failure: Mq9Error | None, reply: bytes) -> None:
+    def _on_room(
+        self, session: Session, tally: Tally, failure: Mq9Error | None, reply: bytes
+    ) -> None:
         room = _Room() if failure else msgspec.msgpack.decode(reply, type=_Room)
         if not room.address or session.tally is not tally or not self._may_move(session):
             return
@@ -176,8 +195,15 @@ class ConnectionMoves:
             if subject := session.suggestion_subject():
                 session.reply(subject, b"", room.address.encode())
             return
-        knows_all_requests = tally.is_from_start or self.now_s() > tally.began_s + FETCH_WAIT_MS_MAX / 1000
-        if room.path and knows_all_requests and self._can_pass(session) and self._sockets.can_reach(room.path):
+        knows_all_requests = (
+            tally.is_from_start or self.now_s() > tally.began_s + FETCH_WAIT_MS_MAX / 1000
+        )
+        if (
+            room.path
+            and knows_all_requests
+            and self._can_pass(session)
+            and self._sockets.can_reach(room.path)
+        ):
             self._depart(session, tally, room.path)
 
     def on_leaving(self, session: Session, tally: Tally) -> None:
@@ -187,7 +213,9 @@ class ConnectionMoves:
 
     def _depart(self, session: Session, tally: Tally, path: str) -> None:
         if session.id not in self._departing:
-            departure = self._departing[session.id] = _Departure(session, tally, path, self._departures.begin(session.id))
+            departure = self._departing[session.id] = _Departure(
+                session, tally, path, self._departures.begin(session.id)
+            )
             self._clients.hooks.call_soon(partial(self._end_waits, departure))
             self._clients.hooks.call_later(DEPARTURE_S_MAX, partial(self._give_up, departure))
 
@@ -208,13 +236,19 @@ class ConnectionMoves:
             done = partial(self._on_waits_ended, departure, session.in_msgs if is_last else None)
             self._departures.end_waits(session.id, done, is_last=is_last)
 
-    def _on_waits_ended(self, departure: _Departure, in_msgs: int | None, failure: Mq9Error | None) -> None:
+    def _on_waits_ended(
+        self, departure: _Departure, in_msgs: int | None, failure: Mq9Error | None
+    ) -> None:
         """`in_msgs`: of the session before this round, if it was at rest."""
         if not self._is_running(departure):
             return
         if failure is not None:
             self._give_up(departure)
-        elif departure.session.in_msgs == in_msgs and self._is_at_rest(departure) and self._release(departure):
+        elif (
+            departure.session.in_msgs == in_msgs
+            and self._is_at_rest(departure)
+            and self._release(departure)
+        ):
             log.debug("%s moves to another broker", departure.session.label)
             self._departures.moved += 1
             self._end(departure)
@@ -228,7 +262,11 @@ class ConnectionMoves:
         """Whether only parked requests have no reply."""
         session = departure.session
         unanswered = departure.tally.open.keys() - {each.reply_to for each in departure.parked}
-        return not unanswered and session.is_at_rest() and not self._departures.has_requests(session.id)
+        return (
+            not unanswered
+            and session.is_at_rest()
+            and not self._departures.has_requests(session.id)
+        )
 
     def _release(self, departure: _Departure) -> bool:
         """End the connection on this broker. False: the other worker cannot take it now."""
@@ -236,8 +274,14 @@ class ConnectionMoves:
         if not departure.path:
             session.send_away()
             return True
-        waits = [Publish(each.subject, each.reply_to, each.header, body) for each, body in self._rests(departure)]
-        if not (session.is_movable and self._sockets.send(departure.path, session.link, state_of(session, waits))):
+        waits = [
+            Publish(each.subject, each.reply_to, each.header, body)
+            for each, body in self._rests(departure)
+        ]
+        if not (
+            session.is_movable
+            and self._sockets.send(departure.path, session.link, state_of(session, waits))
+        ):
             return False
         session.stop_reading()
         session.link.drop("passed to another worker")
@@ -245,7 +289,11 @@ class ConnectionMoves:
 
     def _rests(self, departure: _Departure) -> list[tuple[Request, bytes]]:
         now_s, arrived_s = self.now_s(), departure.tally.open
-        return [(each, _rest_of(each, now_s - arrived_s.get(each.reply_to, now_s))) for each in departure.parked if each.reply_to]
+        return [
+            (each, _rest_of(each, now_s - arrived_s.get(each.reply_to, now_s)))
+            for each in departure.parked
+            if each.reply_to
+        ]
 
     def _give_up(self, departure: _Departure) -> None:
         """A client that has sent LEAVE waits for the end of its connection, and repeats its requests. Any other one stays."""
@@ -275,7 +323,9 @@ def _rest_of(request: Request, waited_s: float) -> bytes:
         if config.get("window"):
             config["hold"] = True  # the client works on the messages that it has got
         else:
-            config["max_wait_ms"] = max(0, min(config["max_wait_ms"], FETCH_WAIT_MS_MAX) - round(1000 * waited_s))
+            config["max_wait_ms"] = max(
+                0, min(config["max_wait_ms"], FETCH_WAIT_MS_MAX) - round(1000 * waited_s)
+            )
     except (msgspec.DecodeError, UnicodeDecodeError, LookupError, TypeError, AttributeError):
         return request.payload  # it has the short default time, or its handler rejects it
     return msgspec.json.encode(body)

@@ -39,7 +39,12 @@ class Departures:
     """Both sides of the diagram."""
 
     def __init__(
-        self, node: str, requests: Requests, forwarder: Forwarder, windows: RelayedWindows, remote: RemoteRequestHandler
+        self,
+        node: str,
+        requests: Requests,
+        forwarder: Forwarder,
+        windows: RelayedWindows,
+        remote: RemoteRequestHandler,
     ) -> None:
         self.moved = 0  # connections, since the start
         # then the error of a waiting request means that it must be repeated
@@ -53,7 +58,9 @@ class Departures:
         self._remote = remote
 
     def on_agent_request(self, request: Request) -> None:
-        needs_connection = request.command.name == "AGENT.REGISTER" and b'"heartbeat"' not in request.payload
+        needs_connection = (
+            request.command.name == "AGENT.REGISTER" and b'"heartbeat"' not in request.payload
+        )
         if needs_connection and request.client.presence.is_connected:
             self.registrants.add(request.client.id)
 
@@ -87,7 +94,9 @@ class Departures:
             self._requests.request_node(node, InternalRequest(END_WAITS, payload, on_reply))
         on_reply(None)
 
-    def on_request(self, _slot: int, payload: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def on_request(
+        self, _slot: int, payload: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         """END_WAITS of another broker."""
         body = msgspec.msgpack.decode(payload, type=_EndWaits)
         for client in self._remote.clients_of(body.node, body.client):

@@ -125,7 +125,9 @@ def _has_closed(client: Client) -> bool:
     return bool(client.id) and not client.presence.is_connected
 
 
-def _send_notice(link: PeerLink, client_id: int, subject: bytes, slot: int = NO_SLOT, reply: bytes = b"") -> None:
+def _send_notice(
+    link: PeerLink, client_id: int, subject: bytes, slot: int = NO_SLOT, reply: bytes = b""
+) -> None:
     row = Forward(0, slot, 0, client_id, 0, subject, reply, b"", b"", "")
     link.send_row("forwards", row, ROW_BYTES + len(subject) + len(reply))
 
@@ -142,7 +144,9 @@ def _respond(request: Forwardable, reply: Reply) -> None:
 class Forwarder:
     """The requests of this broker and its clients that other brokers process."""
 
-    def __init__(self, view: ClusterView, clock: Clock, hooks: LoopHooks, run: Callable[[Forwardable], bool]) -> None:
+    def __init__(
+        self, view: ClusterView, clock: Clock, hooks: LoopHooks, run: Callable[[Forwardable], bool]
+    ) -> None:
         """`run` runs a request on this broker, and returns False if its slot is not served here."""
         self.windows = RelayedWindows(view, hooks, self.forward)
         self.forwarded = 0  # since start
@@ -230,7 +234,9 @@ class Forwarder:
         """Send a request to one broker, whatever it leads."""
         link = self._view.link(node)
         if link is None or self._is_closed:
-            request.reply_error(error("UNAVAILABLE", reason=f"there is no connection to broker {node}"))
+            request.reply_error(
+                error("UNAVAILABLE", reason=f"there is no connection to broker {node}")
+            )
             return
         try:
             self._send_over(link, request)
@@ -240,7 +246,9 @@ class Forwarder:
     def _link_to_leader(self, slot: int) -> PeerLink | None:
         leader = self._view.leader(slot)
         link = self._view.link(leader) if leader and leader != self._view.node else None
-        return None if link is None or link.is_congested or self._returning.get(slot) is link else link
+        return (
+            None if link is None or link.is_congested or self._returning.get(slot) is link else link
+        )
 
     def _send(self, request: Forwardable) -> int:
         """Send to the leader of the slot. Returns the number of the request, or 0 if there is no leader."""
@@ -266,7 +274,9 @@ class Forwarder:
         here: list[Publish] = []
         unsent: list[Publish] = []
         slot_here, count, sent_bytes, origin = NO_SLOT, 0, 0, origin_of(sends)
-        for shard, (slot, size, part) in divide_sends(burst, routes, shards, _SAME_MIN, BURST_BYTES_MAX).items():
+        for shard, (slot, size, part) in divide_sends(
+            burst, routes, shards, _SAME_MIN, BURST_BYTES_MAX
+        ).items():
             count += len(part)
             if shard in served:
                 here += part
@@ -287,7 +297,12 @@ class Forwarder:
     def _open_row(self, shard: int, slot: int, origin: Origin) -> SendRow | None:
         """The row for more messages. None: there is no link to the leader."""
         row = self._open_rows.get(shard)
-        if row is not None and row.origin == origin and row.size < BURST_BYTES_MAX and len(row.bursts) < _ROW_BURSTS_MAX:
+        if (
+            row is not None
+            and row.origin == origin
+            and row.size < BURST_BYTES_MAX
+            and len(row.bursts) < _ROW_BURSTS_MAX
+        ):
             return row
         link = self._link_to_leader(slot)
         if link is None:
@@ -306,13 +321,20 @@ class Forwarder:
     def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
         """Send consecutive SENDs to one mailbox in one row. Returns how many: all, or 0 if they need `forward`."""
         slot, count, size = sends.slot, len(burst), size_of(burst)
-        if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > BURST_BYTES_MAX:
+        if (
+            self._is_closed
+            or slot in self.pending
+            or self.in_flight + count > FORWARDS_MAX
+            or size > BURST_BYTES_MAX
+        ):
             return 0
         link = self._link_to_leader(slot)
         if link is None:
             return 0
         self._send_open_rows()
-        self._send_row(SendRow(link, origin_of(sends), slot, size, burst, [(sends, burst)]), is_mixed=False)
+        self._send_row(
+            SendRow(link, origin_of(sends), slot, size, burst, [(sends, burst)]), is_mixed=False
+        )
         self._on_sent(sends.client, count, size)
         return count
 
@@ -326,7 +348,9 @@ class Forwarder:
             link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
             return
         # a shard has one slot
-        for message, single in zip(row.messages, split_burst(envelope, lambda _: row.slot), strict=True):
+        for message, single in zip(
+            row.messages, split_burst(envelope, lambda _: row.slot), strict=True
+        ):
             link.send_row("forwards", single, size_of([message]) + ROW_BYTES)
 
     def _on_sent(self, client: Client, count: int, size: int) -> None:
@@ -343,13 +367,21 @@ class Forwarder:
             request.client = ClosedClient(request.client)
         is_of_feed = _is_of_feed(request)
         is_waiting = request.is_long_poll and request.client.id and not is_of_feed
-        if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
-            raise error("LIMIT_EXCEEDED", reason=f"{FORWARDS_MAX} requests on their way to other brokers")
+        if self.in_flight >= FORWARDS_MAX or (
+            is_waiting and not self.long_polls.has_room(request.client.account.name)
+        ):
+            raise error(
+                "LIMIT_EXCEEDED", reason=f"{FORWARDS_MAX} requests on their way to other brokers"
+            )
         self._send_open_rows()
         number = self._last_number = self._last_number + 1
         client, slot, size = request.client, request.slot, request.size
         reply_to = request.reply_to
-        if not reply_to and self._view.feature_level < ENDED_FORWARDS and request.subject.startswith(DONE_PREFIX):
+        if (
+            not reply_to
+            and self._view.feature_level < ENDED_FORWARDS
+            and request.subject.startswith(DONE_PREFIX)
+        ):
             # otherwise a leader of the previous release would never end the request
             reply_to = _NO_INBOX
         row = Forward(
@@ -391,7 +423,9 @@ class Forwarder:
         if not request.deadline_s:
             request.deadline_s = self._clock.monotonic_s() + FORWARD_WAIT_S
         if not self.pending.add(request, first=first):
-            request.reply_error(error("UNAVAILABLE", reason="too many requests wait for the broker of this mailbox"))
+            request.reply_error(
+                error("UNAVAILABLE", reason="too many requests wait for the broker of this mailbox")
+            )
         elif self._timer is None:
             self._timer = self._hooks.call_later(FORWARD_RETRY_S, self._tick)
 
@@ -413,7 +447,9 @@ class Forwarder:
         self._timer = None
         self._reject_without_brokers()
         for request in self.pending.pop_overdue(self._clock.monotonic_s()):
-            request.reply_error(error("UNAVAILABLE", reason="no broker serves this mailbox at the moment, retry"))
+            request.reply_error(
+                error("UNAVAILABLE", reason="no broker serves this mailbox at the moment, retry")
+            )
         # a leader has accepted a probe that it did not return since the last tick
         accepted, self._probes = self._probes, {}
         for slot in self.pending.slots():
@@ -423,11 +459,15 @@ class Forwarder:
 
     def _reject_without_brokers(self) -> None:
         """Reply while the clients still listen. The broker repeats its own requests, so these wait a while."""
-        causes = {slot: cause for slot in self.pending.slots() if (cause := self._view.shortage(slot))}
+        causes = {
+            slot: cause for slot in self.pending.slots() if (cause := self._view.shortage(slot))
+        }
         if not causes:
             return
         latest_s = self._clock.monotonic_s() + FORWARD_WAIT_S - INTERNAL_WAIT_S
-        for request in self.pending.pop_due(causes, lambda each: isinstance(each, Request) or each.deadline_s <= latest_s):
+        for request in self.pending.pop_due(
+            causes, lambda each: isinstance(each, Request) or each.deadline_s <= latest_s
+        ):
             request.reply_error(error("UNAVAILABLE", reason=causes[request.slot]))
 
     def retry_slot(self, slot: int, *, all_requests: bool = True) -> None:
@@ -456,7 +496,9 @@ class Forwarder:
 
     # --- Replies --------------------------------------------------------------------------------------------------
 
-    def on_replies(self, link: PeerLink, replies: list[Reply], on_notice: Callable[[PeerLink, Reply], None]) -> None:
+    def on_replies(
+        self, link: PeerLink, replies: list[Reply], on_notice: Callable[[PeerLink, Reply], None]
+    ) -> None:
         """Pass each reply on to the client of its request, and to no other."""
         for reply in replies:
             if reply.stored:
@@ -515,7 +557,10 @@ class Forwarder:
         return self._requests[link].pop(number, None) if link in self._requests else None
 
     def _pop_all(self, link: PeerLink) -> dict[int, Forwardable]:
-        return {number: _as_request(number, each) for number, each in self._requests.pop(link, {}).items()}
+        return {
+            number: _as_request(number, each)
+            for number, each in self._requests.pop(link, {}).items()
+        }
 
     def _on_stored(self, link: PeerLink, reply: Reply) -> None:
         """The other broker has stored the first SENDs of a row."""
@@ -526,7 +571,9 @@ class Forwarder:
         for each in range(number, number + count):
             del requests[each]
         self.in_flight -= count
-        self._bytes -= found.size if count == len(found.messages) else size_of(found.messages[:count])
+        self._bytes -= (
+            found.size if count == len(found.messages) else size_of(found.messages[:count])
+        )
         start = 0
         for sends, burst in found.bursts:
             stored = burst[: count - start]
@@ -639,7 +686,9 @@ class Forwarder:
         if self._timer is not None:
             self._timer.cancel()
         # First all of them: a reply can close its client's connection, which changes the dictionaries.
-        in_flight = [request for link in list(self._requests) for request in self._pop_all(link).values()]
+        in_flight = [
+            request for link in list(self._requests) for request in self._pop_all(link).values()
+        ]
         self._waiting_bytes = 0
         for request in [*self.pending.pop_overdue(float("inf")), *in_flight]:
             request.reply_error(error("UNAVAILABLE", reason="the broker is stopping"))

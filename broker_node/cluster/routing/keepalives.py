@@ -48,7 +48,11 @@ class Keepalives:
     """Both sides of RENEW."""
 
     def __init__(
-        self, registry: Registry, view: ClusterView, hooks: LoopHooks, request_node: Callable[[str, InternalRequest], None]
+        self,
+        registry: Registry,
+        view: ClusterView,
+        hooks: LoopHooks,
+        request_node: Callable[[str, InternalRequest], None],
     ) -> None:
         self.waiting = Shares(KEEPALIVES_WAITING_MAX)
         self._registry = registry
@@ -62,7 +66,9 @@ class Keepalives:
         if not self.waiting.has_room(account):
             raise error("LIMIT_EXCEEDED", reason=f"{KEEPALIVES_WAITING_MAX} heartbeats are waiting")
         self.waiting.add(account)
-        batch = self._open = self._open or _Batch(self._hooks.call_later(KEEPALIVE_BATCH_S, self.send))
+        batch = self._open = self._open or _Batch(
+            self._hooks.call_later(KEEPALIVE_BATCH_S, self.send)
+        )
         batch.renewals.append(renewal)
         batch.clients.append((account, done))
         if len(batch.renewals) >= _BATCH_MAX:
@@ -107,8 +113,12 @@ class Keepalives:
     def _finish(self, batch: _Batch) -> None:
         """A sum is right only if each slot is in exactly one reply."""
         batch.timer.cancel()
-        shares = [(slots, each.counts) for each in batch.replies if (slots := unpack_slots(each.slots))]
-        is_complete = sorted(slot for slots, _ in shares for slot in slots) == list(range(self._view.slots))
+        shares = [
+            (slots, each.counts) for each in batch.replies if (slots := unpack_slots(each.slots))
+        ]
+        is_complete = sorted(slot for slots, _ in shares for slot in slots) == list(
+            range(self._view.slots)
+        )
         clients, batch.clients, batch.renewals = batch.clients, [], []
         for index, (account, done) in enumerate(clients):
             self.waiting.add(account, -1)

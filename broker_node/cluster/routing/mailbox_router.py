@@ -25,9 +25,18 @@ from broker_node.cluster.routing.departures import END_WAITS, Departures
 from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.keepalives import RENEW, Keepalives
-from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
+from broker_node.cluster.routing.public_directory import (
+    LIST_PUBLIC,
+    MISSED_PUBLIC,
+    PublicMailboxLists,
+)
 from broker_node.cluster.routing.quota_reports import QUOTA_USE, QuotaReports
-from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
+from broker_node.cluster.routing.remote_requests import (
+    InternalHandler,
+    RemoteRequest,
+    RemoteRequestHandler,
+    client_error,
+)
 from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.all_brokers import Agents, OnUses, Uses
@@ -71,7 +80,12 @@ class MailboxRouter:
     only_partition = None
 
     def __init__(
-        self, broker: Broker, view: ClusterView, agents: Agents, change_access: ChangeAccess, on_closed: Callable[[], None]
+        self,
+        broker: Broker,
+        view: ClusterView,
+        agents: Agents,
+        change_access: ChangeAccess,
+        on_closed: Callable[[], None],
     ) -> None:
         """The router calls `on_closed` when it has rejected its requests, before the store is closed."""
         self.agents = agents
@@ -104,25 +118,49 @@ class MailboxRouter:
         # the monitoring and extensions add their own
         self.internal_handlers: dict[bytes, InternalHandler] = {
             LIST_PUBLIC: self._lists.on_request,
-            transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
-            transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
-            context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
-            entries.READ_HISTORY: lambda slot, body, done: self.partition(slot).entries.on_request(body, done),
-            claims.CLAIM: lambda slot, body, done: self.partition(slot).claims.on_request(body, done),
-            READ_FLOWS: lambda _, __, done: done(None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))),
+            transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(
+                body, done
+            ),
+            transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(
+                body, done
+            ),
+            context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(
+                body, done
+            ),
+            entries.READ_HISTORY: lambda slot, body, done: self.partition(slot).entries.on_request(
+                body, done
+            ),
+            claims.CLAIM: lambda slot, body, done: self.partition(slot).claims.on_request(
+                body, done
+            ),
+            READ_FLOWS: lambda _, __, done: done(
+                None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))
+            ),
             LOOK_UP: self._on_look_up,
             RENEW: self.keepalives.on_request,
-            answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
-            READ_LOAD: lambda slot, body, done: on_load_query(self.partition(slot).writer, body, done),
+            answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(
+                body, done
+            ),
+            READ_LOAD: lambda slot, body, done: on_load_query(
+                self.partition(slot).writer, body, done
+            ),
             PIN: lambda slot, body, done: self.partition(slot).pins.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
         }
         self.remote_requests = RemoteRequestHandler(
-            broker, view, self.partitions_here, self.internal_handlers, on_released=self.forwarder.on_client_closed
+            broker,
+            view,
+            self.partitions_here,
+            self.internal_handlers,
+            on_released=self.forwarder.on_client_closed,
         )
-        self.departures = Departures(view.node, self, self.forwarder, self._windows, self.remote_requests)
+        self.departures = Departures(
+            view.node, self, self.forwarder, self._windows, self.remote_requests
+        )
         self.internal_handlers[END_WAITS] = self.departures.on_request
-        self._extensions = [each for each in broker.extensions if isinstance(each, ClusterExtension)]
+        self._extensions = [
+            each for each in broker.extensions if isinstance(each, ClusterExtension)
+        ]
         for extension in self._extensions:
             extension.join(self, view)
         # In this order within a batch: a client that disconnected has sent its requests before.
@@ -173,7 +211,11 @@ class MailboxRouter:
         reports = [self._broker.flows.report(self._broker.clock.wall_ms())]
 
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
-            reports.append(FlowReport(is_partial=True) if failure else msgspec.msgpack.decode(reply, type=FlowReport))
+            reports.append(
+                FlowReport(is_partial=True)
+                if failure
+                else msgspec.msgpack.decode(reply, type=FlowReport)
+            )
             if len(reports) > len(others):
                 done(total_flows(reports))
 
@@ -190,15 +232,26 @@ class MailboxRouter:
         if self._view.feature_level < AGENT_NAMES:
             done(Uses())
         else:
-            self.request_slot(slot_of(text.encode(), self._view.slots), LOOK_UP, text.encode(), on_reply)
+            self.request_slot(
+                slot_of(text.encode(), self._view.slots), LOOK_UP, text.encode(), on_reply
+            )
 
-    def _on_look_up(self, slot: int, text: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
-        done(None, msgspec.msgpack.encode(uses_of(text.decode(), self.partition(slot).mailboxes, self._broker.registry)))
+    def _on_look_up(
+        self, slot: int, text: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
+        done(
+            None,
+            msgspec.msgpack.encode(
+                uses_of(text.decode(), self.partition(slot).mailboxes, self._broker.registry)
+            ),
+        )
 
     def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
         return self.forwarder.forward_sends(sends, burst)
 
-    def forward_mixed(self, sends: MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
+    def forward_mixed(
+        self, sends: MixedSendBurst, burst: list[Publish]
+    ) -> tuple[int, list[Publish], Partition | None]:
         count, here, slot = self.forwarder.forward_mixed(sends, burst, self.partitions_here.slots)
         return count, here, self.partitions_here.get(slot)
 
@@ -207,7 +260,9 @@ class MailboxRouter:
             return self._with_shortage(failure, None)
         partition = self.partitions_here.get(request.slot)
         failure = client_error(partition, failure)
-        is_elsewhere = partition is None or (self.departures.is_ending_waits and request.is_long_poll)
+        is_elsewhere = partition is None or (
+            self.departures.is_ending_waits and request.is_long_poll
+        )
         if not (is_elsewhere and isinstance(failure, UnavailableError)):
             return self._with_shortage(failure, None)  # it may have needed other slots
         if isinstance(request, RemoteRequest):
@@ -223,7 +278,9 @@ class MailboxRouter:
         cause = self._view.shortage(slot) if type(failure) is UnavailableError else ""
         if not cause or cause in failure.text:
             return failure
-        return error("UNAVAILABLE", reason=f"{cause} ({failure.text.removeprefix('unavailable: ')})")
+        return error(
+            "UNAVAILABLE", reason=f"{cause} ({failure.text.removeprefix('unavailable: ')})"
+        )
 
     def _run(self, request: Forwardable) -> bool:
         """Run a request here if its slot is served here: one that has waited, or an internal one."""
@@ -263,7 +320,9 @@ class MailboxRouter:
         self.subscriptions.on_client_writable(client)
 
     def has_unflushed_messages(self, client: Client) -> bool:
-        is_pushed_here = any(each.push_dispatcher.has_unflushed_messages(client) for each in list(self.partitions()))
+        is_pushed_here = any(
+            each.push_dispatcher.has_unflushed_messages(client) for each in list(self.partitions())
+        )
         return is_pushed_here or self.subscriptions.has_unflushed_messages(client)
 
     def stats(self) -> dict[str, int]:
@@ -310,7 +369,9 @@ class MailboxRouter:
         for link in self._links.values():
             link.send_row("replies", notice, notice.size)
 
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: transfers.ReplyDone) -> None:
+    def request_slot(
+        self, slot: int, subject: bytes, body: bytes, done: transfers.ReplyDone
+    ) -> None:
         self.forwarder.forward(InternalRequest(subject, body, done, slot))
 
     def request_node(self, node: str, request: InternalRequest) -> None:
@@ -392,4 +453,6 @@ class MailboxRouter:
 
 def _reject_dead_letter(_slot: int, _body: bytes, _done: transfers.ReplyDone) -> None:
     """The other broker keeps the message in its group and repeats the request, until it is upgraded."""
-    raise error("UNAVAILABLE", reason="dead letters for other slots wait until all brokers are upgraded")
+    raise error(
+        "UNAVAILABLE", reason="dead letters for other slots wait until all brokers are upgraded"
+    )

@@ -76,7 +76,9 @@ class PendingRequests:
         if not self._queues[slot]:
             del self._queues[slot], self._bytes_of[slot], self._places_of[slot]
 
-    def pop_due(self, slots: Container[int], is_due: Callable[[Forwardable], bool]) -> list[Forwardable]:
+    def pop_due(
+        self, slots: Container[int], is_due: Callable[[Forwardable], bool]
+    ) -> list[Forwardable]:
         """Remove and return requests of these slots."""
         return self._pop_if(lambda request: request.slot in slots and is_due(request))
 
@@ -90,7 +92,11 @@ class PendingRequests:
 
     def on_client_closed(self, client_id: int) -> None:
         """Drop the client's long polls, and requests that need it. Its other requests stay, because they may change something."""
-        self._pop_if(lambda request: request.client.id == client_id and (request.is_long_poll or request.needs_client))
+        self._pop_if(
+            lambda request: (
+                request.client.id == client_id and (request.is_long_poll or request.needs_client)
+            )
+        )
         for queue in self._queues.values():
             for request in queue:
                 if request.client.id == client_id:

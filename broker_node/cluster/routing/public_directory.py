@@ -59,13 +59,25 @@ _reply: Final = msgspec.msgpack.Decoder(_PageReply)
 
 
 def _level_of(search: Search) -> int:
-    return MAILBOX_PATTERNS if search.pattern else MAILBOXES_HAVING if search.having else MAILBOX_SEARCH
+    return (
+        MAILBOX_PATTERNS
+        if search.pattern
+        else MAILBOXES_HAVING
+        if search.having
+        else MAILBOX_SEARCH
+    )
 
 
 class PublicMailboxLists:
     """Collects pages from all brokers, and replies to their requests."""
 
-    def __init__(self, view: ClusterView, partitions: ServedPartitions, forwarder: Forwarder, scans: ScanQueue) -> None:
+    def __init__(
+        self,
+        view: ClusterView,
+        partitions: ServedPartitions,
+        forwarder: Forwarder,
+        scans: ScanQueue,
+    ) -> None:
         self._scans = scans
         self._view = view
         self._partitions = partitions
@@ -77,14 +89,23 @@ class PublicMailboxLists:
             done(error("INVALID_REQUEST", reason="after is not a `next` of this command"), [], b"")
             return
         if page.search is not None and self._view.feature_level < _level_of(page.search):
-            done(error("INVALID_REQUEST", reason="a search for mailboxes needs an upgrade of all brokers"), [], b"")
+            done(
+                error(
+                    "INVALID_REQUEST",
+                    reason="a search for mailboxes needs an upgrade of all brokers",
+                ),
+                [],
+                b"",
+            )
             return
         first = _SLOT.unpack_from(page.after)[0] if page.after else 0
         slots_of: dict[str, list[int]] = {}
         for slot in range(first, self._view.slots):
             slots_of.setdefault(self._view.leader(slot), []).append(slot)
         if "" in slots_of:
-            done(error("UNAVAILABLE", reason="some mailboxes have no broker at the moment"), [], b"")
+            done(
+                error("UNAVAILABLE", reason="some mailboxes have no broker at the moment"), [], b""
+            )
             return
         merge = _PageMerge(len(slots_of), page.limit, done)
         for node, slots in slots_of.items():
@@ -103,14 +124,18 @@ class PublicMailboxLists:
                 self._read_own(request, merge)
             else:
                 body = msgspec.msgpack.encode(request)
-                self._forwarder.send_to_node(node, InternalRequest(LIST_PUBLIC, body, merge.on_reply))
+                self._forwarder.send_to_node(
+                    node, InternalRequest(LIST_PUBLIC, body, merge.on_reply)
+                )
         if not slots_of:
             done(None, [], b"")
 
     def _read_own(self, request: _PageRequest, merge: _PageMerge) -> None:
         self._read(request, request.owner, merge.add)
 
-    def on_request(self, _slot: int, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+    def on_request(
+        self, _slot: int, body: bytes, done: Callable[[Mq9Error | None, bytes], None]
+    ) -> None:
         """Another broker requests mailboxes of this one."""
 
         def on_read(failure: Mq9Error | None, reply: _PageReply | None) -> None:
@@ -119,7 +144,12 @@ class PublicMailboxLists:
         request = _request.decode(body)
         self._read(request, -request.owner, on_read)  # negative: a connection of another broker
 
-    def _read(self, request: _PageRequest, owner: int, done: Callable[[Mq9Error | None, _PageReply | None], None]) -> None:
+    def _read(
+        self,
+        request: _PageRequest,
+        owner: int,
+        done: Callable[[Mq9Error | None, _PageReply | None], None],
+    ) -> None:
         """Read the mailboxes of this broker. `done` gets an error if some are unavailable."""
 
         def scan() -> Scan:
@@ -140,7 +170,14 @@ class PublicMailboxLists:
                 return _PageReply(found, head + after)
             of_slot: list[tuple[bytes, dict[str, Any]]] = []
             try:
-                page = Page(after, request.prefix, request.limit - len(found), request.full, search=request.search, slot=slot)
+                page = Page(
+                    after,
+                    request.prefix,
+                    request.limit - len(found),
+                    request.full,
+                    search=request.search,
+                    slot=slot,
+                )
                 next_page = yield from find_mailboxes(partition, page, of_slot)
             except StorageError as failure:
                 raise partition.client_error(failure) from failure

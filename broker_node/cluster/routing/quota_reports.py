@@ -31,7 +31,9 @@ _notices: Final = msgspec.msgpack.Decoder(_Notice)
 class QuotaReports:
     """`links` has the links that this broker has opened, by broker."""
 
-    def __init__(self, use: QuotaUse, view: ClusterView, links: Mapping[str, PeerLink], hooks: LoopHooks) -> None:
+    def __init__(
+        self, use: QuotaUse, view: ClusterView, links: Mapping[str, PeerLink], hooks: LoopHooks
+    ) -> None:
         self._use = use
         self._view = view
         self._links = links
@@ -83,7 +85,10 @@ class QuotaReports:
 
 def _notices_of(reports: list[Report], *, is_first: bool) -> list[_Notice]:
     starts = range(0, len(reports) or 1, _REPORTS_PER_NOTICE)
-    return [_Notice(reports[start : start + _REPORTS_PER_NOTICE], is_first and not start) for start in starts]
+    return [
+        _Notice(reports[start : start + _REPORTS_PER_NOTICE], is_first and not start)
+        for start in starts
+    ]
 
 
 def _send(link: PeerLink, notices: Iterable[_Notice]) -> None:

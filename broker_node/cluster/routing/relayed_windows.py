@@ -46,7 +46,9 @@ def _is_awaited(request: Request) -> bool:
 class RelayedWindows:
     """The open windows of the clients of this broker for which other brokers have served messages, or will."""
 
-    def __init__(self, view: ClusterView, hooks: LoopHooks, forward: Callable[[Request], None]) -> None:
+    def __init__(
+        self, view: ClusterView, hooks: LoopHooks, forward: Callable[[Request], None]
+    ) -> None:
         """`forward` sends a request to the broker that serves its slot."""
         self._view = view
         self._hooks = hooks
@@ -108,7 +110,11 @@ class RelayedWindows:
 
     def relayed(self, request: Request) -> Request:
         """A request of a client, as this broker can forward it. Raises INVALID_REQUEST if another broker knows no windows."""
-        if request.command.name != "MSG.FETCH" or b"window" not in request.payload or type(request) is not Request:
+        if (
+            request.command.name != "MSG.FETCH"
+            or b"window" not in request.payload
+            or type(request) is not Request
+        ):
             return request
         body = decode(fetch_decoder, request.payload)
         if body.config is None or body.config.window is None:
@@ -127,12 +133,29 @@ class RelayedWindows:
 class RelayedWindow(Request):
     """The request that has opened one of them."""
 
-    __slots__ = ("__weakref__", "_continue", "_has_begun", "_repeat", "_size", "group", "inbox", "is_refused")
+    __slots__ = (
+        "__weakref__",
+        "_continue",
+        "_has_begun",
+        "_repeat",
+        "_size",
+        "group",
+        "inbox",
+        "is_refused",
+    )
 
-    def __init__(self, request: Request, group: str, continue_window: OnWindow, repeat_window: OnWindow) -> None:
+    def __init__(
+        self, request: Request, group: str, continue_window: OnWindow, repeat_window: OnWindow
+    ) -> None:
         route = Route(request.subject, request.command, request.argument, request.owner_hash)
-        super().__init__(request.broker, request.client, route, request.reply_to, request.header, request.payload)
-        self.author, self.is_authorized, self.may_reply = request.author, request.is_authorized, request.may_reply
+        super().__init__(
+            request.broker, request.client, route, request.reply_to, request.header, request.payload
+        )
+        self.author, self.is_authorized, self.may_reply = (
+            request.author,
+            request.is_authorized,
+            request.may_reply,
+        )
         self.slot = request.slot
         self.group = group
         self.is_refused = False  # the client has unsubscribed, or has lost its grant
@@ -178,12 +201,22 @@ class RelayedWindow(Request):
         """A window has no timeout, so its client would wait for ever."""
         super().on_ended_elsewhere(result)
         if self.reply_to:
-            self.reply_error(error("UNAVAILABLE", reason="the broker of the mailbox has ended the window"))
+            self.reply_error(
+                error("UNAVAILABLE", reason="the broker of the mailbox has ended the window")
+            )
 
     def _release(self, msg_ids: list[int], fence: str) -> None:
         """Return messages that the client has not received."""
-        fields = {"group_name": self.group, "msg_ids": msg_ids, "fence": fence, "mode": SINGLE, "outcome": Outcome.RELEASE}
-        route = self.broker.route(self.subject.replace(b".FETCH.", b".ACK.", 1))._replace(owner_hash=self.owner_hash)
+        fields = {
+            "group_name": self.group,
+            "msg_ids": msg_ids,
+            "fence": fence,
+            "mode": SINGLE,
+            "outcome": Outcome.RELEASE,
+        }
+        route = self.broker.route(self.subject.replace(b".FETCH.", b".ACK.", 1))._replace(
+            owner_hash=self.owner_hash
+        )
         request = Request(self.broker, self.client, route, b"", b"", msgspec.json.encode(fields))
         request.is_authorized = True
         self.broker.process(request)

@@ -91,8 +91,22 @@ class RemoteRequest(Request):
 
     is_remote = True
 
-    def __init__(self, broker: Broker, link: PeerLink, client: RemoteClient, forward: Forward, dropped: _Dropped) -> None:
-        super().__init__(broker, client, broker.route(forward.subject), forward.reply, forward.header, forward.payload)
+    def __init__(
+        self,
+        broker: Broker,
+        link: PeerLink,
+        client: RemoteClient,
+        forward: Forward,
+        dropped: _Dropped,
+    ) -> None:
+        super().__init__(
+            broker,
+            client,
+            broker.route(forward.subject),
+            forward.reply,
+            forward.header,
+            forward.payload,
+        )
         self.slot = forward.slot
         self.author = forward.author
         if forward.is_permitted:
@@ -163,7 +177,9 @@ class RemoteRequest(Request):
 
     def push_messages(self, messages: list[Fetched], fence: str) -> int:
         """The broker of the client pushes them: see relayed_windows.py."""
-        self._send_messages(PUSHED if self.partition.feature_level >= OPEN_WINDOWS else ANSWER, messages, fence)
+        self._send_messages(
+            PUSHED if self.partition.feature_level >= OPEN_WINDOWS else ANSWER, messages, fence
+        )
         return len(messages)
 
     def is_ready(self) -> bool:
@@ -180,7 +196,9 @@ class RemoteSends(SendBurst):
 
     __slots__ = ("_broker", "_dropped", "_link", "_row")
 
-    def __init__(self, broker: Broker, link: PeerLink, client: RemoteClient, row: Forward, dropped: _Dropped) -> None:
+    def __init__(
+        self, broker: Broker, link: PeerLink, client: RemoteClient, row: Forward, dropped: _Dropped
+    ) -> None:
         super().__init__(broker, client, broker.route(row.subject), row.slot, 0.0)
         self.author = row.author
         self._broker = broker
@@ -189,7 +207,11 @@ class RemoteSends(SendBurst):
         self._dropped = dropped
 
     def reply(self, burst: list[Publish], first_id: int) -> None:
-        self._link.send_row("replies", Reply(self._row.request, payload=b"%d" % first_id, stored=len(burst)), ROW_BYTES)
+        self._link.send_row(
+            "replies",
+            Reply(self._row.request, payload=b"%d" % first_id, stored=len(burst)),
+            ROW_BYTES,
+        )
 
     def requests(self, burst: list[Publish]) -> Iterator[Request]:
         assert isinstance(self.client, RemoteClient)
@@ -250,32 +272,49 @@ class RemoteRequestHandler:
                     self._on_rows(link, self._split(row)[count:])
 
     def _split(self, row: Forward) -> list[Forward]:
-        return split_burst(row, lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0])
+        return split_burst(
+            row,
+            lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0],
+        )
 
     def return_forwards(self, link: PeerLink, rows: Iterable[Forward]) -> None:
         """This broker has closed. Without a reply, the other one would not know that it may repeat these requests."""
         for row in rows:
             for forward in self._split(row) if row.request else ():
-                link.send_row("replies", Reply(forward.request, NOT_LEADER, epoch=forward.epoch), ROW_BYTES)
+                link.send_row(
+                    "replies", Reply(forward.request, NOT_LEADER, epoch=forward.epoch), ROW_BYTES
+                )
 
     def end_dropped(self) -> None:
         """Reply to the requests that have ended without a reply. If the slot has left, the next leader may get them."""
         while self._dropped:
             link, number, slot = self._dropped.popleft()
-            link.send_row("replies", Reply(number, MOVED if self._partitions.get(slot) is None else DONE), ROW_BYTES)
+            link.send_row(
+                "replies",
+                Reply(number, MOVED if self._partitions.get(slot) is None else DONE),
+                ROW_BYTES,
+            )
 
     def _plain_sender(self, row: Forward) -> tuple[Author | None, Actor | None] | None:
         """The author and the actor of a row with one SEND that needs no check here. None for all other rows."""
-        if row.following or not row.subject.startswith(SEND_PREFIX) or row.epoch > self._view.epoch(row.slot):
+        if (
+            row.following
+            or not row.subject.startswith(SEND_PREFIX)
+            or row.epoch > self._view.epoch(row.slot)
+        ):
             return None
         return None if self._has_checks(row) else (row.author, row.actor)
 
     def _has_checks(self, row: Forward) -> bool:
         """Whether the content policy has a line for one of the mailboxes."""
         checks, route = self._broker.access.checks, self._broker.route
-        return checks is not None and any(checks.line_for(route(each).argument) for each in (row.subject, *row.subjects))
+        return checks is not None and any(
+            checks.line_for(route(each).argument) for each in (row.subject, *row.subjects)
+        )
 
-    def _store_plain(self, link: PeerLink, rows: list[Forward], author: Author | None, actor: Actor | None) -> None:
+    def _store_plain(
+        self, link: PeerLink, rows: list[Forward], author: Author | None, actor: Actor | None
+    ) -> None:
         """Store SENDs to any mailboxes, also of different clients. Only those with options or problems become requests."""
         sender = Sender(self._broker.routes.get, _SEND, id_owner(author), actor or NO_ACTOR)
         done = partial(self._on_plain_stored, link)
@@ -289,11 +328,15 @@ class RemoteRequestHandler:
                 self._process(link, burst[count])
                 position += 1
 
-    def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
+    def _on_plain_stored(
+        self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]
+    ) -> None:
         for position, forward in enumerate(rows):
             if failure is None:
                 outcome, payload = ANSWER if forward.reply else DONE, SEND_REPLY % msg_ids[position]
-                link.send_row("replies", Reply(forward.request, outcome, b"", b"", payload), _STORED_BYTES)
+                link.send_row(
+                    "replies", Reply(forward.request, outcome, b"", b"", payload), _STORED_BYTES
+                )
                 continue
             # the real one may have disconnected
             client = RemoteClient(forward.client_name, forward.dialect)
@@ -309,21 +352,36 @@ class RemoteRequestHandler:
             client = self._client(link, row)
             client.actor = row.actor or NO_ACTOR
             count = self._broker.process_burst(
-                RemoteSends(self._broker, link, client, row, self._dropped), partition, sends_in(row)
+                RemoteSends(self._broker, link, client, row, self._dropped),
+                partition,
+                sends_in(row),
             )
         elif self._has_checks(row):
             return 0
         else:
-            sender = Sender(self._broker.routes.get, _SEND, id_owner(row.author), row.actor or NO_ACTOR)
-            count = self._partitions.mixed_sends.send_part(sends_in(row), sender, partial(self._on_burst_stored, link, row))
+            sender = Sender(
+                self._broker.routes.get, _SEND, id_owner(row.author), row.actor or NO_ACTOR
+            )
+            count = self._partitions.mixed_sends.send_part(
+                sends_in(row), sender, partial(self._on_burst_stored, link, row)
+            )
         self._processed += count
         return count
 
     def _on_burst_stored(
-        self, link: PeerLink, row: Forward, failure: Mq9Error | None, msg_ids: list[int], burst: list[Publish]
+        self,
+        link: PeerLink,
+        row: Forward,
+        failure: Mq9Error | None,
+        msg_ids: list[int],
+        burst: list[Publish],
     ) -> None:
         if failure is None:
-            link.send_row("replies", Reply(row.request, stored=len(burst), msg_ids=msg_ids), ROW_BYTES + _ID_BYTES * len(burst))
+            link.send_row(
+                "replies",
+                Reply(row.request, stored=len(burst), msg_ids=msg_ids),
+                ROW_BYTES + _ID_BYTES * len(burst),
+            )
         else:
             self._on_plain_stored(link, failure, [], self._split(row)[: len(burst)])
 
@@ -354,13 +412,20 @@ class RemoteRequestHandler:
         self._broker.process(RemoteRequest(self._broker, link, client, forward, self._dropped))
 
     def _begin_returning(self, link: PeerLink, slot: int) -> None:
-        if slot != NO_SLOT and (link, slot) not in self._returning and self._view.feature_level >= SHARDS:
+        if (
+            slot != NO_SLOT
+            and (link, slot) not in self._returning
+            and self._view.feature_level >= SHARDS
+        ):
             self._returning.add((link, slot))
             link.send_row("replies", Reply(0, subject=RETURNING, payload=b"%d" % slot), ROW_BYTES)
 
     def _acknowledge(self, link: PeerLink, client: RemoteClient, row: Forward) -> bool:
         """Process the usual outcome of a message of a window. It has passed the gate of the other broker."""
-        if not (row.subject.startswith(DONE_PREFIX) and acknowledge(self._broker.cluster, client, row.subject, row.payload)):
+        if not (
+            row.subject.startswith(DONE_PREFIX)
+            and acknowledge(self._broker.cluster, client, row.subject, row.payload)
+        ):
             return False
         if not self._acknowledged:
             self._broker.hooks.call_later(_ACKS_WAIT_S, self._end_acknowledged)
@@ -376,14 +441,18 @@ class RemoteRequestHandler:
         """A row that is no request."""
         if row.subject == RETURNED:
             self._returning.discard((link, row.slot))
-            link.send_row("replies", Reply(0, subject=RETURNED, payload=b"%d" % row.slot), ROW_BYTES)
+            link.send_row(
+                "replies", Reply(0, subject=RETURNED, payload=b"%d" % row.slot), ROW_BYTES
+            )
         elif (client := self._clients.get(link, {}).get(row.client)) is None:
             return
         elif row.subject == ALIVE:
             client.presence.on_life()
         elif row.subject == SENT_AWAY:
             client.presence.is_sent_away = True
-        elif row.subject == STOP_WINDOW and (partition := self._partitions.get(row.slot)) is not None:
+        elif (
+            row.subject == STOP_WINDOW and (partition := self._partitions.get(row.slot)) is not None
+        ):
             partition.fetcher.stop_window(client.id, row.reply)
 
     def _client(self, link: PeerLink, forward: Forward) -> RemoteClient:
@@ -400,7 +469,11 @@ class RemoteRequestHandler:
 
     def clients_of(self, node: str, client_id: int) -> list[RemoteClient]:
         """What stands here for a client of another broker: one object for each link that its requests have used."""
-        return [clients[client_id] for link, clients in self._clients.items() if link.node == node and client_id in clients]
+        return [
+            clients[client_id]
+            for link, clients in self._clients.items()
+            if link.node == node and client_id in clients
+        ]
 
     def _ping(self, link: PeerLink, client_id: int) -> bool:
         """Let another broker ask its client for a sign of life. Returns whether this broker can do that."""
@@ -459,7 +532,10 @@ class RemoteRequestHandler:
 
     def stats(self) -> dict[str, int]:
         """For monitoring."""
-        return {"remote_clients": sum(map(len, self._clients.values())), "carried_out": self._processed}
+        return {
+            "remote_clients": sum(map(len, self._clients.values())),
+            "carried_out": self._processed,
+        }
 
 
 def _release(client: RemoteClient) -> None:

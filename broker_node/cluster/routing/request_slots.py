@@ -24,14 +24,22 @@ def slot_for(request: Request, slots: int) -> int:
     if scope is Scope.AGENT:
         return slot_of(parse_agent(request.payload, name_only=True).name.encode(), slots)
     if scope is Scope.SLOT:
-        slot = int(request.argument) if request.argument.isdigit() and len(request.argument) <= _SLOT_DIGITS_MAX else slots
+        slot = (
+            int(request.argument)
+            if request.argument.isdigit() and len(request.argument) <= _SLOT_DIGITS_MAX
+            else slots
+        )
         if slot >= slots:
             raise error("INVALID_REQUEST", reason=f"the partition must be 0 to {slots - 1}")
         return slot
     if scope is Scope.IN_BODY:
         name = decode(create_decoder, request.payload).name
         # Any slot can create a mailbox without a name: it generates an address that belongs to the slot.
-        return secrets.randbelow(slots) if name is None else slot_of(public_address(name).encode(), slots)
+        return (
+            secrets.randbelow(slots)
+            if name is None
+            else slot_of(public_address(name).encode(), slots)
+        )
     return slot_of_mailbox(address_in(scope, request.argument), slots)
 
 

@@ -21,12 +21,21 @@ Origin = tuple[int, Actor | None, Author | None]
 
 def origin_of(sends: RequestBurst) -> Origin:
     """Clients with the same origin can share a row."""
-    return sends.client.dialect, sends.client.actor if sends.broker.audit is not None else None, sends.author
+    return (
+        sends.client.dialect,
+        sends.client.actor if sends.broker.audit is not None else None,
+        sends.author,
+    )
 
 
 def size_of(burst: list[Publish]) -> int:
     """The sum of `Request.size`."""
-    return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in burst])
+    return sum(
+        [
+            len(each.subject) + len(each.reply) + len(each.header) + len(each.payload)
+            for each in burst
+        ]
+    )
 
 
 @dataclass(slots=True)

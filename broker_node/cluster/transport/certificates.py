@@ -8,4 +8,6 @@ from mq9.settings import Settings
 
 def cluster_certificates(settings: Settings) -> Renewed[ClusterTls] | None:
     """None without TLS. Raises INVALID_REQUEST if a file cannot be used."""
-    return cluster_tls(Files(settings.cluster_tls_cert, settings.cluster_tls_key, settings.cluster_tls_ca))
+    return cluster_tls(
+        Files(settings.cluster_tls_cert, settings.cluster_tls_key, settings.cluster_tls_ca)
+    )

@@ -77,7 +77,9 @@ class GrpcStream(asyncio.Protocol):
     The first message of the other end is the result of `first`. The stream then reads nothing more until `start`.
     """
 
-    def __init__(self, request: Iterable[tuple[str, str]] = (), *, keepalive_s: float = KEEPALIVE_S) -> None:
+    def __init__(
+        self, request: Iterable[tuple[str, str]] = (), *, keepalive_s: float = KEEPALIVE_S
+    ) -> None:
         loop = asyncio.get_running_loop()
         self.headers: asyncio.Future[Headers] = loop.create_future()
         self.first: asyncio.Future[bytes] = loop.create_future()
@@ -110,7 +112,10 @@ class GrpcStream(asyncio.Protocol):
     # --- Called by its owner --------------------------------------------------------------------------------------
 
     def start(
-        self, on_message: Callable[[bytes], None], on_writable: Callable[[], None], on_closed: Callable[[str], None]
+        self,
+        on_message: Callable[[bytes], None],
+        on_writable: Callable[[], None],
+        on_closed: Callable[[str], None],
     ) -> None:
         """Pass on all messages after the first one."""
         self._on_message, self._on_writable, self._on_closed = on_message, on_writable, on_closed
@@ -140,7 +145,9 @@ class GrpcStream(asyncio.Protocol):
     def write(self, message: bytes) -> None:
         """Send a message. Call it only while `is_writable`."""
         if not self._has_responded and not self._request:
-            self._http2.send_headers(self._stream, [(":status", "200"), ("content-type", "application/grpc")])
+            self._http2.send_headers(
+                self._stream, [(":status", "200"), ("content-type", "application/grpc")]
+            )
             self._has_responded = True
             self._write_control()
         self._unsent = memoryview(_MESSAGE.pack(0, len(message)) + message)
@@ -194,7 +201,10 @@ class GrpcStream(asyncio.Protocol):
         if self._reason:
             return
         try:
-            if self._is_unknown and len(self._input) + len(self._message) + len(data) > _UNKNOWN_BYTES_MAX:
+            if (
+                self._is_unknown
+                and len(self._input) + len(self._message) + len(data) > _UNKNOWN_BYTES_MAX
+            ):
                 raise ProtocolError("too much data before the first message")
             self._process(data)
         except ProtocolError as failure:  # h2 has prepared a frame with the reason
@@ -246,7 +256,11 @@ class GrpcStream(asyncio.Protocol):
             self._update_window(0, self._consumed_bytes)
             self._update_window(self._stream, self._consumed_bytes)
             self._consumed_bytes = 0
-        if self._message or self._on_message is None or len(data) != _MESSAGE.size + int.from_bytes(data[1 : _MESSAGE.size]):
+        if (
+            self._message
+            or self._on_message is None
+            or len(data) != _MESSAGE.size + int.from_bytes(data[1 : _MESSAGE.size])
+        ):
             self._message += data
             self._process_messages()
         elif data[0]:
@@ -283,7 +297,9 @@ class GrpcStream(asyncio.Protocol):
         elif isinstance(event, ResponseReceived | TrailersReceived):
             headers = cast(Headers, dict(event.headers))
             if b"grpc-status" in headers:
-                self._fail(f"{_STATUS.get(headers[b'grpc-status'])}: {unquote(headers.get(b'grpc-message', b''))}")
+                self._fail(
+                    f"{_STATUS.get(headers[b'grpc-status'])}: {unquote(headers.get(b'grpc-message', b''))}"
+                )
         elif isinstance(event, StreamEnded | StreamReset | ConnectionTerminated):
             self._fail("the other end closed the stream")
         elif isinstance(event, RemoteSettingsChanged):
@@ -331,11 +347,16 @@ class GrpcStream(asyncio.Protocol):
             with suppress(OSError, struct.error):
                 info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
                 retransmissions, probes, unacknowledged_ms = _TCP_INFO.unpack(info)
-                return bool(max(retransmissions, probes) > _RETRANSMISSIONS_MAX and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX)
+                return bool(
+                    max(retransmissions, probes) > _RETRANSMISSIONS_MAX
+                    and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX
+                )
         return False
 
     def _schedule_check(self) -> None:
-        self._keepalive = asyncio.get_running_loop().call_later(self._keepalive_s / _CHECKS_PER_KEEPALIVE, self._check_alive)
+        self._keepalive = asyncio.get_running_loop().call_later(
+            self._keepalive_s / _CHECKS_PER_KEEPALIVE, self._check_alive
+        )
 
     # --- Output ---------------------------------------------------------------------------------------------------
 
@@ -353,13 +374,20 @@ class GrpcStream(asyncio.Protocol):
     def _write_data(self) -> None:
         """Write as much of the message as the other end accepts."""
         while self._unsent:
-            size = min(len(self._unsent), self._connection_window, self._stream_window, self._http2.max_outbound_frame_size)
+            size = min(
+                len(self._unsent),
+                self._connection_window,
+                self._stream_window,
+                self._http2.max_outbound_frame_size,
+            )
             if size <= 0:
                 return
             self._connection_window -= size
             self._stream_window -= size
             part, self._unsent = self._unsent[:size], self._unsent[size:]
-            self._write(b"".join((_FRAME.pack(size >> 8, size & 0xFF, _DATA, 0, self._stream), part)))
+            self._write(
+                b"".join((_FRAME.pack(size >> 8, size & 0xFF, _DATA, 0, self._stream), part))
+            )
 
     def _on_window_update(self, number: int, data: bytes | bytearray) -> None:
         if len(data) != _UPDATE.size:
@@ -372,7 +400,9 @@ class GrpcStream(asyncio.Protocol):
         self._continue_writing()
 
     def _update_window(self, number: int, increment: int) -> None:
-        self._write(_FRAME.pack(0, _UPDATE.size, _WINDOW_UPDATE, 0, number) + _UPDATE.pack(increment))
+        self._write(
+            _FRAME.pack(0, _UPDATE.size, _WINDOW_UPDATE, 0, number) + _UPDATE.pack(increment)
+        )
 
     def _continue_writing(self) -> None:
         if self._unsent:

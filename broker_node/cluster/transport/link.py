@@ -47,7 +47,11 @@ def _varint(number: int) -> bytes:
 
 
 # A serialized PeerBatch is a sequence of its messages, each after the tag of its field and its length.
-_TAGS: Final = {field.name: _varint(field.number << 3 | 2) for field in PeerBatch.DESCRIPTOR.fields if field.is_repeated}
+_TAGS: Final = {
+    field.name: _varint(field.number << 3 | 2)
+    for field in PeerBatch.DESCRIPTOR.fields
+    if field.is_repeated
+}
 _REPLICATION: Final = frozenset(("appends", "acks", "copies", "releases", "promises"))
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -78,7 +82,9 @@ class _Lane:
     def add(self, size: int) -> None:
         """Make room for the next message or row in the open batch, and count it."""
         count = self._count
-        if count >= limits.PEER_BATCH_ENVELOPES_MAX or (count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX):
+        if count >= limits.PEER_BATCH_ENVELOPES_MAX or (
+            count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX
+        ):
             self._seal()
         self._count += 1
         self._open_bytes += size
@@ -108,10 +114,26 @@ class _Lane:
 class Link:
     """One end of a stream. `node` and `incarnation` are those of the broker at the other end."""
 
-    __slots__ = ("__weakref__", "_bounds", "_is_flush_due", "_loop", "_others", "_replication", "_stream", "_written", "ended",
-                 "incarnation", "is_dialed", "is_up", "node", "reason")
+    __slots__ = (
+        "__weakref__",
+        "_bounds",
+        "_is_flush_due",
+        "_loop",
+        "_others",
+        "_replication",
+        "_stream",
+        "_written",
+        "ended",
+        "incarnation",
+        "is_dialed",
+        "is_up",
+        "node",
+        "reason",
+    )
 
-    def __init__(self, node: str, incarnation: int, bounds: Bounds, stream: Stream, *, is_dialed: bool) -> None:
+    def __init__(
+        self, node: str, incarnation: int, bounds: Bounds, stream: Stream, *, is_dialed: bool
+    ) -> None:
         self._bounds = bounds
         self.node = node
         self.incarnation = incarnation
@@ -175,7 +197,9 @@ class Link:
             self._is_flush_due = True
             self._loop.call_soon(self.flush)
         if lane.queued_bytes > self._bounds.backlog_bytes:
-            self.close(f"the other broker does not read: {self.queued_bytes} bytes are queued for it")
+            self.close(
+                f"the other broker does not read: {self.queued_bytes} bytes are queued for it"
+            )
 
     def flush(self) -> None:
         """Write what is queued. The stream calls this too, when it is writable again."""

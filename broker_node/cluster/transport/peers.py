@@ -46,7 +46,9 @@ GRACE_S: Final = 0.4  # for the other ends to close their connections when the b
 class Rejected(Exception):
     """The other end is not the expected broker."""
 
-    def __init__(self, reason: str, status: grpc.StatusCode = grpc.StatusCode.FAILED_PRECONDITION) -> None:
+    def __init__(
+        self, reason: str, status: grpc.StatusCode = grpc.StatusCode.FAILED_PRECONDITION
+    ) -> None:
         super().__init__(reason)
         self.status = status
 
@@ -130,14 +132,18 @@ class PeerLinks:
         host, port = self._settings.peer_host, self._settings.peer_port
         try:
             if host in WILDCARDS and socket.has_dualstack_ipv6():
-                listener = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+                listener = socket.create_server(
+                    ("", port), family=socket.AF_INET6, dualstack_ipv6=True
+                )
             else:
                 [(family, _, _, _, address), *_] = socket.getaddrinfo(
                     host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
                 )
                 listener = socket.create_server(address[:2], family=family)
         except OSError as failure:
-            raise OSError(f"cannot listen for brokers on {host_port(host, port)}: {failure}") from failure
+            raise OSError(
+                f"cannot listen for brokers on {host_port(host, port)}: {failure}"
+            ) from failure
         listener.setblocking(False)
         return listener
 
@@ -165,7 +171,9 @@ class PeerLinks:
         """The nodes for which `link` returns a link."""
         return [peer.node for peer in self._peers.values() if peer.link is not None]
 
-    def set_peers(self, peers: Mapping[str, tuple[str, int]], tls_names: Mapping[str, str] | None = None) -> None:
+    def set_peers(
+        self, peers: Mapping[str, tuple[str, int]], tls_names: Mapping[str, str] | None = None
+    ) -> None:
         """Connect to these brokers, {node: (address, incarnation)}, and disconnect from all others.
 
         If a broker has another address or a new incarnation, its old links close and a new one opens. The certificate of a
@@ -180,7 +188,10 @@ class PeerLinks:
         for node, peer in list(self._peers.items()):
             if renewed or wanted.get(node) != (peer.address, peer.incarnation):
                 self._forget(
-                    node, "this broker has registered again" if renewed else "its session has ended, or a new one has begun"
+                    node,
+                    "this broker has registered again"
+                    if renewed
+                    else "its session has ended, or a new one has begun",
                 )
         for node, link in list(self._accepted.items()):
             if node not in wanted or link.incarnation < wanted[node][1]:
@@ -212,8 +223,20 @@ class PeerLinks:
             began_s = self._clock.monotonic_s()
             try:
                 await self._dial(peer)
-            except (OSError, UnicodeError, StreamClosed, ProtocolError, DecodeError, Rejected) as failure:
-                log.debug("no link to %s at %s: %s", peer.node, peer.address, str(failure) or type(failure).__name__)
+            except (
+                OSError,
+                UnicodeError,
+                StreamClosed,
+                ProtocolError,
+                DecodeError,
+                Rejected,
+            ) as failure:
+                log.debug(
+                    "no link to %s at %s: %s",
+                    peer.node,
+                    peer.address,
+                    str(failure) or type(failure).__name__,
+                )
                 self._rejections.report(f"{peer.node} at {peer.address}", failure)
             except Exception:  # without this task, the two brokers would never have a link again
                 log.exception("a bug in the link to %s", peer.node)
@@ -234,8 +257,12 @@ class PeerLinks:
                 hello = PeerBatch.FromString(await stream.first).hello
             reason = self._mismatch(hello)
             if reason or hello.node != peer.node or hello.incarnation < peer.incarnation:
-                raise Rejected(reason or f"broker {hello.node!r}, incarnation {hello.incarnation}, replied")
-            link = peer.link = Link(peer.node, hello.incarnation, self._bounds, stream, is_dialed=True)
+                raise Rejected(
+                    reason or f"broker {hello.node!r}, incarnation {hello.incarnation}, replied"
+                )
+            link = peer.link = Link(
+                peer.node, hello.incarnation, self._bounds, stream, is_dialed=True
+            )
             log.info("link to %s at %s", peer.node, peer.address)
             self._rejections.forget(f"{peer.node} at {peer.address}")
             self._notify(self._events.on_link_up, link)
@@ -248,15 +275,23 @@ class PeerLinks:
     async def _connect(self, host: str, port: int, tls_name: str) -> GrpcStream:
         tls = self._certificates.latest().client if self._certificates is not None else None
         request = [
-            (":method", "POST"), (":scheme", "https" if tls is not None else "http"), (":path", PATH),
-            (":authority", host_port(host, port)), ("te", "trailers"), ("content-type", "application/grpc"),
+            (":method", "POST"),
+            (":scheme", "https" if tls is not None else "http"),
+            (":path", PATH),
+            (":authority", host_port(host, port)),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
         ]
         if self._settings.cluster_token:
             request.append(("authorization", f"Bearer {self._settings.cluster_token}"))
         stream = GrpcStream(request)
         # With TLS, the protocol that uvloop returns here can be its own.
         await asyncio.get_running_loop().create_connection(
-            lambda: stream, host, port, ssl=tls, server_hostname=tls_name if tls is not None else None
+            lambda: stream,
+            host,
+            port,
+            ssl=tls,
+            server_hostname=tls_name if tls is not None else None,
         )
         return stream
 
@@ -318,7 +353,9 @@ class PeerLinks:
         tls = self._certificates.latest().server if self._certificates is not None else None
         stream = GrpcStream()
         # With TLS, the protocol that uvloop returns here is its own.
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: stream, connection, ssl=tls)
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: stream, connection, ssl=tls
+        )
         return stream
 
     async def _exchange(self, stream: GrpcStream, headers: Headers) -> None:
@@ -337,7 +374,9 @@ class PeerLinks:
         older = self._accepted.get(hello.node)
         if older is not None:
             self._on_accepted_closed(older, "it has opened a new stream")
-        link = self._accepted[hello.node] = Link(hello.node, hello.incarnation, self._bounds, stream, is_dialed=False)
+        link = self._accepted[hello.node] = Link(
+            hello.node, hello.incarnation, self._bounds, stream, is_dialed=False
+        )
         self._notify(self._events.on_accepted, link)
         try:
             await self._run(link, stream)
@@ -358,7 +397,9 @@ class PeerLinks:
 
     def _is_authenticated(self, headers: Headers) -> bool:
         token = self._settings.cluster_token
-        return not token or hmac.compare_digest(headers.get(b"authorization", b""), f"Bearer {token}".encode())
+        return not token or hmac.compare_digest(
+            headers.get(b"authorization", b""), f"Bearer {token}".encode()
+        )
 
     def _mismatch(self, hello: PeerHello) -> str:
         """The reason why no peer can send this hello; empty if one can."""

@@ -28,10 +28,15 @@ _decoder: Final = msgspec.json.Decoder(CheckRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, user, tenant}`, and for an address `full_address` and `may_send`. The mailbox need not exist."""
     body, access = decode(_decoder, request.payload), request.client.access
-    fields: dict[str, object] = {"user": access.author.name if access is not None else "", "tenant": request.prefix[:-1]}
+    fields: dict[str, object] = {
+        "user": access.author.name if access is not None else "",
+        "tenant": request.prefix[:-1],
+    }
     if address := public_address(body.full_address or body.mail_address).encode():
         if (body.full_address and body.mail_address) or not is_valid_publication(address):
-            raise error("INVALID_REQUEST", reason="write one address, in mail_address or in full_address")
+            raise error(
+                "INVALID_REQUEST", reason="write one address, in mail_address or in full_address"
+            )
         fields |= {"full_address": address.decode(), "may_send": _may_send(request, address)}
     request.respond(success(**fields))
 

@@ -11,5 +11,8 @@ def handle(request: Request) -> None:
     """Reply: `{error, document}`. The document contains no secrets, only hashes of them."""
     policy = request.broker.access.policy
     if policy is None and not request.broker.access.can_begin:
-        raise error("FORBIDDEN", reason="access control is off; docs/run/access.md explains how to turn it on")
+        raise error(
+            "FORBIDDEN",
+            reason="access control is off; docs/run/access.md explains how to turn it on",
+        )
     request.respond(success(document=policy.text if policy is not None else ""))

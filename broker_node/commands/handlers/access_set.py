@@ -14,7 +14,10 @@ from mq9.protocol.requests import AccessRequest, access_decoder, decode
 def handle(request: Request) -> None:
     """Reply: `{error}`, once the document is stored. `previous` is the document that the client has changed."""
     if request.broker.access.policy is None and not request.broker.access.can_begin:
-        raise error("FORBIDDEN", reason="access control is off; docs/run/access.md explains how to turn it on")
+        raise error(
+            "FORBIDDEN",
+            reason="access control is off; docs/run/access.md explains how to turn it on",
+        )
     body = decode(access_decoder, request.payload)
     Policy(body.document).check_new_lines(body.previous)  # raises an error for a wrong line
     change = partial(_change, request, body)
@@ -28,6 +31,8 @@ def _change(request: Request, body: AccessRequest, failure: Mq9Error | None) -> 
     try:
         if failure is not None:
             raise failure
-        request.broker.cluster.change_access(body.document, hashlib.sha256(body.previous.encode()).digest(), request.finish)
+        request.broker.cluster.change_access(
+            body.document, hashlib.sha256(body.previous.encode()).digest(), request.finish
+        )
     except Mq9Error as raised:
         request.fail(raised)

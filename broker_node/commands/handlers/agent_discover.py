@@ -10,5 +10,9 @@ def handle(request: Request) -> None:
     """Reply: `{error, agents, total, page, limit, mode}`."""
     request.broker.counters.discovers += 1
     request.broker.agents.discover(
-        request.payload, request.client.id, request.finish, request.account.name, visibility_of(request.client.access)
+        request.payload,
+        request.client.id,
+        request.finish,
+        request.account.name,
+        visibility_of(request.client.access),
     )

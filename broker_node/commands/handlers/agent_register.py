@@ -53,7 +53,13 @@ def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
     check_addresses(body.fields)
     mailbox = _mailbox_of(request, body)
     agent = broker.registry.table.by_name.get(body.name)
-    result = trust.verify(body.fields, body.name, mailbox, _presenter(request), agent.signing_keys if agent is not None else ())
+    result = trust.verify(
+        body.fields,
+        body.name,
+        mailbox,
+        _presenter(request),
+        agent.signing_keys if agent is not None else (),
+    )
     signers = trust.signers_of(result.proofs)
     line = trust.policy.signers.unmet((body.name, mailbox), signers)
     sources = trust.sources_for(_presenter(request)) if result.may_need_key else []
@@ -63,8 +69,13 @@ def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
         _register(request, payload, body, result)
         return True
     if absent := next((each for each in sources if each.keys is None), None):
-        raise error("UNAVAILABLE", reason=f"the broker {absent.problem or 'has not loaded the keys of a signer yet'}")
-    problem = f"the signer is {signers[0]}" if signers else result.problem or "the card has no signature"
+        raise error(
+            "UNAVAILABLE",
+            reason=f"the broker {absent.problem or 'has not loaded the keys of a signer yet'}",
+        )
+    problem = (
+        f"the signer is {signers[0]}" if signers else result.problem or "the card has no signature"
+    )
     raise error("FORBIDDEN", reason=f"the access document has `{line.text}`, but {problem}")
 
 
@@ -79,7 +90,9 @@ def _wait_for_keys(request: Request, payload: bytes) -> None:
 
     trust, audit = request.broker.access.trust, request.partition.audit
     sources = trust.sources_for(_presenter(request))
-    trust.servers.wait(request.account.name, sources, attempt if audit is None else audit.bind(attempt))
+    trust.servers.wait(
+        request.account.name, sources, attempt if audit is None else audit.bind(attempt)
+    )
 
 
 def _may_overdraw(request: Request, body: AgentBody) -> bool:
@@ -91,17 +104,26 @@ def _may_overdraw(request: Request, body: AgentBody) -> bool:
     if is_known and not has_many and size <= _SMALL_CARD_BYTES:
         return True
     is_worker = is_known or "instance" in body.fields
-    return is_worker and partition.mailboxes.room.has_storage_overdraft(partition.durable, request.account.name, size)
+    return is_worker and partition.mailboxes.room.has_storage_overdraft(
+        partition.durable, request.account.name, size
+    )
 
 
 def _register(request: Request, payload: bytes, body: AgentBody, result: Verification) -> None:
     broker = request.broker
-    signature = {"signer": broker.access.trust.signer_of(result.proofs), "not_verified": result.problem}
+    signature = {
+        "signer": broker.access.trust.signer_of(result.proofs),
+        "not_verified": result.problem,
+    }
 
     def on_registered(failure: Mq9Error | None, mailbox: str) -> None:
         broker.counters.agents_registered += failure is None
-        fields = {key: text for key, text in signature.items() if text} | broker.registry.instances.summary(body)
-        request.finish(failure, success(mailbox=mailbox, **fields, **lease_fields(request, body, client)))
+        fields = {
+            key: text for key, text in signature.items() if text
+        } | broker.registry.instances.summary(body)
+        request.finish(
+            failure, success(mailbox=mailbox, **fields, **lease_fields(request, body, client))
+        )
 
     def register(failure: Mq9Error | None) -> None:
         try:
@@ -113,7 +135,9 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
             request.fail(raised)
 
     request.partition.mailboxes.quotas.note(request.account)
-    client = registrant_of(request)._replace(signing_keys=result.proofs, may_overdraw=_may_overdraw(request, body))
+    client = registrant_of(request)._replace(
+        signing_keys=result.proofs, may_overdraw=_may_overdraw(request, body)
+    )
     if not (broker.is_writable or client.may_overdraw):
         raise error("STORAGE_FULL")
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit

@@ -17,7 +17,11 @@ def handle(request: Request) -> None:
     client = registrant_of(request)
 
     def on_reported(failure: Mq9Error | None) -> None:
-        fields = lease_fields(request, parse_agent(request.payload, name_only=True), client) if client.lease_key else {}
+        fields = (
+            lease_fields(request, parse_agent(request.payload, name_only=True), client)
+            if client.lease_key
+            else {}
+        )
         request.finish(failure, success(**fields))
 
     request.broker.agents.report(screened(request, is_report=True), on_reported, client=client)

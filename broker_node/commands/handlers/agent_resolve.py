@@ -47,4 +47,6 @@ def _may_know(request: Request, name: str, address: str) -> bool:
         if may_find(access, name):
             return True
         rights.append((Permission.MANAGE, f"$agents.{name}"))
-    return access is None or any(access.decide(each, where.encode()).is_permitted for each, where in rights)
+    return access is None or any(
+        access.decide(each, where.encode()).is_permitted for each, where in rights
+    )

@@ -35,7 +35,9 @@ def handle(request: Request) -> None:
     need = parse_need(request.header, request.names, len(request.payload))
     if not need.route_id:
         TO_AGENT.check(need.options)
-    chooser = Chooser(request, need, can_move=need.options.task == NEW_TASK and not need.options.signal)
+    chooser = Chooser(
+        request, need, can_move=need.options.task == NEW_TASK and not need.options.signal
+    )
     spawn(_deliver(request, need, chooser), partial(_reply, request))
 
 
@@ -51,11 +53,17 @@ async def _deliver(request: Request, need: Need, chooser: Chooser) -> Fields:
                 return reply | {"agent": routing.agent, "mail_address": routing.mail_address}
             failure = from_reply(reply.get("code"), reply["error"])
             is_free = send.is_refusal(failure) and await chooser.withdraw(choice, failure)
-            if not is_free or failure.code in _FOR_ALL_AGENTS or routing.reason == Reason.CONVERSATION:
+            if (
+                not is_free
+                or failure.code in _FOR_ALL_AGENTS
+                or routing.reason == Reason.CONVERSATION
+            ):
                 return reply
 
 
-def _subject_and_header(request: Request, need: Need, chooser: Chooser, choice: Choice) -> tuple[bytes, bytes]:
+def _subject_and_header(
+    request: Request, need: Need, chooser: Chooser, choice: Choice
+) -> tuple[bytes, bytes]:
     options, address = need.options, choice.routing.mail_address.encode()
     header = without(request.header, *NOT_STORED)
     if options.task != NEW_TASK or not chooser.has_pins:
@@ -65,7 +73,9 @@ def _subject_and_header(request: Request, need: Need, chooser: Chooser, choice: 
     elif not (options.task_group or options.signal) and (others := chooser.alternatives(choice)):
         choice = replace(choice, requirement=need.requirement)
         header = with_lines(header, b"mq9-alternatives: %b\r\n" % ",".join(others).encode())
-    return ROUTED_PREFIX + address, with_lines(header, b"%b: %b\r\n" % (CHOICE.encode(), msgspec.json.encode(choice)))
+    return ROUTED_PREFIX + address, with_lines(
+        header, b"%b: %b\r\n" % (CHOICE.encode(), msgspec.json.encode(choice))
+    )
 
 
 def _reply(request: Request, result: Fields | Mq9Error) -> None:
@@ -83,7 +93,14 @@ class _RoutedSend(Request):
 
     def __init__(self, original: Request, subject: bytes, header: bytes) -> None:
         broker = original.broker
-        super().__init__(broker, original.client, broker.route(subject), original.reply_to, header, original.payload)
+        super().__init__(
+            broker,
+            original.client,
+            broker.route(subject),
+            original.reply_to,
+            header,
+            original.payload,
+        )
 
     def run(self, done: Callable[[Fields], None]) -> None:
         self._done = done
@@ -96,7 +113,9 @@ class _RoutedSend(Request):
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
         self.end()
-        reply = payload or self.error_reply(error("UNAVAILABLE", reason="it is not known whether the message was stored, retry"))
+        reply = payload or self.error_reply(
+            error("UNAVAILABLE", reason="it is not known whether the message was stored, retry")
+        )
         self._done(msgspec.json.decode(reply))
 
     def on_ended_elsewhere(self, result: bytes) -> None:
@@ -104,4 +123,6 @@ class _RoutedSend(Request):
 
     def is_refusal(self, failure: Mq9Error) -> bool:
         """Whether the message is certainly not stored. With a deadline, an earlier attempt may have reached another leader."""
-        return not self.deadline_s and (isinstance(failure, RequestError) or failure.code in _NO_ROOM)
+        return not self.deadline_s and (
+            isinstance(failure, RequestError) or failure.code in _NO_ROOM
+        )

@@ -29,10 +29,15 @@ _decoder: Final = msgspec.json.Decoder(AuditRead)
 def handle(request: Request) -> None:
     """Reply: `{error, partitions, events, next}`; pass `next` as `offset` to continue."""
     if request.owner_hash is not None:  # no grant permits the request
-        raise error("FORBIDDEN", reason="the audit log can be read only with access control, or with the operator key")
+        raise error(
+            "FORBIDDEN",
+            reason="the audit log can be read only with access control, or with the operator key",
+        )
     audit, body = request.partition.audit, decode(_decoder, request.payload)
     if audit is None:
-        raise error("INVALID_REQUEST", reason="there is no audit log; --audit-retention-s turns it on")
+        raise error(
+            "INVALID_REQUEST", reason="there is no audit log; --audit-retention-s turns it on"
+        )
     audit_log = audit.logs[0 if request.partition.shard is None else request.slot]
     limit = bounded("limit", body.limit, AUDIT_EVENTS_PER_ROW, 1, AUDIT_EVENTS_PER_ROW)
     if body.offset is not None:
@@ -42,6 +47,12 @@ def handle(request: Request) -> None:
     else:
         offset = audit_log.offset_at(bounded("since_ms", body.since_ms, 0, 0, _OFFSET_MAX))
     records = audit_log.read(offset, limit, FETCH_BYTES_MAX // 4)
-    events = [msgspec.Raw(b'{"offset":%d,%b' % (record.offset, record.value[1:])) for record in records]
+    events = [
+        msgspec.Raw(b'{"offset":%d,%b' % (record.offset, record.value[1:])) for record in records
+    ]
     partitions = 1 if request.partition.shard is None else request.partition.mailboxes.slots
-    request.respond(success(partitions=partitions, events=events, next=records[-1].offset + 1 if records else offset))
+    request.respond(
+        success(
+            partitions=partitions, events=events, next=records[-1].offset + 1 if records else offset
+        )
+    )

@@ -22,7 +22,13 @@ from mq9.access.tenants import check_agent
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.features import AGENT_NAME_AS_ADDRESS
-from mq9.protocol.address import check_address, check_public_address, check_token, hash_token, new_secret
+from mq9.protocol.address import (
+    check_address,
+    check_public_address,
+    check_token,
+    hash_token,
+    new_secret,
+)
 from mq9.protocol.agent_names import clean_name
 from mq9.protocol.requests import CreateRequest, create_decoder, decode
 
@@ -46,7 +52,12 @@ def handle(request: Request) -> None:
 
 
 def _create(
-    request: Request, body: CreateRequest, address: bytes, token: bytes, is_agent_name: bool, reservation: MailboxOwner | None
+    request: Request,
+    body: CreateRequest,
+    address: bytes,
+    token: bytes,
+    is_agent_name: bool,
+    reservation: MailboxOwner | None,
 ) -> None:
     """Create the mailbox, or open an existing one. The last two arguments are those of `find_reservation`."""
     partition = request.partition
@@ -65,7 +76,9 @@ def _create(
 
     def definition() -> Definition:
         is_owner = bool(token) and hmac.compare_digest(hash_token(token), owner_hash)
-        plain = msgspec.structs.replace(_definition(request, body, owner_hash), is_agent_name=is_agent_name)
+        plain = msgspec.structs.replace(
+            _definition(request, body, owner_hash), is_agent_name=is_agent_name
+        )
         return with_options(plain, request, body, address, is_owner=is_owner)
 
     def on_durable(failure: Mq9Error | None) -> None:
@@ -88,7 +101,9 @@ def _check_owner(request: Request, address: bytes, present_hash: bytes, owner_ha
         raise error("MAILBOX_EXISTS", name=address.decode())
 
 
-def _open_existing(request: Request, body: CreateRequest, mailbox: Mailbox, on_durable: Done) -> None:
+def _open_existing(
+    request: Request, body: CreateRequest, mailbox: Mailbox, on_durable: Done
+) -> None:
     """The mailbox stays as it is, except that it can get its first agent."""
     agent, present = _agent(body), mailbox.definition
     may_exist = body.exist_ok or request.is_v1
@@ -96,7 +111,9 @@ def _open_existing(request: Request, body: CreateRequest, mailbox: Mailbox, on_d
     if not may_exist or is_of_other_agent:
         raise error("MAILBOX_EXISTS", name=mailbox.address.decode())
     if agent and not present.agent:
-        request.partition.mailboxes.redefine(mailbox, msgspec.structs.replace(present, agent=agent), on_durable)
+        request.partition.mailboxes.redefine(
+            mailbox, msgspec.structs.replace(present, agent=agent), on_durable
+        )
     elif mailbox.staged_ops:  # another client's CREATE may not be durable yet
         mailbox.backend.commit.then(on_durable)
     else:
@@ -106,7 +123,10 @@ def _open_existing(request: Request, body: CreateRequest, mailbox: Mailbox, on_d
 def _check_agent_name(request: Request, body: CreateRequest, address: bytes) -> None:
     """The name of an agent counts as an existing mailbox, unless a separate one is possible (docs/design/routing.md#names)."""
     exists = error("MAILBOX_EXISTS", name=f"{address.decode()} (the name of an agent)")
-    if not (body.exist_ok or request.is_v1) or request.partition.feature_level < AGENT_NAME_AS_ADDRESS:
+    if (
+        not (body.exist_ok or request.is_v1)
+        or request.partition.feature_level < AGENT_NAME_AS_ADDRESS
+    ):
         raise exists
     try:
         _check_new_address(request, body, address)
@@ -121,7 +141,9 @@ def _check_new_address(request: Request, body: CreateRequest, address: bytes) ->
         check_address(address, request.partition.settings.naming)
 
 
-def _check_tenants(request: Request, agent: str, existing: Mailbox | None, addresses: tuple[str, str]) -> None:
+def _check_tenants(
+    request: Request, agent: str, existing: Mailbox | None, addresses: tuple[str, str]
+) -> None:
     """Raise FORBIDDEN if the name of the agent puts one of its mailboxes into a tenant, unless it has them already."""
     if agent and (existing is None or existing.definition.agent != agent):
         check_agent(agent, {request.broker.access.tenant_at(each) for each in addresses} - {""})
@@ -147,14 +169,20 @@ def _reply(request: Request, mailbox: Mailbox, token: bytes, *, is_new: bool) ->
 def _address(partition: Partition, body: CreateRequest) -> tuple[bytes, bytes]:
     """The public part of the address, and the owner token. A client may choose both: `name~TOKEN`."""
     if body.name is None:
-        return partition.mailboxes.unused_address(), new_secret() if partition.has_owner_tokens() else b""
+        return (
+            partition.mailboxes.unused_address(),
+            new_secret() if partition.has_owner_tokens() else b"",
+        )
     name, separator, token = body.name.encode().partition(b"~")
     if separator:
         check_token(token)
     elif body.private:
         token = new_secret()
     if token and not partition.has_owner_tokens():
-        raise error("UNAVAILABLE", reason="private mailboxes with a name need the newest release on all brokers")
+        raise error(
+            "UNAVAILABLE",
+            reason="private mailboxes with a name need the newest release on all brokers",
+        )
     return name, token
 
 
@@ -169,7 +197,9 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
     if body.storage not in (None, "", "memory", "disk", "lmdb", "archive"):
         raise error("INVALID_REQUEST", reason="storage must be memory, disk or archive")
     if body.storage == "archive" and not partition.has_archive():
-        raise error("UNAVAILABLE", reason="mailboxes with an archive need the newest release on all brokers")
+        raise error(
+            "UNAVAILABLE", reason="mailboxes with an archive need the newest release on all brokers"
+        )
     task_keep_s = parse_task_keep(body.task_keep)
     check_retention(body.retention, has_archive=body.storage == "archive")
     if not 0 <= (body.group_keep or 0) <= limits.TTL_S_MAX:
@@ -195,7 +225,9 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
 def _agent(body: CreateRequest) -> str:
     name = clean_name(body.agent or "")
     if len(name.encode()) > limits.AGENT_NAME_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"agent is longer than {limits.AGENT_NAME_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST", reason=f"agent is longer than {limits.AGENT_NAME_BYTES_MAX} bytes"
+        )
     return name
 
 
@@ -212,4 +244,7 @@ def check_retention(retention: object, *, has_archive: bool) -> None:
     if retention and retention not in RETENTIONS:
         raise error("INVALID_REQUEST", reason=f"retention must be {', '.join(RETENTIONS)}")
     if retention and has_archive and retention != FOREVER:
-        raise error("INVALID_REQUEST", reason="a mailbox with an archive keeps its messages: retention can only be forever")
+        raise error(
+            "INVALID_REQUEST",
+            reason="a mailbox with an archive keeps its messages: retention can only be forever",
+        )

@@ -54,6 +54,11 @@ def _unused(mailbox: Mailbox, *, with_names: bool) -> list[dict[str, object]]:
     """The users with the most bytes in unused uploads and empty task groups."""
     users = sorted(read_unused(mailbox, _USERS_READ).items(), key=lambda each: -each[1].size)
     return [
-        {"user": name if with_names else HIDDEN, "bytes": each.size, "uploads": each.uploads, "task_groups": each.task_groups}
+        {
+            "user": name if with_names else HIDDEN,
+            "bytes": each.size,
+            "uploads": each.uploads,
+            "task_groups": each.task_groups,
+        }
         for name, each in users[:_USERS_SHOWN]
     ]

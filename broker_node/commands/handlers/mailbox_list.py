@@ -29,7 +29,9 @@ def handle(request: Request) -> None:
     names = PRIORITY_NAMES if request.client.dialect is Dialect.V1 else NAMES
 
     def scan() -> Scan:
-        by_id = heapq.merge(*(partition.reader.tier(mailbox, tier, 0) for tier in range(len(NAMES))))
+        by_id = heapq.merge(
+            *(partition.reader.tier(mailbox, tier, 0) for tier in range(len(NAMES)))
+        )
         messages: list[dict[str, Any]] = []
         body: dict[str, Any] = {"mail_id": request.address, "messages": messages}
         rows = 0

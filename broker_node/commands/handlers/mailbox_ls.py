@@ -37,21 +37,31 @@ def handle(request: Request) -> None:
         if body.all:
             found = [each for each in found if may_list(request, each)]
         if body.having:
-            found = [each for each in found if each.get(body.having) and _may_manage_address(request, each["mail_address"])]
+            found = [
+                each
+                for each in found
+                if each.get(body.having) and _may_manage_address(request, each["mail_address"])
+            ]
         if failure is not None:
             request.fail(failure)
         elif following:
-            request.respond(success(mailboxes=found, next=base64.urlsafe_b64encode(following).decode()))
+            request.respond(
+                success(mailboxes=found, next=base64.urlsafe_b64encode(following).decode())
+            )
         else:
             request.respond(success(mailboxes=found))
 
-    page = Page(after, prefix, limit, full=True, owner=request.client.id, account=request.account.name)
+    page = Page(
+        after, prefix, limit, full=True, owner=request.client.id, account=request.account.name
+    )
     request.broker.cluster.list_public(page._replace(search=_search(request, body)), on_page)
 
 
 def _search(request: Request, body: ListRequest) -> Search | None:
     if body.having and not (body.all and body.having in TABLES):
-        raise error("INVALID_REQUEST", reason=f"having needs all, and is one of {', '.join(TABLES)}")
+        raise error(
+            "INVALID_REQUEST", reason=f"having needs all, and is one of {', '.join(TABLES)}"
+        )
     if body.task_state and not body.all:
         raise error("INVALID_REQUEST", reason="task_state needs all")
     if body.all:
@@ -59,7 +69,9 @@ def _search(request: Request, body: ListRequest) -> Search | None:
     if not (body.all or body.contains):
         return None
     states = parse_states(body.task_state) if body.task_state else frozenset()
-    return Search((body.contains or "").casefold(), bool(body.all), states, having=body.having or "")
+    return Search(
+        (body.contains or "").casefold(), bool(body.all), states, having=body.having or ""
+    )
 
 
 def check_search(request: Request) -> None:
@@ -73,7 +85,9 @@ def check_search(request: Request) -> None:
 
 def may_list(request: Request, mailbox: dict[str, Any]) -> bool:
     """Whether the client may learn the address of a mailbox that such a search has found."""
-    return may_manage(request, mailbox["id"]) or (bool(request.prefix) and _may_manage_address(request, mailbox["mail_address"]))
+    return may_manage(request, mailbox["id"]) or (
+        bool(request.prefix) and _may_manage_address(request, mailbox["mail_address"])
+    )
 
 
 def check_operator(request: Request) -> None:

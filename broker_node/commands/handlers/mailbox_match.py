@@ -13,7 +13,12 @@ import msgspec
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.listing import Page, Search
 from mq9.errors import Mq9Error, error
-from mq9.limits import ADDRESS_BYTES_MAX_EXTENDED, PATTERN_AGAIN_MS, PATTERN_MAILBOXES_MAX, PATTERN_SCAN_MAX
+from mq9.limits import (
+    ADDRESS_BYTES_MAX_EXTENDED,
+    PATTERN_AGAIN_MS,
+    PATTERN_MAILBOXES_MAX,
+    PATTERN_SCAN_MAX,
+)
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
@@ -41,14 +46,31 @@ def handle(request: Request) -> None:
     def on_page(failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
         addresses = sorted(each["mail_address"] for each in found)
         if (access := client.access or first_access) is not None:
-            addresses = [each for each in addresses if access.decide(Permission.RECEIVE, each.encode()).is_permitted]
+            addresses = [
+                each
+                for each in addresses
+                if access.decide(Permission.RECEIVE, each.encode()).is_permitted
+            ]
         if following:
-            failure = error("LIMIT_EXCEEDED", reason="too many mailboxes begin as this pattern does: use a longer beginning")
+            failure = error(
+                "LIMIT_EXCEEDED",
+                reason="too many mailboxes begin as this pattern does: use a longer beginning",
+            )
         elif len(addresses) > PATTERN_MAILBOXES_MAX:
-            failure = error("LIMIT_EXCEEDED", reason=f"a pattern can have {PATTERN_MAILBOXES_MAX} mailboxes")
+            failure = error(
+                "LIMIT_EXCEEDED", reason=f"a pattern can have {PATTERN_MAILBOXES_MAX} mailboxes"
+            )
         request.finish(failure, success(addresses=addresses, again_ms=PATTERN_AGAIN_MS))
 
     search = Search(is_of_all=first_access is not None, rows_left=PATTERN_SCAN_MAX, pattern=pattern)
     prefix = pattern.partition(b"*")[0].removesuffix(b">")
-    page = Page(b"", prefix, PATTERN_SCAN_MAX, full=False, owner=client.id, account=request.account.name, search=search)
+    page = Page(
+        b"",
+        prefix,
+        PATTERN_SCAN_MAX,
+        full=False,
+        owner=client.id,
+        account=request.account.name,
+        search=search,
+    )
     request.broker.cluster.list_public(page, on_page)

@@ -23,7 +23,16 @@ def handle(request: Request) -> None:
     # the gate did not know that this mailbox exists
     if address != address_in(request.command.scope, request.argument):
         authorize_message(request, address)
-    offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, author=request.author, request=request)
+    offer = Offer(
+        V1,
+        mailbox,
+        mailbox.address,
+        request.header,
+        b"",
+        request.payload,
+        author=request.author,
+        request=request,
+    )
     options = prepare(partition.mailboxes, offer)
     if priority:
         offer.options = replace(options, tier=tier_of(priority))

@@ -56,7 +56,14 @@ def _remove_upload(partition: Partition, mailbox: Mailbox, digest: bytes, user: 
     return partition.mailboxes.large_objects.remove_upload(mailbox, digest, user)
 
 
-def _remove_group(partition: Partition, mailbox: Mailbox, group: bytes, user: str | None, *, with_tasks: bool = False) -> bool:
+def _remove_group(
+    partition: Partition,
+    mailbox: Mailbox,
+    group: bytes,
+    user: str | None,
+    *,
+    with_tasks: bool = False,
+) -> bool:
     return partition.tasks.groups.remove_idle(mailbox, group, user, with_tasks=with_tasks)
 
 
@@ -65,7 +72,12 @@ def _remove_delayed(partition: Partition, mailbox: Mailbox, delay_id: bytes, _: 
     if delay is None or not delay.due_ms:
         return False
     if delay.task:
-        partition.tasks.cancel(mailbox, delay.task, "the owner of the mailbox has removed its delayed messages", ignore_result)
+        partition.tasks.cancel(
+            mailbox,
+            delay.task,
+            "the owner of the mailbox has removed its delayed messages",
+            ignore_result,
+        )
     else:
         partition.delay_queue.cancel(mailbox, unpack_u64(delay_id), ignore_result)
     return True
@@ -77,11 +89,18 @@ def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: 
     if row is None:
         return False
     header = unpack_head(key, row).header
-    has_task = header.startswith(TASK_START) and partition.is_needed(mailbox, task_in(header), msg_id)
+    has_task = header.startswith(TASK_START) and partition.is_needed(
+        mailbox, task_in(header), msg_id
+    )
     if has_task and partition.tasks.get(mailbox, task_in(header)).head.cleanup_of:
         return False  # this request may have caused the clean-up
     if has_task:
-        partition.tasks.cancel(mailbox, task_in(header), "the owner of the mailbox has removed its messages", ignore_result)
+        partition.tasks.cancel(
+            mailbox,
+            task_in(header),
+            "the owner of the mailbox has removed its messages",
+            ignore_result,
+        )
     with suppress(NotFound):  # it has expired, or its removal is staged
         partition.deleter.delete(mailbox, msg_id, ignore_result)
         return True
@@ -109,7 +128,13 @@ def _remove_task(partition: Partition, mailbox: Mailbox, task_id: bytes, user: s
 
 _GROUPS: Final = _Kind(Table.TASK_GROUP, b"\1", b"\xff", slice(-10), _remove_group)
 _KINDS: Final = {
-    "uploads": _Kind(Table.OBJECT, bytes((ObjectRow.UPLOAD,)), bytes((ObjectRow.UPLOAD + 1,)), slice(1, None), _remove_upload),
+    "uploads": _Kind(
+        Table.OBJECT,
+        bytes((ObjectRow.UPLOAD,)),
+        bytes((ObjectRow.UPLOAD + 1,)),
+        slice(1, None),
+        _remove_upload,
+    ),
     "empty_task_groups": _GROUPS,
     "idle_task_groups": _GROUPS._replace(remove=partial(_remove_group, with_tasks=True)),
     "delayed": _Kind(Table.DELAY_ID, b"", b"\xff", slice(None), _remove_delayed),
@@ -134,7 +159,9 @@ def handle(request: Request) -> None:
     if request.event is not None:
         request.event.detail = body.what or ""
     start = max(kind.start, bytes.fromhex(body.after or ""))
-    request.partition.run_scan(request, mailbox, _purge(request, mailbox, kind, start, body.user or None))
+    request.partition.run_scan(
+        request, mailbox, _purge(request, mailbox, kind, start, body.user or None)
+    )
 
 
 def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: str | None) -> Scan:
@@ -151,12 +178,21 @@ def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: 
             break
 
     def on_durable(failure: Mq9Error | None) -> None:
-        request.finish(next(filter(None, results), failure), success(removed=len(results), next=start.hex()))
+        request.finish(
+            next(filter(None, results), failure), success(removed=len(results), next=start.hex())
+        )
 
     mailbox.backend.commit.then(on_durable)
 
 
-def _purge_next(partition: Partition, mailbox: Mailbox, kind: _Kind, start: bytes, user: str | None, removed: Done) -> bytes:
+def _purge_next(
+    partition: Partition,
+    mailbox: Mailbox,
+    kind: _Kind,
+    start: bytes,
+    user: str | None,
+    removed: Done,
+) -> bytes:
     """Examine the first thing from `start` on. Returns the position after it; empty if there is none."""
     key = next(_first_keys(mailbox, kind, start), None)
     if key is None:
@@ -177,4 +213,6 @@ def _first_keys(mailbox: Mailbox, kind: _Kind, start: bytes) -> Iterator[bytes]:
     for tier in range(start[0], TIERS):
         after_id = int.from_bytes(start[1:9]) if tier == start[0] else 0
         if after_id < mailbox.visible_id:
-            yield from mailbox.store.keys(kind.table, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), 1)
+            yield from mailbox.store.keys(
+                kind.table, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), 1
+            )

@@ -39,4 +39,7 @@ def _is_of_others(request: Request, mailbox: Mailbox) -> bool:
     access = control.access_of_author(request.author)
     if access is None or not access.tenant:
         return False
-    return access.tenant != (control.tenant_at(mailbox.name) or control.terms_of(Principal(mailbox.definition.account)).tenant)
+    return access.tenant != (
+        control.tenant_at(mailbox.name)
+        or control.terms_of(Principal(mailbox.definition.account)).tenant
+    )

@@ -25,7 +25,11 @@ def handle(request: Request) -> None:
     body = decode(update_decoder, request.payload)
     _check_unchanged(mailbox, body)
     definition = with_options(
-        _with_retention(request, mailbox, body), request, body, mailbox.address, is_owner=bool(request.owner_hash)
+        _with_retention(request, mailbox, body),
+        request,
+        body,
+        mailbox.address,
+        is_owner=bool(request.owner_hash),
     )
 
     def on_durable(failure: Mq9Error | None) -> None:
@@ -52,10 +56,16 @@ def _with_retention(request: Request, mailbox: Mailbox, body: UpdateRequest) -> 
     if body.retention and body.retention != mailbox.shown_retention:
         check_retention(body.retention, has_archive=definition.archive)
         if mailbox.rules is not None:
-            raise error("INVALID_REQUEST", reason="retention of this mailbox cannot change: its protocol relies on it")
+            raise error(
+                "INVALID_REQUEST",
+                reason="retention of this mailbox cannot change: its protocol relies on it",
+            )
         definition = replace(definition, retention=body.retention)
     if body.task_keep and body.task_keep != definition.task_keep_s:
-        definition = replace(definition, task_keep_s=0 if body.task_keep == _DEFAULT_KEEP else parse_task_keep(body.task_keep))
+        definition = replace(
+            definition,
+            task_keep_s=0 if body.task_keep == _DEFAULT_KEEP else parse_task_keep(body.task_keep),
+        )
     if definition.task_keep_s != mailbox.definition.task_keep_s:
         request.partition.check_level(EVICTED_TASKS, "changes of task_keep")
     return definition
@@ -73,4 +83,7 @@ def _check_unchanged(mailbox: Mailbox, body: UpdateRequest) -> None:
     ):
         # an empty value is what many clients send for an absent field
         if wanted and wanted != present:
-            raise error("INVALID_REQUEST", reason=f"{name} of a mailbox cannot change: only MAILBOX.CREATE sets it")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{name} of a mailbox cannot change: only MAILBOX.CREATE sets it",
+            )

@@ -42,7 +42,12 @@ def handle(request: Request) -> None:
         describe(request.event, ack)
     if ack.reason:
         ack = ack._replace(reason=screen_reason(request, mailbox, ack.reason))
-    if body.traceback and ack.fence and ack.outcome in (Outcome.RETRY, Outcome.DEAD) and partition.feature_level >= SUBTASKS:
+    if (
+        body.traceback
+        and ack.fence
+        and ack.outcome in (Outcome.RETRY, Outcome.DEAD)
+        and partition.feature_level >= SUBTASKS
+    ):
         text = screen_reason(request, mailbox, short_traceback(body.traceback))
         partition.tasks.add_traceback(mailbox, ack.group, ack.fence, ack.msg_ids[-1], text)
     if body.sends or (ack.fence and request.header):
@@ -67,7 +72,9 @@ class AckBurst(RequestBurst):
         ack, burst = ack._replace(msg_ids=ack.msg_ids[:count]), burst[:count]
         if self.event is not None:
             describe(self.event, ack)
-        partition.ack_processor.ack(mailbox, ack, lambda failure: self._on_stored(failure, 0, burst), count)
+        partition.ack_processor.ack(
+            mailbox, ack, lambda failure: self._on_stored(failure, 0, burst), count
+        )
         return self._on_staged(burst)
 
 
@@ -81,14 +88,27 @@ def _read_burst(burst: list[Publish]) -> Ack:
         except Mq9Error:
             break
         first = first or body
-        is_same = body.group_name == first.group_name and body.mode == first.mode and body.fence == first.fence
-        if not is_same or (body.msg_ids and body.msg_ids != [body.msg_id]) or (body.fence and message.header):
+        is_same = (
+            body.group_name == first.group_name
+            and body.mode == first.mode
+            and body.fence == first.fence
+        )
+        if (
+            not is_same
+            or (body.msg_ids and body.msg_ids != [body.msg_id])
+            or (body.fence and message.header)
+        ):
             break
         msg_ids.append(body.msg_id)
     if first is None:
         return Ack("", (), SINGLE)
     fence = parse_fence(first.fence)
-    return Ack(first.group_name, tuple(msg_ids), first.mode or (SINGLE if fence else CUMULATIVE), fence=fence)
+    return Ack(
+        first.group_name,
+        tuple(msg_ids),
+        first.mode or (SINGLE if fence else CUMULATIVE),
+        fence=fence,
+    )
 
 
 def describe(event: AuditEvent, ack: Ack) -> None:
@@ -101,13 +121,18 @@ def describe(event: AuditEvent, ack: Ack) -> None:
 def _commit_once(request: Request, body: AckRequest, mailbox: Mailbox, ack: Ack) -> None:
     """Store the messages in `sends` in the commit of the acknowledgement. With mq9-msg-id, a repeated request succeeds."""
     if body.sends and (not ack.fence or ack.outcome is Outcome.WORKING):
-        raise error("INVALID_REQUEST", reason="sends need the fence of the messages, and an outcome that returns or ends them")
+        raise error(
+            "INVALID_REQUEST",
+            reason="sends need the fence of the messages, and an outcome that returns or ends them",
+        )
 
     def on_committed(tasks: list[str], failure: Mq9Error | None) -> None:
         request.finish(failure, success(tasks=tasks) if tasks else OK)
 
     change = partial(request.partition.ack_processor.ack, mailbox, ack)
-    commit_with_sends(request, mailbox, body.sends, change, on_committed, acknowledged=ack.msg_ids[-1])
+    commit_with_sends(
+        request, mailbox, body.sends, change, on_committed, acknowledged=ack.msg_ids[-1]
+    )
 
 
 def _ack(request: Request, body: AckRequest, mailbox: Mailbox) -> Ack:
@@ -145,7 +170,9 @@ def _delay_s(request: Request, body: AckRequest, outcome: Outcome) -> float | No
     """The pause before the next delivery; None if the request names none."""
     if body.at is None:
         if body.delay is not None and not 0 <= body.delay <= limits.DELAY_S_MAX:
-            raise error("INVALID_REQUEST", reason=f"delay must be 0 to {limits.DELAY_S_MAX} seconds")
+            raise error(
+                "INVALID_REQUEST", reason=f"delay must be 0 to {limits.DELAY_S_MAX} seconds"
+            )
         return body.delay
     if body.delay is not None:
         raise error("INVALID_REQUEST", reason="delay and at exclude each other")
@@ -154,7 +181,9 @@ def _delay_s(request: Request, body: AckRequest, outcome: Outcome) -> float | No
     clock = request.partition.clock
     delay_s = (stored_ms(clock, milliseconds_since(body.at)) - clock.wall_ms()) / 1000
     if delay_s > limits.DELAY_S_MAX:
-        raise error("INVALID_REQUEST", reason=f"at must be within the next {limits.DELAY_S_MAX} seconds")
+        raise error(
+            "INVALID_REQUEST", reason=f"at must be within the next {limits.DELAY_S_MAX} seconds"
+        )
     return max(delay_s, 0.0)
 
 
@@ -164,10 +193,14 @@ def _outcome(body: AckRequest, *, nack: bool) -> Outcome:
     try:
         return Outcome(body.outcome)
     except ValueError:
-        raise error("INVALID_REQUEST", reason=f"outcome must be one of {', '.join(Outcome)}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"outcome must be one of {', '.join(Outcome)}"
+        ) from None
 
 
 def lease_ms(request: Request, mailbox: Mailbox, ack_wait_ms: int | None) -> int:
     """The time of a lease: as requested, or as the mailbox or the broker defines."""
     default = mailbox.definition.ack_wait_ms or request.partition.settings.ack_wait_ms
-    return bounded("ack_wait_ms", ack_wait_ms, default, limits.ACK_WAIT_MS_MIN, limits.ACK_WAIT_MS_MAX)
+    return bounded(
+        "ack_wait_ms", ack_wait_ms, default, limits.ACK_WAIT_MS_MIN, limits.ACK_WAIT_MS_MAX
+    )

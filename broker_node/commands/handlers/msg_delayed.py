@@ -44,13 +44,19 @@ def handle(request: Request) -> None:
 
 def _list(request: Request, mailbox: Mailbox, after: bytes) -> Scan:
     start, stop = mailbox_range(mailbox.id)
-    rows = mailbox.backend.store.scan(Table.DELAYED, start + after + b"\0", stop, QUERY_MESSAGES_DEFAULT, FETCH_BYTES_MAX)
+    rows = mailbox.backend.store.scan(
+        Table.DELAYED, start + after + b"\0", stop, QUERY_MESSAGES_DEFAULT, FETCH_BYTES_MAX
+    )
     yield sum(1 + len(record) // SCAN_ROW_BYTES for _, record in rows)
-    messages = shifted([_when_due(key, record) for key, record in rows], request.partition.clock.shift_ms)
+    messages = shifted(
+        [_when_due(key, record) for key, record in rows], request.partition.clock.shift_ms
+    )
     if request.event is not None:
         request.event.size = sum(len(each.message.payload) for each in messages)
     position = rows[-1][0].removeprefix(start).hex() if rows else ""
-    request.respond(success(messages=[message_reply(*each, BASE64) for each in messages], next=position))
+    request.respond(
+        success(messages=[message_reply(*each, BASE64) for each in messages], next=position)
+    )
 
 
 def _when_due(key: bytes, record: bytes) -> Fetched:
@@ -58,4 +64,6 @@ def _when_due(key: bytes, record: bytes) -> Fetched:
     message, due_ms = unpack_message(key, record), unpack_delayed_key(key)[1]
     options = stored_options(message.header)
     expires_ms = due_ms + options.ttl_ms if options.ttl_ms else 0
-    return Fetched(options.tier, DELAYED_ID, message._replace(create_ms=due_ms, expires_ms=expires_ms), 0)
+    return Fetched(
+        options.tier, DELAYED_ID, message._replace(create_ms=due_ms, expires_ms=expires_ms), 0
+    )

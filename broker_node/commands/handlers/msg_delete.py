@@ -35,4 +35,6 @@ def delete(request: Request, done: Done) -> None:
         else:
             done(failure)
 
-    partition.run_when_visible(mailbox, lambda: partition.deleter.delete(mailbox, int(last), done), fail)
+    partition.run_when_visible(
+        mailbox, lambda: partition.deleter.delete(mailbox, int(last), done), fail
+    )

@@ -15,7 +15,12 @@ import msgspec
 from broker_node.base.callbacks import Done
 from broker_node.commands.content import screen_reason
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
-from broker_node.commands.references import find_result_files, link_of_result, may_name_files, screen_with_files
+from broker_node.commands.references import (
+    find_result_files,
+    link_of_result,
+    may_name_files,
+    screen_with_files,
+)
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
@@ -59,15 +64,37 @@ def handle(request: Request) -> None:
     if group is None:
         raise partition.fetcher.leases.loss(fence, msg_id)
     outcome, delay_s, reason = _outcome(request.payload)
-    if outcome is Outcome.DONE and request.payload not in (b"", b"+ACK") and (task := _task_of(group, msg_id)):
+    if (
+        outcome is Outcome.DONE
+        and request.payload not in (b"", b"+ACK")
+        and (task := _task_of(group, msg_id))
+    ):
         if request.header and may_name_files(request.header):
-            find_result_files(request, mailbox, task, request.payload, partial(_complete, request, mailbox, task, fence))
+            find_result_files(
+                request,
+                mailbox,
+                task,
+                request.payload,
+                partial(_complete, request, mailbox, task, fence),
+            )
         else:
             _complete(request, mailbox, task, fence, (), ())
         return
-    ack = Ack(group.name, (msg_id,), SINGLE, outcome, delay_s, reason, fence=fence, owner=request.client.id, is_nack=True)
+    ack = Ack(
+        group.name,
+        (msg_id,),
+        SINGLE,
+        outcome,
+        delay_s,
+        reason,
+        fence=fence,
+        owner=request.client.id,
+        is_nack=True,
+    )
     if outcome is Outcome.WORKING:
-        ack = ack._replace(lease_ms=_lease_ms(group, fence, msg_id) or lease_ms(request, mailbox, None))
+        ack = ack._replace(
+            lease_ms=_lease_ms(group, fence, msg_id) or lease_ms(request, mailbox, None)
+        )
     if request.event is not None:
         describe(request.event, ack)
     if reason:
@@ -98,7 +125,9 @@ def _outcome(payload: bytes) -> tuple[Outcome, float | None, str]:
     try:
         delay_s = _nak_options.decode(shallow(rest)).delay / 1e9
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise error("INVALID_REQUEST", reason='after -NAK, only {"delay": nanoseconds} is possible') from None
+        raise error(
+            "INVALID_REQUEST", reason='after -NAK, only {"delay": nanoseconds} is possible'
+        ) from None
     if not 0 <= delay_s <= DELAY_S_MAX:
         raise error("INVALID_REQUEST", reason=f"delay must be 0 to {DELAY_S_MAX} seconds")
     return outcome, delay_s, ""
@@ -111,10 +140,21 @@ def _task_of(group: Group, msg_id: int) -> bytes:
 
 
 def _complete(
-    request: Request, mailbox: Mailbox, task: bytes, fence: int, files: tuple[Link, ...], beginnings: tuple[bytes, ...]
+    request: Request,
+    mailbox: Mailbox,
+    task: bytes,
+    fence: int,
+    files: tuple[Link, ...],
+    beginnings: tuple[bytes, ...],
 ) -> None:
     """The payload is the result of a task. If the content policy rejects it, the task fails."""
-    update = TaskUpdate(fence, state=TaskState.COMPLETED, result=_result(request), owner=request.client.id, files=files)
+    update = TaskUpdate(
+        fence,
+        state=TaskState.COMPLETED,
+        result=_result(request),
+        owner=request.client.id,
+        files=files,
+    )
     link, beginning = link_of_result(request, mailbox, task, update.result)
     refusal: Mq9Error | None = None
     try:
@@ -123,10 +163,17 @@ def _complete(
         update.link = link
     except Forbidden as failure:
         # most clients wait for no reply here, so the worker would repeat its work
-        update.state, update.reason, update.result, refusal = TaskState.FAILED, failure.text, b"", failure
+        update.state, update.reason, update.result, refusal = (
+            TaskState.FAILED,
+            failure.text,
+            b"",
+            failure,
+        )
         if request.event is not None:
             request.event.result = failure.code
-    request.partition.tasks.update(mailbox, task, update, lambda failure: request.finish(failure or refusal))
+    request.partition.tasks.update(
+        mailbox, task, update, lambda failure: request.finish(failure or refusal)
+    )
 
 
 def _result(request: Request) -> bytes:
@@ -134,7 +181,11 @@ def _result(request: Request) -> bytes:
     payload = request.payload
     if len(payload) > JSON_BODY_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=JSON_BODY_BYTES_MAX)
-    headers = {name.lower(): value for name, value in header_dict(request.header).items()} if request.header else {}
+    headers = (
+        {name.lower(): value for name, value in header_dict(request.header).items()}
+        if request.header
+        else {}
+    )
     # then mq9-type describes the object
     kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")
     result = as_json(kind, payload)

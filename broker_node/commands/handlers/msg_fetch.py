@@ -11,7 +11,13 @@ from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_RELEASE, Release
-from broker_node.mailbox.reading.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
+from broker_node.mailbox.reading.group_store import (
+    EARLIEST,
+    FROM_ID,
+    FROM_TIME,
+    LATEST,
+    FetchParams,
+)
 from broker_node.mailbox.reading.repeated_fetches import request_key
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.partitions.partition import Partition
@@ -62,7 +68,11 @@ def handle(request: Request) -> None:
     is_stream = body.config is not None and bool(body.config.stream)
     fence = format_fence(params.fence)
     # A client that renews the lease must know its length.
-    length_ms = params.lease_ms if fence and body.config is not None and body.config.ack_wait_ms is None else 0
+    length_ms = (
+        params.lease_ms
+        if fence and body.config is not None and body.config.ack_wait_ms is None
+        else 0
+    )
 
     def on_fetched(failure: Mq9Error | None, messages: list[Fetched]) -> None:
         if failure is None and request.event is not None:
@@ -80,22 +90,35 @@ def handle(request: Request) -> None:
 
 def _check_fence(partition: Partition, config: FetchConfig, group: str) -> None:
     if config.fence and not group:
-        raise error("INVALID_REQUEST", reason="fence needs group_name, because only a group leases messages")
+        raise error(
+            "INVALID_REQUEST", reason="fence needs group_name, because only a group leases messages"
+        )
     if config.lasting and (not config.fence or config.window):
         raise error("INVALID_REQUEST", reason="lasting needs fence, and no window")
     if config.fence:
         partition.check_tasks()
 
 
-def _params(partition: Partition, request: Request, body: FetchRequest, mailbox: Mailbox) -> FetchParams:
+def _params(
+    partition: Partition, request: Request, body: FetchRequest, mailbox: Mailbox
+) -> FetchParams:
     config = body.config or _NO_CONFIG
     group = body.group_name or ""
     if len(group.encode()) > limits.GROUP_NAME_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"group_name is longer than {limits.GROUP_NAME_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"group_name is longer than {limits.GROUP_NAME_BYTES_MAX} bytes",
+        )
     deliver, start = _deliver(body)
     if deliver == FROM_TIME:
         start = stored_ms(partition.clock, start)
-    wait_ms = bounded("max_wait_ms", none_if_unset(config.max_wait_ms), limits.FETCH_WAIT_MS_DEFAULT, 0, limits.FETCH_WAIT_MS_MAX)
+    wait_ms = bounded(
+        "max_wait_ms",
+        none_if_unset(config.max_wait_ms),
+        limits.FETCH_WAIT_MS_DEFAULT,
+        0,
+        limits.FETCH_WAIT_MS_MAX,
+    )
     if wait_ms >= 1000:
         wait_ms -= limits.FETCH_EARLY_REPLY_MS
     _check_fence(partition, config, group)
@@ -103,7 +126,13 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
     return FetchParams(
         owner=request.client.id,
         group=group,
-        limit=bounded("num_msgs", none_if_unset(config.num_msgs), limits.FETCH_MESSAGES_DEFAULT, 1, limits.FETCH_MESSAGES_MAX),
+        limit=bounded(
+            "num_msgs",
+            none_if_unset(config.num_msgs),
+            limits.FETCH_MESSAGES_DEFAULT,
+            1,
+            limits.FETCH_MESSAGES_MAX,
+        ),
         wait_ms=wait_ms,
         deliver=deliver,
         start=start,
@@ -128,7 +157,10 @@ def _release(config: FetchConfig) -> Release:
         return NO_RELEASE
     version = config.version or ""
     if len(version) > limits.WORKER_NAME_CHARS_MAX:
-        raise error("INVALID_REQUEST", reason=f"version is longer than {limits.WORKER_NAME_CHARS_MAX} characters")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"version is longer than {limits.WORKER_NAME_CHARS_MAX} characters",
+        )
     return Release(version, bounded("journal", config.journal, 0, 0, JOURNAL_FORMAT))
 
 
@@ -154,7 +186,9 @@ def _deliver(body: FetchRequest) -> tuple[str, int]:
             raise error("INVALID_REQUEST", reason="deliver from_time needs from_time")
         return deliver, milliseconds_since(from_time)
     if deliver not in (EARLIEST, LATEST):
-        raise error("INVALID_REQUEST", reason="deliver must be earliest, latest, from_id or from_time")
+        raise error(
+            "INVALID_REQUEST", reason="deliver must be earliest, latest, from_id or from_time"
+        )
     return deliver, 0
 
 

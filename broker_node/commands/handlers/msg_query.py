@@ -11,7 +11,15 @@ from mq9.clock import stored_ms
 from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import messages_reply, query_encoding
-from mq9.protocol.requests import QueryRequest, bounded, decode, milliseconds_since, none_if_unset, query_decoder, tag_list
+from mq9.protocol.requests import (
+    QueryRequest,
+    bounded,
+    decode,
+    milliseconds_since,
+    none_if_unset,
+    query_decoder,
+    tag_list,
+)
 
 
 def handle(request: Request) -> None:
@@ -19,7 +27,9 @@ def handle(request: Request) -> None:
     body = decode(query_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
-    encoding = query_encoding(body, request.payload, request.client.name, partition.settings.encoding)
+    encoding = query_encoding(
+        body, request.payload, request.client.name, partition.settings.encoding
+    )
     partition.mailboxes.counters.queries += 1
 
     def scan() -> Scan:
@@ -32,21 +42,31 @@ def handle(request: Request) -> None:
     partition.run_scan(request, mailbox, scan())
 
 
-def _find(partition: Partition, mailbox: Mailbox, body: QueryRequest, messages: list[Fetched]) -> Scan:
+def _find(
+    partition: Partition, mailbox: Mailbox, body: QueryRequest, messages: list[Fetched]
+) -> Scan:
     tags = tag_list(none_if_unset(body.tags))
-    limit = bounded("limit", none_if_unset(body.limit), QUERY_MESSAGES_DEFAULT, 1, QUERY_MESSAGES_MAX)
+    limit = bounded(
+        "limit", none_if_unset(body.limit), QUERY_MESSAGES_DEFAULT, 1, QUERY_MESSAGES_MAX
+    )
     since = none_if_unset(body.since)
     since_ms = stored_ms(partition.clock, milliseconds_since(since)) if since is not None else 0
     from_id = bounded("from_id", none_if_unset(body.from_id), 1, 0, 1 << 63)
     key = none_if_unset(body.key)
     if not key:
-        after_id = max(from_id, partition.reader.first_id_at(mailbox, since_ms) if since_ms else 1) - 1
+        after_id = (
+            max(from_id, partition.reader.first_id_at(mailbox, since_ms) if since_ms else 1) - 1
+        )
         yield from partition.reader.query(mailbox, tags, after_id, limit, messages)
         return
     newest = partition.writer.stored_for_key(mailbox, key.encode())
     if newest is None:
         return
-    message = partition.reader.read(mailbox, newest.row.tier, newest.row.msg_id, partition.clock.wall_ms())
-    is_in_range = newest.row.msg_id >= from_id and message is not None and message.create_ms >= since_ms
+    message = partition.reader.read(
+        mailbox, newest.row.tier, newest.row.msg_id, partition.clock.wall_ms()
+    )
+    is_in_range = (
+        newest.row.msg_id >= from_id and message is not None and message.create_ms >= since_ms
+    )
     if message is not None and is_in_range and has_tags(message, tags):
         messages.append(Fetched(newest.row.tier, newest.row.msg_id, message, 0))

@@ -46,7 +46,14 @@ def handle(request: Request) -> None:
     mailboxes = partition.mailboxes
     origin = RELAYED if request.subject.startswith(FROM_PEER) else CLIENT
     offer = Offer(
-        origin, mailbox, mailbox.address, header, request.reply_to, request.payload, author=request.author, request=request
+        origin,
+        mailbox,
+        mailbox.address,
+        header,
+        request.reply_to,
+        request.payload,
+        author=request.author,
+        request=request,
     )
     if request.subject.startswith(ROUTED_PREFIX):
         offer.choice = msgspec.json.decode(value(header, CHOICE), type=Choice)
@@ -54,7 +61,11 @@ def handle(request: Request) -> None:
     options = prepare(mailboxes, offer)
     if options.task_group:
         if options.alternatives:
-            raise error("INVALID_HEADER", name="mq9-alternatives", reason="the tasks of a group stay in one mailbox")
+            raise error(
+                "INVALID_HEADER",
+                name="mq9-alternatives",
+                reason="the tasks of a group stay in one mailbox",
+            )
         # its index is its idempotency id
         offer.options = options = replace(options, idempotency_id=b"")
     elif options.is_imported and not options.context_bytes:
@@ -69,7 +80,9 @@ def handle(request: Request) -> None:
     if (
         options.files
         and not offer.is_exempt
-        and not (options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id))
+        and not (
+            options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id)
+        )
     ):
         find_input_files(request, offer, partial(_send, request, offer, signal))
     else:
@@ -77,8 +90,17 @@ def handle(request: Request) -> None:
 
 
 def _send(request: Request, offer: Offer, signal: Signal | None) -> None:
-    partition, mailbox, options, mailboxes = request.partition, offer.source, offer.options, request.partition.mailboxes
-    message = admit(mailboxes, offer) if mailboxes.access.checks is None else _admit_or_hold(request, offer)
+    partition, mailbox, options, mailboxes = (
+        request.partition,
+        offer.source,
+        offer.options,
+        request.partition.mailboxes,
+    )
+    message = (
+        admit(mailboxes, offer)
+        if mailboxes.access.checks is None
+        else _admit_or_hold(request, offer)
+    )
     if message is None:
         return
     if signal is not None:
@@ -100,7 +122,9 @@ def _admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
     except Mq9Error as failure:
         if not offer.options.task_group or failure.code != "POLICY_VIOLATION":
             raise
-        request.partition.sends.reject_member(offer.source, offer.options, short_reason(failure.text), partial(_on_sent, request))
+        request.partition.sends.reject_member(
+            offer.source, offer.options, short_reason(failure.text), partial(_on_sent, request)
+        )
         return None
 
 
@@ -139,11 +163,15 @@ class SendBurst(RequestBurst):
 
     def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         mailbox = self.mailbox(partition)
-        return self._on_staged(burst[: partition.writer.send_burst(mailbox, burst, self.id_owner, self._on_stored)])
+        return self._on_staged(
+            burst[: partition.writer.send_burst(mailbox, burst, self.id_owner, self._on_stored)]
+        )
 
     def reply(self, burst: list[Publish], first_id: int) -> None:
         """The messages are stored."""
-        self.broker.counters.send_seconds.add(self.broker.clock.monotonic_s() - self.started_s, len(burst))
+        self.broker.counters.send_seconds.add(
+            self.broker.clock.monotonic_s() - self.started_s, len(burst)
+        )
         self.client.reply_to_sends(burst, first_id)
 
 
@@ -204,7 +232,9 @@ class MixedSendBurst(RequestBurst):
         self._timer.cancel()
         self._open, self._timer = 0, None
 
-    def _on_all_stored(self, failure: Mq9Error | None, ids: list[int], burst: list[Publish]) -> None:
+    def _on_all_stored(
+        self, failure: Mq9Error | None, ids: list[int], burst: list[Publish]
+    ) -> None:
         if failure is None:
             self.on_part_stored(burst, ids)
             return
@@ -212,7 +242,9 @@ class MixedSendBurst(RequestBurst):
             request.fail(failure)
 
     def _target_of(self, message: Publish) -> tuple[Route, int]:
-        route = self.broker.known_routes(self.client).get(message.subject) or self.broker.route(message.subject)
+        route = self.broker.known_routes(self.client).get(message.subject) or self.broker.route(
+            message.subject
+        )
         return route, self.broker.find_partition(route.argument)[0]
 
 

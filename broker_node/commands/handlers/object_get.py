@@ -41,11 +41,18 @@ def handle(request: Request) -> None:
         head = objects.head(backend, request.argument, digest)
         if head is None:
             continue
-        data = objects.read_part(backend, head, body.part) if 0 <= body.part < OBJECT_PARTS_MAX else None
+        data = (
+            objects.read_part(backend, head, body.part)
+            if 0 <= body.part < OBJECT_PARTS_MAX
+            else None
+        )
         if data is None:
             raise error("OBJECT_NOT_FOUND", reason=f"it has no part {body.part}")
         if request.event is not None:
             request.event.size = len(data)
         request.respond(success(data=data))
         return
-    raise error("OBJECT_NOT_FOUND", reason="it was removed with its message or task, or is in another mailbox or cluster")
+    raise error(
+        "OBJECT_NOT_FOUND",
+        reason="it was removed with its message or task, or is in another mailbox or cluster",
+    )

@@ -12,7 +12,12 @@ from broker_node.mailbox.writing.unused import unused_of
 from broker_node.storage.object_rows import ObjectHead, object_digest
 from mq9.errors import error
 from mq9.features import COUNTED_USERS, OBJECTS
-from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX, OVERDRAFT_BYTES_MIN
+from mq9.limits import (
+    OBJECT_BYTES_MAX,
+    OBJECT_PART_BYTES_MAX,
+    OBJECT_PARTS_MAX,
+    OVERDRAFT_BYTES_MIN,
+)
 from mq9.protocol.headers import header_dict, object_in
 from mq9.protocol.options import is_task_id
 
@@ -34,7 +39,10 @@ def handle(request: Request) -> None:
     head = objects.head(backend, mailbox.address, digest)
     stored = objects.read_part(backend, head, part) if head is not None else None
     if stored is not None and stored != data:
-        raise error("INVALID_REQUEST", reason=f"part {part} exists with other bytes; each file needs a new random id")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"part {part} exists with other bytes; each file needs a new random id",
+        )
     with backend.commit.atomic():
         if stored is None:
             _check_size(request, mailbox, head)
@@ -47,23 +55,36 @@ def handle(request: Request) -> None:
 
 
 def _value_of(header: bytes, wanted: str) -> str:
-    return next((value for name, value in header_dict(header).items() if name.lower() == wanted), "")
+    return next(
+        (value for name, value in header_dict(header).items() if name.lower() == wanted), ""
+    )
 
 
 def _parse_headers(header: bytes) -> tuple[bytes, int]:
     object_id = object_in(header)
     if not is_object_id(object_id):
-        raise error("INVALID_HEADER", name="mq9-object", reason="needs the id of the object: 32 random digits from 0-9 and a-f")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-object",
+            reason="needs the id of the object: 32 random digits from 0-9 and a-f",
+        )
     part = _value_of(header, "mq9-part")
     if not (part.isascii() and part.isdigit() and len(part) < 10 and int(part) < OBJECT_PARTS_MAX):
-        raise error("INVALID_HEADER", name="mq9-part", reason=f"needs the number of the part, from 0 to {OBJECT_PARTS_MAX - 1}")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-part",
+            reason=f"needs the number of the part, from 0 to {OBJECT_PARTS_MAX - 1}",
+        )
     return object_id, int(part)
 
 
 def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> None:
     """Raise an error unless the object and the grant permit one more part."""
     if head is not None and (head.is_closed or head.mailbox != mailbox.id):
-        raise error("INVALID_REQUEST", reason="the object is complete, and takes no more parts; each file needs a new random id")
+        raise error(
+            "INVALID_REQUEST",
+            reason="the object is complete, and takes no more parts; each file needs a new random id",
+        )
     size = len(request.payload) + (head.size if head is not None else 0)
     limit = min(OBJECT_BYTES_MAX, request.broker.settings.max_mailbox_bytes)
     if size > limit:
@@ -71,7 +92,9 @@ def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> 
         failure.text += " (--max-mailbox-bytes)" if limit < OBJECT_BYTES_MAX else ""
         raise failure
     is_owner = bool(request.owner_hash)
-    request.broker.access.check_upload(request.author, mailbox.address, size, is_new=head is None, is_owner=is_owner)
+    request.broker.access.check_upload(
+        request.author, mailbox.address, size, is_new=head is None, is_owner=is_owner
+    )
 
 
 def _check_room(request: Request, mailbox: Mailbox) -> str | None:

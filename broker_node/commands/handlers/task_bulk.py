@@ -116,7 +116,9 @@ def _check(body: TaskBulkRequest, given: dict[str, Any]) -> None:
     if not given:
         raise error("INVALID_REQUEST", reason="a bulk operation needs at least one filter")
     for name, value in given.items():
-        is_empty = value == [] or any(not str(each).strip() for each in (value if isinstance(value, list) else [value]))
+        is_empty = value == [] or any(
+            not str(each).strip() for each in (value if isinstance(value, list) else [value])
+        )
         if value is None or is_empty:
             raise error("INVALID_REQUEST", reason=f"the filter {name} is empty")
     check_times(body.filter)
@@ -146,7 +148,9 @@ class _Batch:
         is_ordered = body.action == "retry" and request.mailbox().definition.key_limit
         first = _Cursor(request.partition.clock.wall_ms(), queue=_Queue() if is_ordered else None)
         self._cursor = decode_cursor(body.after, first)
-        self._search = TaskSearch(request.partition, request.mailbox(), body.filter, self._cursor.position)
+        self._search = TaskSearch(
+            request.partition, request.mailbox(), body.filter, self._cursor.position
+        )
         self._search.states &= _states_of(body)
         self._search.is_exhaustive = True
         self._search.needs_whole_id = True
@@ -176,7 +180,9 @@ class _Batch:
 
     def _is_selected(self, task: Task) -> bool:
         head, action = task.head, self._body.action
-        if (head.updated_ms if self._action.can_recur else head.created_ms) > self._cursor.started_ms:
+        if (
+            head.updated_ms if self._action.can_recur else head.created_ms
+        ) > self._cursor.started_ms:
             return False
         if action == "resume":
             return head.pause is not None
@@ -221,7 +227,10 @@ class _Batch:
         return bool(queue.turns)
 
     def _fill(self, queue: _Queue) -> Scan:
-        capacity = min(self._request.broker.settings.max_payload // _PAYLOAD_BYTES_PER_TURN + 1, BULK_QUEUE_TASKS)
+        capacity = min(
+            self._request.broker.settings.max_payload // _PAYLOAD_BYTES_PER_TURN + 1,
+            BULK_QUEUE_TASKS,
+        )
         found = [turn for turn in (yield from self._select(None)) if turn > queue.last]
         turns = sorted(queue.turns + found)
         queue.turns, queue.is_filled = turns[:capacity], self._search.has_ended
@@ -229,7 +238,9 @@ class _Batch:
 
     def _batch_size(self) -> int:
         rate = self._body.rate
-        return min(max(int(rate / _BATCHES_PER_S), 1), BULK_BATCH_TASKS) if rate else BULK_BATCH_TASKS
+        return (
+            min(max(int(rate / _BATCHES_PER_S), 1), BULK_BATCH_TASKS) if rate else BULK_BATCH_TASKS
+        )
 
     def _change_all(self, batch: list[_Turn]) -> Scan:
         cursor = self._cursor
@@ -237,7 +248,9 @@ class _Batch:
             yield _ROWS_PER_CHANGE
             mailbox = self._request.mailbox()
             task = self._tasks.store.find(mailbox, task_id)  # it may have changed since the search
-            if task is None or not (self._is_selected(task) and self._search.matches(mailbox, task)):
+            if task is None or not (
+                self._is_selected(task) and self._search.matches(mailbox, task)
+            ):
                 continue
             try:
                 yield from self._change(task)
@@ -247,7 +260,9 @@ class _Batch:
             except Mq9Error as failure:
                 cursor.failed += 1
                 if len(cursor.failures) < BULK_FAILURES_SHOWN:
-                    cursor.failures.append({"task": task_id.decode(), "code": failure.code, "error": failure.text})
+                    cursor.failures.append(
+                        {"task": task_id.decode(), "code": failure.code, "error": failure.text}
+                    )
 
     def _change(self, task: Task) -> Scan:
         request, body, done = self._request, self._body, self._commits.append

@@ -35,7 +35,9 @@ def handle(request: Request) -> None:
     check_times(body.filter)
     search = TaskSearch(request.partition, mailbox, body.filter, cursor.position)
     # A working task can change and still match. With a time filter, the walk by time of change is much shorter.
-    search.is_exhaustive = TaskState.WORKING in search.states and not (body.filter.since or body.filter.until)
+    search.is_exhaustive = TaskState.WORKING in search.states and not (
+        body.filter.since or body.filter.until
+    )
     request.partition.run_scan(request, mailbox, _count(request, search, cursor))
 
 
@@ -50,6 +52,10 @@ def _count(request: Request, search: TaskSearch, cursor: _Cursor) -> Scan:
         if search.has_ended:
             break
     largest = dict(errors.most_common(ERROR_GROUPS_MAX))
-    more = {} if search.has_ended else {"next": encode_cursor(_Cursor(search.position, dict(states), largest))}
+    more = (
+        {}
+        if search.has_ended
+        else {"next": encode_cursor(_Cursor(search.position, dict(states), largest))}
+    )
     groups = [{"group": group, "count": count} for group, count in largest.items()]
     request.respond(success(total=states.total(), states=dict(states), errors=groups, **more))

@@ -19,11 +19,15 @@ def handle(request: Request) -> None:
     partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
     # a caller can use one key for several tasks
     may_be_repeat = request_id and not _exists(request)
-    if may_be_repeat and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
+    if may_be_repeat and partition.writer.reply_if_duplicate(
+        mailbox, request_id, lambda failure, *_: request.finish(failure)
+    ):
         return
     task = task_in(request)
     scan = delete(request, task, request.finish, request_id=request_id)
-    partition.run_after_task(mailbox, task, partial(partition.run_scan, request, mailbox, scan), request.fail)
+    partition.run_after_task(
+        mailbox, task, partial(partition.run_scan, request, mailbox, scan), request.fail
+    )
 
 
 def _exists(request: Request) -> bool:
@@ -48,7 +52,9 @@ def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = 
     with mailbox.backend.commit.atomic():
         has_more = tasks.erasure.step(mailbox, task)
         if request_id and partition.writer.ids.find(mailbox, request_id) is None:
-            partition.writer.ids.stage(mailbox, request_id, 0, partition.clock.wall_ms() + partition.writer.dedup_window_ms)
+            partition.writer.ids.stage(
+                mailbox, request_id, 0, partition.clock.wall_ms() + partition.writer.dedup_window_ms
+            )
     while has_more:
         yield STEP_ROWS
         mailbox = request.mailbox()

@@ -56,7 +56,9 @@ def handle(request: Request) -> None:
     if body.labels is not None and partition.feature_level >= OUTPUT_LABELS:
         if len(body.labels) != len(parts):
             raise error("INVALID_REQUEST", reason="labels needs one element for each part")
-        parts = [_with_label(part, bytes(label)) for part, label in zip(parts, body.labels, strict=True)]
+        parts = [
+            _with_label(part, bytes(label)) for part, label in zip(parts, body.labels, strict=True)
+        ]
     if not fence:
         raise error("INVALID_REQUEST", reason="fence must be the value that FETCH returned")
     partition.tasks.check_fence(mailbox, task, fence)
@@ -82,7 +84,11 @@ def handle(request: Request) -> None:
 def omit_repeated_event(request: Request, mailbox: Mailbox, task: bytes) -> None:
     """An event in the audit log for each request would cause a write for each part. Findings of the content policy stay."""
     event, outputs = request.event, request.partition.mailboxes.outputs
-    if event is not None and not event.detail and not outputs.is_first_use(mailbox, task, (event.command, event.actor)):
+    if (
+        event is not None
+        and not event.detail
+        and not outputs.is_first_use(mailbox, task, (event.command, event.actor))
+    ):
         request.event = None
 
 
@@ -90,9 +96,14 @@ def _parts(body: TaskEmitRequest) -> list[Part]:
     if len(body.parts) > EMIT_PARTS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {EMIT_PARTS_MAX} parts")
     if not 1 <= body.number <= OUTPUT_NUMBER_MAX - len(body.parts):
-        raise error("INVALID_REQUEST", reason=f"the numbers of parts are from 1 to {OUTPUT_NUMBER_MAX - 1}")
+        raise error(
+            "INVALID_REQUEST", reason=f"the numbers of parts are from 1 to {OUTPUT_NUMBER_MAX - 1}"
+        )
     if not 0 <= (body.first or 0) <= body.number + len(body.parts):
-        raise error("INVALID_REQUEST", reason="first must be the number of a part that was sent, or of the next one")
+        raise error(
+            "INVALID_REQUEST",
+            reason="first must be the number of a part that was sent, or of the next one",
+        )
     return [_part(number, bytes(value)) for number, value in enumerate(body.parts, body.number)]
 
 
@@ -121,7 +132,10 @@ def _with_label(part: Part, json: bytes) -> Part:
     if sent.type == TEXT:
         return part._replace(label=Label("", sent.source, sent.id))
     if part.text != b"":
-        raise error("INVALID_REQUEST", reason=f'part {part.number} must be "", because its label has the value')
+        raise error(
+            "INVALID_REQUEST",
+            reason=f'part {part.number} must be "", because its label has the value',
+        )
     typed, label = _part(part.number, bytes(sent.value)), Label(sent.type, sent.source, sent.id)
     if sent.type == REASONING and typed.text is None:
         raise error("INVALID_REQUEST", reason=f"the reasoning in part {part.number} must be a text")

@@ -72,7 +72,9 @@ class _Finder:
         self._mailboxes: list[dict[str, Any]] = []
         self._next_page = b""
 
-    def on_mailboxes(self, failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
+    def on_mailboxes(
+        self, failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes
+    ) -> None:
         if failure is not None:
             self._request.fail(failure)
             return
@@ -81,8 +83,15 @@ class _Finder:
 
     def _is_wanted(self, mailbox: dict[str, Any]) -> bool:
         text = (self._body.agent or "").casefold()
-        has_text = any(text in self._request.names.short(mailbox[field]).casefold() for field in ("agent", "mail_address"))
-        return has_text and self._cursor.begun.get(mailbox["id"]) != "" and may_list(self._request, mailbox)
+        has_text = any(
+            text in self._request.names.short(mailbox[field]).casefold()
+            for field in ("agent", "mail_address")
+        )
+        return (
+            has_text
+            and self._cursor.begun.get(mailbox["id"]) != ""
+            and may_list(self._request, mailbox)
+        )
 
     def _list_next(self) -> None:
         if not self._mailboxes:
@@ -91,7 +100,9 @@ class _Finder:
         mailbox = self._mailboxes.pop(0)
         after, limit = self._cursor.begun.get(mailbox["id"]), self._limit - len(self._tasks)
         body = msgspec.json.encode(msgspec.structs.replace(self._body, after=after, limit=limit))
-        _ListRequest(self._request, mailbox["mail_address"], body, partial(self._on_listed, mailbox)).run()
+        _ListRequest(
+            self._request, mailbox["mail_address"], body, partial(self._on_listed, mailbox)
+        ).run()
 
     def _on_listed(self, mailbox: dict[str, Any], payload: bytes) -> None:
         reply = msgspec.json.decode(payload)
@@ -116,7 +127,9 @@ class _ListRequest(Request):
 
     __slots__ = ("_done",)
 
-    def __init__(self, original: Request, address: str, body: bytes, done: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, original: Request, address: str, body: bytes, done: Callable[[bytes], None]
+    ) -> None:
         route = original.broker.route(b"$mq9.AI.TASK.LIST." + address.encode())
         super().__init__(original.broker, original.client, route, original.reply_to, b"", body)
         self._done = done

@@ -23,12 +23,28 @@ def handle(request: Request) -> None:
 
 def _reply(request: Request, report: FlowReport) -> None:
     flows = [each for each in report.flows if may_manage(request, str(each.mailbox))]
-    ends = {each.address: {"mail_address": each.address.decode("utf-8", "replace"), "agent": each.agent} for each in flows}
+    ends = {
+        each.address: {"mail_address": each.address.decode("utf-8", "replace"), "agent": each.agent}
+        for each in flows
+    }
     now_ms = request.broker.clock.wall_ms()
 
     def row(flow: Flow) -> dict[str, object]:
-        source = ends.get(flow.parent, {"mail_address": HIDDEN}) if flow.parent else {"user": flow.user} if flow.user else {}
+        source = (
+            ends.get(flow.parent, {"mail_address": HIDDEN})
+            if flow.parent
+            else {"user": flow.user}
+            if flow.user
+            else {}
+        )
         rate = flow.counts["submitted"] / max(1, (now_ms - flow.since_ms) / _MINUTE_MS)
-        return {"from": source, "to": ends[flow.address], **flow.counts, "per_minute": round(rate, 3)}
+        return {
+            "from": source,
+            "to": ends[flow.address],
+            **flow.counts,
+            "per_minute": round(rate, 3),
+        }
 
-    request.respond(success(span_s=FLOWS_SPAN_S, partial=report.is_partial, flows=list(map(row, flows))))
+    request.respond(
+        success(span_s=FLOWS_SPAN_S, partial=report.is_partial, flows=list(map(row, flows)))
+    )

@@ -21,13 +21,26 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore, keep_ms, snapshot_key
+from broker_node.mailbox.tasks.task_store import (
+    Task,
+    TaskEvent,
+    TaskHead,
+    TaskStore,
+    keep_ms,
+    snapshot_key,
+)
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, PAYLOAD_BYTES_HARD_MAX, SCAN_ROW_BYTES, TASK_EVENTS_MAX
+from mq9.limits import (
+    FETCH_BYTES_MAX,
+    FETCH_WAIT_MS_MAX,
+    PAYLOAD_BYTES_HARD_MAX,
+    SCAN_ROW_BYTES,
+    TASK_EVENTS_MAX,
+)
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder
@@ -48,33 +61,54 @@ def handle(request: Request) -> None:
     after = bounded("after", body.after, 0, 0, _GENERATION_MAX)
     if mailbox.definition.restore is not None and 0 < after < _AFTER_ALL:
         _check_not_undone(partition, mailbox, task, after)
-    watch = TaskWatch(mailbox, task, after, request, partial(_on_news, request, mailbox, task, body))
+    watch = TaskWatch(
+        mailbox, task, after, request, partial(_on_news, request, mailbox, task, body)
+    )
     if body.questions_mark is not None:
         watch.has_news = partial(_has_news, watch, partition.tasks.store, body.questions_mark)
-    partition.run_after_task(mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
+    partition.run_after_task(
+        mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail
+    )
 
 
 def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after: int) -> None:
     """Raise TASK_CHANGED if the client knows events that a restore has undone: it would skip the new ones with these numbers."""
     found = partition.tasks.store.find(mailbox, task)
     if found is not None and after > found.head.generation and not found.head.moved_to:
-        raise error("TASK_CHANGED", task=task.decode("utf-8", "replace"), generation=found.head.generation)
+        raise error(
+            "TASK_CHANGED", task=task.decode("utf-8", "replace"), generation=found.head.generation
+        )
 
 
 def _has_news(watch: TaskWatch, store: TaskStore, mark: str) -> bool:
     """For a client that also waits until a question of the task or of a descendant opens or closes."""
     head = store.durable_head(watch.mailbox, watch.task)
-    return head is None or head.has_ended or head.generation > watch.after or questions_mark(head) != mark
+    return (
+        head is None
+        or head.has_ended
+        or head.generation > watch.after
+        or questions_mark(head) != mark
+    )
 
 
-def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None) -> None:
+def _on_news(
+    request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None
+) -> None:
     """The wait is over. A reply with events or with a large value waits for its turn."""
-    wants_more = body.fence or body.why or body.details or body.queue or body.questions_mark is not None
+    wants_more = (
+        body.fence or body.why or body.details or body.queue or body.questions_mark is not None
+    )
     if failure is None and body.limit == 0 and not wants_more:
         try:
             head = _head(request, mailbox, task)
             if head.result_size <= SCAN_ROW_BYTES:
-                _respond(request, mailbox, task, describe(task, head, request.partition.clock) | {"events": ()}, is_read=True)
+                _respond(
+                    request,
+                    mailbox,
+                    task,
+                    describe(task, head, request.partition.clock) | {"events": ()},
+                    is_read=True,
+                )
                 return
         except Mq9Error as raised:
             failure = raised
@@ -82,7 +116,9 @@ def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetReque
         request.fail(failure)
     else:
         scan = _reply(request, mailbox, task, body)
-        request.partition.mailboxes.scans.run(request.client.id, scan, request.fail, request.account.name)
+        request.partition.mailboxes.scans.run(
+            request.client.id, scan, request.fail, request.account.name
+        )
 
 
 def _head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
@@ -100,7 +136,11 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     fields = _state_fields(request, mailbox, task, head, body)
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
-    found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
+    found = (
+        store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2)
+        if limit
+        else []
+    )
     budget = FETCH_BYTES_MAX // 2
     events = fields["events"] = []
     for generation, event in found:
@@ -119,7 +159,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= {"unread_signals": unread} if unread else {}
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
-        fields |= snapshot_fields(request.partition, mailbox, task, reads_objects=bool(body.objects))
+        fields |= snapshot_fields(
+            request.partition, mailbox, task, reads_objects=bool(body.objects)
+        )
         head = store.get_durable(mailbox, task)
         fields |= _counts(head)
         if not head.has_new_keys:
@@ -132,7 +174,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))
 
 
-def _state_fields(request: Request, mailbox: Mailbox, task: bytes, head: TaskHead, body: TaskGetRequest) -> dict[str, Any]:
+def _state_fields(
+    request: Request, mailbox: Mailbox, task: bytes, head: TaskHead, body: TaskGetRequest
+) -> dict[str, Any]:
     """The state, with the optional fields that need no scan."""
     fields = describe(task, head, request.partition.clock)
     if body.why or body.details:
@@ -151,7 +195,9 @@ def _state_fields(request: Request, mailbox: Mailbox, task: bytes, head: TaskHea
 
 def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     """Why the task waits, and why this agent has it."""
-    fields = Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(task)
+    fields = Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(
+        task
+    )
     if (choice := task.head.opening.choice) is not None:
         fields["routing"] = visible_routing(request.access, choice.routing)
     return fields
@@ -180,29 +226,44 @@ def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "agent": mailbox.definition.agent,
         "input": first and _message_fields(first),
-        "attempts": attempts_of(mailbox, task.id, head, request.partition.clock, is_receiver=is_receiver),
+        "attempts": attempts_of(
+            mailbox, task.id, head, request.partition.clock, is_receiver=is_receiver
+        ),
         "children": head.family and head.family.descendants,
         **_counts(head),
     }
     if is_receiver:
         fields.update(cleanup=head.cleanup.decode(), cleanup_of=head.cleanup_of.decode())
     if is_receiver and head.letter is not None:
-        fields["dead_letter"] = {"mail_address": head.letter.address.decode("utf-8", "replace"), "msg_id": head.letter.msg_id}
+        fields["dead_letter"] = {
+            "mail_address": head.letter.address.decode("utf-8", "replace"),
+            "msg_id": head.letter.msg_id,
+        }
     # the id of the parent permits reading it
     if head.opening.ancestors and request.author is not None:
         address, parent = head.opening.ancestors[-1]
         if request.broker.access.refusal(request.author, [Need("receive", address)]) is None:
-            fields["parent"] = {"mail_address": address.decode("utf-8", "replace"), "task": parent.decode()}
+            fields["parent"] = {
+                "mail_address": address.decode("utf-8", "replace"),
+                "task": parent.decode(),
+            }
     return {name: value for name, value in fields.items() if value}
 
 
-def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any], *, is_read: bool) -> None:
+def _respond(
+    request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any], *, is_read: bool
+) -> None:
     """Reply with these fields and the result. `is_read`: for its caller, and not for somebody who inspects the task."""
     if (result := TaskStore.read_json(mailbox, task, TaskRow.RESULT)) is not None:
         fields["result"] = result
     # by msg_id: the caller reads the result with its next request
     is_lookup = not request.argument.endswith(task)
-    if is_read and not is_lookup and fields["state"] is TaskState.COMPLETED and _can_store(request.partition, mailbox):
+    if (
+        is_read
+        and not is_lookup
+        and fields["state"] is TaskState.COMPLETED
+        and _can_store(request.partition, mailbox)
+    ):
         request.partition.tasks.store.mark_read(mailbox, task)
     request.respond(success(**fields))
 
@@ -214,7 +275,9 @@ def _can_store(partition: Partition, mailbox: Mailbox) -> bool:
     return has_space and not (mailboxes.storage_failure or partition.has_moved())
 
 
-def snapshot_fields(partition: Partition, mailbox: Mailbox, task: bytes, *, reads_objects: bool) -> dict[str, Any]:
+def snapshot_fields(
+    partition: Partition, mailbox: Mailbox, task: bytes, *, reads_objects: bool
+) -> dict[str, Any]:
     """The fields for the worker. One that reads no objects, for example of an earlier release, gets the content."""
     objects = partition.mailboxes.large_objects
     snapshot = TaskStore.read_json(mailbox, task, TaskRow.SNAPSHOT)
@@ -229,15 +292,25 @@ def snapshot_fields(partition: Partition, mailbox: Mailbox, task: bytes, *, read
     if link.size > PAYLOAD_BYTES_HARD_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=link.size, limit=PAYLOAD_BYTES_HARD_MAX)
     try:
-        return {"snapshot": msgspec.json.decode(objects.content(mailbox.backend, link), type=msgspec.Raw)}
+        return {
+            "snapshot": msgspec.json.decode(
+                objects.content(mailbox.backend, link), type=msgspec.Raw
+            )
+        }
     except (msgspec.DecodeError, RecursionError):
         raise error("INVALID_REQUEST", reason="the object of the snapshot is not JSON") from None
 
 
-def _add_message(partition: Partition, mailbox: Mailbox, task: bytes, event: TaskEvent, fields: dict[str, object]) -> int:
+def _add_message(
+    partition: Partition, mailbox: Mailbox, task: bytes, event: TaskEvent, fields: dict[str, object]
+) -> int:
     """Add the message that caused an event, if it still exists, or the task has kept it as its input. Returns its size."""
     message = partition.reader.read(mailbox, event.tier, event.msg_id, partition.clock.wall_ms())
-    item = kept_input(mailbox, task) if message is None else Fetched(event.tier, event.msg_id, message, 0)
+    item = (
+        kept_input(mailbox, task)
+        if message is None
+        else Fetched(event.tier, event.msg_id, message, 0)
+    )
     if item is None or item.msg_id != event.msg_id:
         return 0
     fields["message"] = _message_fields(item)
@@ -246,7 +319,11 @@ def _add_message(partition: Partition, mailbox: Mailbox, task: bytes, event: Tas
 
 def _message_fields(item: Fetched) -> dict[str, object]:
     reply = message_reply(item.tier, item.msg_id, item.message, 0, TEXT)
-    return {"payload": reply.payload, "payload_encoding": reply.payload_encoding, "headers": reply.headers}
+    return {
+        "payload": reply.payload,
+        "payload_encoding": reply.payload_encoding,
+        "headers": reply.headers,
+    }
 
 
 def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:

@@ -45,10 +45,14 @@ def handle(request: Request) -> None:
     is_sealed = _is_sealed_turn(partition, mailbox, task)
     if is_sealed is None:
         request.respond(success())
-    elif partition.feature_level < CONVERSATIONS or (outbox is not None and outbox.is_remote(task.head.opening.session)):
+    elif partition.feature_level < CONVERSATIONS or (
+        outbox is not None and outbox.is_remote(task.head.opening.session)
+    ):
         request.respond(success(unsupported=True))
     elif not partition.tasks.sessions.may_copy(mailbox, task):
-        raise error("FORBIDDEN", reason="the caller of the task has lost its grant for the conversation")
+        raise error(
+            "FORBIDDEN", reason="the caller of the task has lost its grant for the conversation"
+        )
     elif body.append:
         _append(request, body, mailbox, task, is_sealed=is_sealed)
     else:
@@ -69,7 +73,9 @@ def _is_sealed_turn(partition: Partition, mailbox: Mailbox, task: Task) -> bool 
     return False if headers.context_in(header) else None
 
 
-def _read(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+def _read(
+    request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool
+) -> None:
     partition, session = request.partition, task.head.opening.session
     after = bounded("after", body.after, 0, 0, 1 << 62)
     with mailbox.backend.commit.atomic():
@@ -78,11 +84,20 @@ def _read(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Ta
     if body.enter and not partition.tasks.turns.enter(mailbox, task, is_sealed=is_sealed):
         mailbox.backend.commit.then(request.finish, success(session=session.decode(), waits=True))
         return
-    wanted = HistoryRequest(session, mailbox.address, is_sealed, after, submitted_ms=task.head.created_ms, actor=request.actor)
+    wanted = HistoryRequest(
+        session,
+        mailbox.address,
+        is_sealed,
+        after,
+        submitted_ms=task.head.created_ms,
+        actor=request.actor,
+    )
     partition.entries.read(mailbox, wanted, request.finish)
 
 
-def _append(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+def _append(
+    request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool
+) -> None:
     partition, value = request.partition, bytes(body.append)
     check_utf8(value, "an entry")
     link = link_of_snapshot(request, mailbox, task.id, value)
@@ -90,7 +105,9 @@ def _append(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: 
         screen_values(request, mailbox, entry=value)
     else:
         screen_snapshot(request, mailbox, link, "entry")
-    entry = NewEntry(value, body.key or "", is_sealed, reference=headers.object_in(request.header), link=link)
+    entry = NewEntry(
+        value, body.key or "", is_sealed, reference=headers.object_in(request.header), link=link
+    )
     transfer = partition.entries.admit(mailbox, task, entry)
 
     def change(done: Done) -> None:
@@ -106,4 +123,6 @@ def _append(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: 
         else:  # the conversation has ended with its session
             request.finish(None if failure.code == "MAILBOX_NOT_FOUND" else failure)
 
-    partition.transfers.check(mailbox, (transfer.address,), on_checked, account=transfer.account, is_accepted=True)
+    partition.transfers.check(
+        mailbox, (transfer.address,), on_checked, account=transfer.account, is_accepted=True
+    )

@@ -47,7 +47,10 @@ def page_limit(body: TaskListRequest) -> int:
 
 def has_newer_filter(body: TaskListRequest) -> bool:
     """Whether a broker before feature level 8 would ignore a filter."""
-    return any(each is not None for each in (body.msg_id, body.tags, body.waiting, body.error, body.error_group))
+    return any(
+        each is not None
+        for each in (body.msg_id, body.tags, body.waiting, body.error, body.error_group)
+    )
 
 
 def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: TaskSearch) -> Scan:
@@ -69,7 +72,9 @@ def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: Tas
     request.respond(success(**fields))
 
 
-def _entry(partition: Partition, mailbox: Mailbox, task: Task, reasons: Reasons | None) -> dict[str, Any]:
+def _entry(
+    partition: Partition, mailbox: Mailbox, task: Task, reasons: Reasons | None
+) -> dict[str, Any]:
     entry = describe(task.id, task.head, partition.clock)
     if reasons is None:
         return entry
@@ -90,4 +95,8 @@ def _preview(partition: Partition, mailbox: Mailbox, task: Task) -> str:
     except UnicodeDecodeError:
         return ""
     line = " ".join(text.split())
-    return line if used == len(payload) and len(line) <= INPUT_PREVIEW_CHARS else line[: INPUT_PREVIEW_CHARS - 1] + "…"
+    return (
+        line
+        if used == len(payload) and len(line) <= INPUT_PREVIEW_CHARS
+        else line[: INPUT_PREVIEW_CHARS - 1] + "…"
+    )

@@ -30,7 +30,14 @@ from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode
 from mq9.protocol.task_states import TaskState
 
-_ORIGIN: Final = Origin(name="a task that runs again", permits=None, grant="send", policy="again", is_clean=True, is_counted=True)
+_ORIGIN: Final = Origin(
+    name="a task that runs again",
+    permits=None,
+    grant="send",
+    policy="again",
+    is_clean=True,
+    is_counted=True,
+)
 
 
 class TaskRetryRequest(msgspec.Struct):
@@ -58,7 +65,9 @@ def handle(request: Request) -> None:
     partition.check_level(SUBTASKS, "tasks that run again")
     if body.from_step and isinstance(body.from_step, str):
         partition.check_level(STEPS, "steps")
-        partition.run_scan(request, mailbox, _search_and_commit(request, task, body, body.from_step))
+        partition.run_scan(
+            request, mailbox, _search_and_commit(request, task, body, body.from_step)
+        )
     else:
         _commit(request, task, body, _Start())
 
@@ -122,17 +131,35 @@ def _first_dropped(task: Task, from_step: str | int | None, start: _Start) -> in
     if not from_step:
         return 1
     if isinstance(from_step, int):
-        if task.head.log is None or not any(first <= from_step <= last for first, last in task.head.log.ranges):
-            raise error("INVALID_REQUEST", reason=f"the task has no step with the number {from_step}")
+        if task.head.log is None or not any(
+            first <= from_step <= last for first, last in task.head.log.ranges
+        ):
+            raise error(
+                "INVALID_REQUEST", reason=f"the task has no step with the number {from_step}"
+            )
         return from_step
     _check(task, start.generation)
     if not start.number:
-        raise error("INVALID_REQUEST", reason=short_reason(f"the task has no step with the name {from_step!r}"))
+        raise error(
+            "INVALID_REQUEST",
+            reason=short_reason(f"the task has no step with the name {from_step!r}"),
+        )
     return start.number
 
 
-def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRequest, start: _Start, done: Done) -> None:
-    tasks, writer, objects = request.partition.tasks, request.partition.writer, request.partition.mailboxes.large_objects
+def _stage(
+    request: Request,
+    mailbox: Mailbox,
+    task_id: bytes,
+    body: TaskRetryRequest,
+    start: _Start,
+    done: Done,
+) -> None:
+    tasks, writer, objects = (
+        request.partition.tasks,
+        request.partition.writer,
+        request.partition.mailboxes.large_objects,
+    )
     writer.check_overdraft(mailbox, 0)  # first, because it can delete the task or its input
     task = tasks.get(mailbox, task_id)
     _check(task, body.if_generation)
@@ -145,16 +172,32 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     first = tasks.inputs.find(mailbox, task)
     link = None if first is None else tasks.inputs.link_of(mailbox, task, first)
     if first is None or (link is None and object_in(first.message.header)):
-        raise error("INVALID_REQUEST", reason="the broker does not have the input of the task; submit it again")
+        raise error(
+            "INVALID_REQUEST",
+            reason="the broker does not have the input of the task; submit it again",
+        )
     old = first.message
-    options = SendOptions(first.tier, ttl_ms=old.expires_ms and max(old.expires_ms - old.create_ms, 1), tags=old.tags)
+    options = SendOptions(
+        first.tier, ttl_ms=old.expires_ms and max(old.expires_ms - old.create_ms, 1), tags=old.tags
+    )
     offer = Offer(
-        _ORIGIN, mailbox, mailbox.address, old.header, old.reply, old.payload, author=request.author, options=options,
-        is_owner=bool(request.owner_hash), link=link, files=tasks.store.files(mailbox, task, ObjectRow.FILE),
+        _ORIGIN,
+        mailbox,
+        mailbox.address,
+        old.header,
+        old.reply,
+        old.payload,
+        author=request.author,
+        options=options,
+        is_owner=bool(request.owner_hash),
+        link=link,
+        files=tasks.store.files(mailbox, task, ObjectRow.FILE),
     )
     writer.accept(mailbox, admit(writer.mailboxes, offer))
     if link is not None:
-        objects.attach(mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link))
+        objects.attach(
+            mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link)
+        )
     # without steps, it still needs new keys and subtasks
     if dropped and request.partition.feature_level >= STEPS:
         drop_steps(mailbox, task.head.ensure_log(), dropped, request.partition.clock.wall_ms())

@@ -47,7 +47,9 @@ def handle(request: Request) -> None:
     partition.check_level(STEPS, "signals")
     signal = parse_signal(request, body, request.request_id())
     # The first message shows whether the task is sealed.
-    partition.run_when_visible(mailbox, partial(_store, request, mailbox, task_id, signal), request.fail)
+    partition.run_when_visible(
+        mailbox, partial(_store, request, mailbox, task_id, signal), request.fail
+    )
 
 
 def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
@@ -59,7 +61,9 @@ def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -
 
 def parse_signal(request: Request, body: TaskSignalRequest, request_id: bytes) -> Signal:
     """Raises an Mq9Error."""
-    signal = Signal(body.name, bytes(body.value), request.partition.clock.wall_ms(), digest_of_id(request_id))
+    signal = Signal(
+        body.name, bytes(body.value), request.partition.clock.wall_ms(), digest_of_id(request_id)
+    )
     check_name(signal.name, "the name of a signal")
     check_utf8(signal.value, "the value of a signal")
     if len(signal.value) > TASK_EVENT_BYTES_MAX:
@@ -67,7 +71,9 @@ def parse_signal(request: Request, body: TaskSignalRequest, request_id: bytes) -
     return signal
 
 
-def stage_signal(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> tuple[int, bool]:
+def stage_signal(
+    request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal
+) -> tuple[int, bool]:
     """Returns its number, and whether it is a duplicate. Needs an atomic block, and raises an Mq9Error before any change."""
     partition, tasks = request.partition, request.partition.tasks
     if number := find_signal(mailbox, tasks.get(mailbox, task_id), signal.digest):
@@ -76,7 +82,9 @@ def stage_signal(request: Request, mailbox: Mailbox, task_id: bytes, signal: Sig
     task = tasks.get_open(mailbox, task_id)
     tasks.signals.check_count(task)
     check_content(request, mailbox, _first_header(request, mailbox, task), signal)
-    check_task_room(partition.writer, mailbox, task, _ROW_BYTES + len(signal.name) + len(signal.value))
+    check_task_room(
+        partition.writer, mailbox, task, _ROW_BYTES + len(signal.name) + len(signal.value)
+    )
     request.broker.counters.signals += 1
     return tasks.signals.add(mailbox, task, signal), False
 
@@ -84,12 +92,24 @@ def stage_signal(request: Request, mailbox: Mailbox, task_id: bytes, signal: Sig
 def check_content(request: Request, mailbox: Mailbox, first_header: bytes, signal: Signal) -> None:
     """The content policy reads a plain signal like an answer, because it comes from outside and goes to a model."""
     if not is_sealed(first_header):
-        offer = Offer(_ORIGIN, mailbox, mailbox.address, _HEADER, b"", signal.content, author=request.author, request=request)
+        offer = Offer(
+            _ORIGIN,
+            mailbox,
+            mailbox.address,
+            _HEADER,
+            b"",
+            signal.content,
+            author=request.author,
+            request=request,
+        )
         admit(request.partition.mailboxes, offer)
     elif is_sealed_value(signal.value):
         screen_values(request, mailbox, signal=signal.value)
     else:
-        raise error("INVALID_REQUEST", reason='the task is sealed, so the value of a signal must be {"$sealed": ...}')
+        raise error(
+            "INVALID_REQUEST",
+            reason='the task is sealed, so the value of a signal must be {"$sealed": ...}',
+        )
 
 
 def _first_header(request: Request, mailbox: Mailbox, task: Task) -> bytes:

@@ -48,10 +48,17 @@ def handle(request: Request) -> None:
         if failure is not None:
             request.fail(failure)
         else:
-            partition.mailboxes.scans.run(request.client.id, _reply(request, mailbox, task, after), request.fail, watch.account)
+            partition.mailboxes.scans.run(
+                request.client.id,
+                _reply(request, mailbox, task, after),
+                request.fail,
+                watch.account,
+            )
 
     watch = TaskWatch(mailbox, task, after, request, on_news, has_news)
-    partition.run_after_task(mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
+    partition.run_after_task(
+        mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail
+    )
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
@@ -62,8 +69,17 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     signals = []
     for number, signal in found:
         value = {"value": msgspec.Raw(signal.value)} if is_receiver else {}
-        signals.append({"number": number, "name": signal.name, **value, "time_ms": shown_ms(clock, signal.time_ms)})
+        signals.append(
+            {
+                "number": number,
+                "name": signal.name,
+                **value,
+                "time_ms": shown_ms(clock, signal.time_ms),
+            }
+        )
     last = found[-1][0] if found else max(after, log.signals)  # the latest ones may be freed
     more = {"more": True} if found and last < log.signals else {}
-    request.respond(success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **more))
+    request.respond(
+        success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **more)
+    )
     yield len(found) + sum([len(signal.value) for _, signal in found]) // SCAN_ROW_BYTES

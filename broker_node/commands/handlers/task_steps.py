@@ -49,7 +49,12 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
     log = request.partition.tasks.store.get_log(mailbox, task)
     rows, following = read_steps(mailbox, task, log, after, limit)
     steps = shown_steps(rows, clock, has_values=bool(body.values) and request.is_receiver(mailbox))
-    fields = {"count": log.count, "now_ms": shown_ms(clock, clock.wall_ms()), "round": log.round, "retried_at": log.retried_at}
+    fields = {
+        "count": log.count,
+        "now_ms": shown_ms(clock, clock.wall_ms()),
+        "round": log.round,
+        "retried_at": log.retried_at,
+    }
     if request.partition.feature_level >= JOURNALS:
         fields["journal"] = JOURNAL_FORMAT
     if body.snapshot and request.is_receiver(mailbox):

@@ -75,7 +75,9 @@ def _cursor(after: str | None) -> Cursor:
         return Cursor()
     found = _CURSOR.fullmatch(after)
     if found is None:
-        raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
+        raise error(
+            "INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply"
+        )
     return Cursor(int(found[1]), int(found[2]), int(found[3] or 0), int(found[4] or 1))
 
 
@@ -96,11 +98,23 @@ class _Reader:
         if head is not None and head.state is TaskState.WORKING:
             # after a restart, this lets the lease of the worker end
             partition.groups.find(self.mailbox, head.group or "")
-        watch = TaskWatch(self.mailbox, self.task, 0, self.request, self._on_news, self._has_news, is_for_parts=True)
+        watch = TaskWatch(
+            self.mailbox,
+            self.task,
+            0,
+            self.request,
+            self._on_news,
+            self._has_news,
+            is_for_parts=True,
+        )
         partition.tasks.watches.wait(watch, wait_ms)
 
     def _head(self) -> TaskHead | None:
-        return None if self.mailbox.is_removed else self.request.partition.tasks.store.durable_head(self.mailbox, self.task)
+        return (
+            None
+            if self.mailbox.is_removed
+            else self.request.partition.tasks.store.durable_head(self.mailbox, self.task)
+        )
 
     def _has_news(self) -> bool:
         """Whether the reply would have items, or end the output."""
@@ -118,9 +132,15 @@ class _Reader:
 
     def _output(self, head: TaskHead) -> tuple[Output | None, int]:
         """That of the latest attempt, and the bytes that were loaded for it."""
-        output = self.request.partition.mailboxes.outputs.find(self.mailbox, self.task, head.attempt)
+        output = self.request.partition.mailboxes.outputs.find(
+            self.mailbox, self.task, head.attempt
+        )
         is_stored = head.has_ended or (head.output_size and head.attempts[-1].outcome is not None)
-        row = TaskStore.read_json(self.mailbox, self.task, TaskRow.OUTPUT) if output is None and is_stored else None
+        row = (
+            TaskStore.read_json(self.mailbox, self.task, TaskRow.OUTPUT)
+            if output is None and is_stored
+            else None
+        )
         if row is None:
             return output, 0
         output = Output.from_row(bytes(row))
@@ -131,7 +151,9 @@ class _Reader:
         if failure is not None:
             request.fail(failure)
         else:
-            request.partition.mailboxes.scans.run(request.client.id, self._reply(), request.fail, request.account.name)
+            request.partition.mailboxes.scans.run(
+                request.client.id, self._reply(), request.fail, request.account.name
+            )
 
     def _reply(self) -> Scan:
         request, mailbox = self.request, self.mailbox
@@ -152,7 +174,9 @@ class _Reader:
         else:
             request.event = None  # the client has read nothing
         moved = {"moved_to": head.moved_to.decode("utf-8", "replace")} if head.moved_to else {}
-        reply = success(parts=items, next=str(cursor), ended=head.has_ended and not self.has_more, **moved)
+        reply = success(
+            parts=items, next=str(cursor), ended=head.has_ended and not self.has_more, **moved
+        )
         request.respond(reply)
         yield len(items) + (size_bytes + len(reply)) // SCAN_ROW_BYTES
 
@@ -171,17 +195,32 @@ class _Reader:
         new, self.has_more = output.read(after, typed=bool(self.body.typed))
         if new:
             after = new[-1].number if self.has_more else output.last
-        return items + new, Cursor(head.attempt, after, question, max(first, output.first)), size_bytes
+        return (
+            items + new,
+            Cursor(head.attempt, after, question, max(first, output.first)),
+            size_bytes,
+        )
 
     def _add_questions(self, head: TaskHead, items: list[Item], cursor: Cursor) -> Cursor:
         """Append the open questions that the reader has not got. Returns its next cursor."""
         new = [each for each in open_questions(head).items() if each[1] > cursor.question]
         size_bytes = 0
         for node_id, number in new[:_QUESTIONS_MAX]:
-            node, cursor = read_node(self.mailbox, self.task, head, node_id), cursor._replace(question=number)
+            node, cursor = (
+                read_node(self.mailbox, self.task, head, node_id),
+                cursor._replace(question=number),
+            )
             if node is not None and node.question:
                 value = msgspec.json.encode(question_fields(node, self.request.partition.clock))
-                items.append(Item(QUESTION, msgspec.Raw(value), cursor.number, head.attempt, cursor=str(cursor)))
+                items.append(
+                    Item(
+                        QUESTION,
+                        msgspec.Raw(value),
+                        cursor.number,
+                        head.attempt,
+                        cursor=str(cursor),
+                    )
+                )
                 size_bytes += len(value)
             if size_bytes >= TREE_PAGE_BYTES:
                 break

@@ -29,7 +29,10 @@ from mq9.protocol.requests import SendItem, decode, parse_fence
 
 _NODE_BYTES: Final = 256  # the row of a child at its parent, about
 _ORIGIN: Final = Origin(
-    name="a subtask", permits=("new task", "session", "delay", "file", "files", "archive"), grant=None, policy="request"
+    name="a subtask",
+    permits=("new task", "session", "delay", "file", "files", "archive"),
+    grant=None,
+    policy="request",
 )
 
 
@@ -52,11 +55,16 @@ def handle(request: Request) -> None:
     partition.check_level(SUBTASKS, "subtasks")
     address, outbox = split_token(item.to.encode())[0], partition.transfers.outbox
     if not (parse_fence(body.fence) and 0 < len(body.key.encode()) <= KEY_BYTES_MAX):
-        raise error("INVALID_REQUEST", reason=f"a subtask needs the fence of its parent, and a key of 1 to {KEY_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"a subtask needs the fence of its parent, and a key of 1 to {KEY_BYTES_MAX} bytes",
+        )
     if outbox is not None and outbox.is_remote(address):
         raise error("INVALID_ADDRESS", reason="a subtask must be in the cluster of its parent")
     is_routed = is_for_capability(item)
-    node = node_id(id_in(request.argument), need_of(request, item).digest if is_routed else address, body.key)
+    node = node_id(
+        id_in(request.argument), need_of(request, item).digest if is_routed else address, body.key
+    )
     call = _Call(request, mailbox, body, node=node, router=ItemRouter(request))
     parent = call.parent()
     if call.reply_if_known(parent):
@@ -64,7 +72,11 @@ def handle(request: Request) -> None:
     if body.probe:
         request.respond(OK)
         return
-    headers = {name: value for name, value in (item.headers or {}).items() if name.lower() not in ("mq9-task", "mq9-msg-id")}
+    headers = {
+        name: value
+        for name, value in (item.headers or {}).items()
+        if name.lower() not in ("mq9-task", "mq9-msg-id")
+    }
     item = replace(item, headers={**headers, "mq9-task": "new"})
     if not is_routed:
         call.start([item])
@@ -105,15 +117,26 @@ class _Call:
         offer = offer_of(_ORIGIN, request, mailbox, items[0])
         self.address = offer.address
         limit = mailbox.definition.key_limit
-        is_serial = offer.address == mailbox.address and (limit == 1 or (limit and mailbox.definition.hold_key))
-        if is_serial and offer.options.fair_key == request.partition.tasks.inputs.options_of(mailbox, parent).get(b"fair-key"):
-            raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
-        admit_with_objects(request, [offer], parent.head.kept_id or parent.current, self._on_admitted)
+        is_serial = offer.address == mailbox.address and (
+            limit == 1 or (limit and mailbox.definition.hold_key)
+        )
+        if is_serial and offer.options.fair_key == request.partition.tasks.inputs.options_of(
+            mailbox, parent
+        ).get(b"fair-key"):
+            raise error(
+                "INVALID_REQUEST",
+                reason="the subtask could never start: its parent has the only place of this fair key",
+            )
+        admit_with_objects(
+            request, [offer], parent.head.kept_id or parent.current, self._on_admitted
+        )
 
     def _on_admitted(self, messages: list[NewMessage]) -> None:
         sends = with_copy(self.request, self.mailbox, messages[0])
         addresses, done = [each.address for each in sends], partial(self._on_checked, sends)
-        self.request.partition.transfers.check(self.mailbox, addresses, done, account=sends[0].account, is_accepted=True)
+        self.request.partition.transfers.check(
+            self.mailbox, addresses, done, account=sends[0].account, is_accepted=True
+        )
 
     def _on_checked(self, sends: list[Transfer], failure: Mq9Error | None) -> None:
         """While the request waited, the parent may have ended, or another request may have started the child."""
@@ -133,16 +156,26 @@ class _Call:
         assert child.opening is not None
         check_task_room(partition.writer, mailbox, parent, _NODE_BYTES)
         shown = key if screen_reason(self.request, mailbox, key) == key else ""
-        opening = partition.tasks.subtasks.add(mailbox, parent, self.address, self.node, replace(child.opening, key=shown))
+        opening = partition.tasks.subtasks.add(
+            mailbox, parent, self.address, self.node, replace(child.opening, key=shown)
+        )
         if opening.task != child.opening.task:  # it runs again
-            copies = tuple(replace(each, header=each.header.replace(child.opening.task, opening.task)) for each in copies)
+            copies = tuple(
+                replace(each, header=each.header.replace(child.opening.task, opening.task))
+                for each in copies
+            )
             child = replace(child, header=with_task(child.header, opening.task), delay_ms=0)
-        for each in [partition.transfers.hold(mailbox, each) for each in (replace(child, opening=opening), *copies)]:
+        for each in [
+            partition.transfers.hold(mailbox, each)
+            for each in (replace(child, opening=opening), *copies)
+        ]:
             partition.transfers.stage(mailbox, each)
         self._reply(opening.task, opening.node)
 
     def _reply(self, task: bytes, node: int, **more: bool) -> None:
-        reply = success(task=task.decode(), mail_address=self.address.decode(), node=node_name(node), **more)
+        reply = success(
+            task=task.decode(), mail_address=self.address.decode(), node=node_name(node), **more
+        )
         transfers, done = self.request.partition.transfers, partial(self._on_arrived, reply)
         slot = transfers.other_slot(self.mailbox, self.address)
         if slot is None:

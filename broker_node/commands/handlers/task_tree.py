@@ -15,7 +15,14 @@ from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore
-from broker_node.mailbox.tasks.tree import Node, node_name, own_node, place_fields, question_fields, read_nodes
+from broker_node.mailbox.tasks.tree import (
+    Node,
+    node_name,
+    own_node,
+    place_fields,
+    question_fields,
+    read_nodes,
+)
 from mq9.clock import shown_ms
 from mq9.errors import error
 from mq9.limits import SCAN_ROW_BYTES, TREE_PAGE_BYTES
@@ -39,9 +46,13 @@ def handle(request: Request) -> None:
     """Reply: `{error, tasks, next?}`."""
     after = decode(_decoder, request.payload).after
     if after and not _is_node(after):
-        raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
+        raise error(
+            "INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply"
+        )
     partition, task, mailbox = request.partition, task_in(request), request.mailbox()
-    run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, int(after or "0", 16)))
+    run = partial(
+        partition.run_scan, request, mailbox, _reply(request, mailbox, task, int(after or "0", 16))
+    )
     partition.run_after_task(mailbox, task, run, request.fail)
 
 
@@ -58,7 +69,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     size = 0
     while size < TREE_PAGE_BYTES and (nodes := read_nodes(mailbox, task, after, _ROWS)):
         for node in nodes:
-            found.append((node.position, text := msgspec.json.encode(_describe(request, head, node))))
+            found.append(
+                (node.position, text := msgspec.json.encode(_describe(request, head, node)))
+            )
             size, after = size + len(text), node.id
             yield len(node.times) + len(text) // SCAN_ROW_BYTES
             if size >= TREE_PAGE_BYTES:
@@ -70,7 +83,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
 def _add_times(mailbox: Mailbox, root: Node) -> Scan:
     after = 0
     while after < root.generation and (
-        events := TaskStore.read_events(mailbox, root.task, after, root.generation, _ROWS, TREE_PAGE_BYTES)
+        events := TaskStore.read_events(
+            mailbox, root.task, after, root.generation, _ROWS, TREE_PAGE_BYTES
+        )
     ):
         for _, event in events:
             root.add_time(event.state, event.time_ms)
@@ -81,11 +96,18 @@ def _add_times(mailbox: Mailbox, root: Node) -> Scan:
 def _describe(request: Request, head: TaskHead, node: Node) -> dict[str, object]:
     shown = partial(shown_ms, request.partition.clock)
     fields = place_fields(node)
-    fields.update(attempt=node.attempt, created_ms=shown(node.created_ms), updated_ms=shown(node.updated_ms))
+    fields.update(
+        attempt=node.attempt, created_ms=shown(node.created_ms), updated_ms=shown(node.updated_ms)
+    )
     fields["times"] = [{"state": state, "time_ms": shown(time_ms)} for state, time_ms in node.times]
     if node.id != OWN_NODE:
-        fields.update(parent="" if node.parent == head.opening.node else node_name(node.parent), key=node.key)
-    if node.id == OWN_NODE or request.broker.access.refusal(request.author, [Need("receive", node.address)]) is None:
+        fields.update(
+            parent="" if node.parent == head.opening.node else node_name(node.parent), key=node.key
+        )
+    if (
+        node.id == OWN_NODE
+        or request.broker.access.refusal(request.author, [Need("receive", node.address)]) is None
+    ):
         fields["task"] = node.task.decode()
     if node.reason:
         fields["reason"] = node.reason

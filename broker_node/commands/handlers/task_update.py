@@ -7,7 +7,13 @@ from typing import Final
 
 from broker_node.commands.content import screen_reason, screen_snapshot, screen_values
 from broker_node.commands.handlers.msg_ack import lease_ms
-from broker_node.commands.references import find_result_files, link_of_result, link_of_snapshot, may_name_files, screen_with_files
+from broker_node.commands.references import (
+    find_result_files,
+    link_of_result,
+    link_of_snapshot,
+    may_name_files,
+    screen_with_files,
+)
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
@@ -38,13 +44,21 @@ def handle(request: Request) -> None:
     partition = request.partition
     task = id_in(request.argument)
     if not is_task_id(task):
-        raise error("INVALID_REQUEST", reason="the id of a task has 1 to 64 letters, digits, '-' and '_'")
+        raise error(
+            "INVALID_REQUEST", reason="the id of a task has 1 to 64 letters, digits, '-' and '_'"
+        )
     mailbox = request.mailbox()
     partition.check_tasks()
     if body.stopping is not None:
         _hold_cleanup(request, body, mailbox, task)
     elif request.header and may_name_files(request.header):
-        find_result_files(request, mailbox, task, bytes(body.result), partial(_commit, request, body, mailbox, task))
+        find_result_files(
+            request,
+            mailbox,
+            task,
+            bytes(body.result),
+            partial(_commit, request, body, mailbox, task),
+        )
     else:
         _commit(request, body, mailbox, task, (), ())
 
@@ -59,7 +73,9 @@ def _hold_cleanup(request: Request, body: TaskUpdateRequest, mailbox: Mailbox, t
         mailbox.after_ack_commit(request.finish)
 
 
-def _link_of(request: Request, mailbox: Mailbox, task: bytes, update: TaskUpdate) -> tuple[Link | None, bytes]:
+def _link_of(
+    request: Request, mailbox: Mailbox, task: bytes, update: TaskUpdate
+) -> tuple[Link | None, bytes]:
     """The object of an update, and for a result its beginning. Without a result, it belongs to the snapshot or the last step."""
     is_progress = update.snapshot or update.steps
     if update.result or not is_progress:
@@ -83,7 +99,9 @@ def _commit(
     update.files = files
     if body.ask is not None:
         if update.state not in ASKING:
-            raise error("INVALID_REQUEST", reason="ask needs the state input-required or auth-required")
+            raise error(
+                "INVALID_REQUEST", reason="ask needs the state input-required or auth-required"
+            )
         partition.check_level(SUBTASKS, "questions with choices, a type or a deadline")
         update.ask = parse_ask(body.ask, partition.clock.wall_ms())
     if body.traceback and update.fence and partition.feature_level >= SUBTASKS:
@@ -98,7 +116,11 @@ def _commit(
         screen_with_files(request, mailbox, update, beginning, beginnings)
         _screen(request, mailbox, update)
     change = partial(partition.tasks.stage_update, mailbox, task, update)
-    reply = _reply_with_steps if update.steps or update.wait or update.pause or update.free else reply_with_state
+    reply = (
+        _reply_with_steps
+        if update.steps or update.wait or update.pause or update.free
+        else reply_with_state
+    )
     commit_with_sends(request, mailbox, body.sends, change, partial(reply, request, mailbox, task))
 
 
@@ -124,21 +146,29 @@ def _add_running_steps(request: Request, body: TaskUpdateRequest, update: TaskUp
             check_name(name, "the name of a running step")
 
 
-def _add_journal_fields(request: Request, body: TaskUpdateRequest, mailbox: Mailbox, update: TaskUpdate) -> None:
+def _add_journal_fields(
+    request: Request, body: TaskUpdateRequest, mailbox: Mailbox, update: TaskUpdate
+) -> None:
     if not update.fence:
-        raise error("INVALID_REQUEST", reason="pause, free and question_key need the fence of a worker")
+        raise error(
+            "INVALID_REQUEST", reason="pause, free and question_key need the fence of a worker"
+        )
     if body.question_key and update.state in ASKING:
         check_name(body.question_key, "question_key")
         update.question_key = body.question_key
     if body.free is not None:
         if not update.snapshot or update.state in ENDED:
-            raise error("INVALID_REQUEST", reason="free needs a snapshot, and a task that continues")
+            raise error(
+                "INVALID_REQUEST", reason="free needs a snapshot, and a task that continues"
+            )
         update.free = parse_free(body.free)
     if body.pause is not None:
         if update.state or update.wait:
             raise error("INVALID_REQUEST", reason="pause excludes state and wait")
         texts = (body.pause.reason, body.pause.expected or "", body.pause.actual or "")
-        update.pause = Pause(*[screen_reason(request, mailbox, short_reason(text)) for text in texts])
+        update.pause = Pause(
+            *[screen_reason(request, mailbox, short_reason(text)) for text in texts]
+        )
         update.reason = f"paused: {update.pause.reason}"
 
 
@@ -146,11 +176,15 @@ def _screen(request: Request, mailbox: Mailbox, update: TaskUpdate) -> None:
     """Apply the content policy to everything except the result."""
     link = None if update.result else update.link
     screen_values(request, mailbox, question=update.ask.content if update.ask is not None else b"")
-    screen_values(request, mailbox, event=update.event, snapshot=update.snapshot if link is None else b"")
+    screen_values(
+        request, mailbox, event=update.event, snapshot=update.snapshot if link is None else b""
+    )
     if link is not None:
         screen_snapshot(request, mailbox, link, "snapshot" if update.snapshot else "step")
     for position, step in enumerate(update.steps or (), 1):
-        is_reference = link is not None and not update.snapshot and position == len(update.steps or ())
+        is_reference = (
+            link is not None and not update.snapshot and position == len(update.steps or ())
+        )
         screen_values(request, mailbox, step=b"" if is_reference else bytes(step.value))
         step.error = screen_reason(request, mailbox, step.error)
     update.reason = screen_reason(request, mailbox, update.reason)
@@ -179,27 +213,35 @@ def _update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> Task
     )
 
 
-def reply_with_state(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None) -> None:
+def reply_with_state(
+    request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None
+) -> None:
     """A change of the task is durable, or has failed. `tasks`: those that it has opened."""
     if failure is not None:
         request.fail(failure)
         return
     head = request.partition.tasks.store.durable_head(mailbox, task)
     if head is not None and not tasks:
-        request.respond(b'{"error":"","state":"%b","generation":%d}' % (head.state.encode(), head.generation))
+        request.respond(
+            b'{"error":"","state":"%b","generation":%d}' % (head.state.encode(), head.generation)
+        )
         return
     fields = {"state": head.state, "generation": head.generation} if head is not None else {}
     request.respond(success(**fields, **({"tasks": tasks} if tasks else {})))
 
 
-def _reply_with_steps(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None) -> None:
+def _reply_with_steps(
+    request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None
+) -> None:
     """`reply_with_state` for a request with steps or a wait."""
     head = request.partition.tasks.store.durable_head(mailbox, task) if failure is None else None
     if head is None or head.log is None:
         reply_with_state(request, mailbox, task, tasks, failure)
         return
     clock = request.partition.clock
-    fields = {"last_step": head.log.last, "now_ms": shown_ms(clock, clock.wall_ms())} | ({"tasks": tasks} if tasks else {})
+    fields = {"last_step": head.log.last, "now_ms": shown_ms(clock, clock.wall_ms())} | (
+        {"tasks": tasks} if tasks else {}
+    )
     if request.partition.feature_level >= JOURNALS:
         fields["journal"] = JOURNAL_FORMAT
     request.respond(success(state=head.state, generation=head.generation, **fields))

@@ -27,8 +27,14 @@ def handle(request: Request) -> None:
     """Reply: `{error, group, duplicate}`, once the group is durable."""
     count = decode(_requests, request.payload).count
     if count is None or not 1 <= count <= TASK_GROUP_TASKS_MAX:
-        raise error("INVALID_REQUEST", reason=f"a task group has 1 to {TASK_GROUP_TASKS_MAX} tasks (count)")
+        raise error(
+            "INVALID_REQUEST", reason=f"a task group has 1 to {TASK_GROUP_TASKS_MAX} tasks (count)"
+        )
     mailbox = request.mailbox()
     request.partition.check_level(TASK_GROUPS, "task groups")
-    group, is_duplicate = request.partition.tasks.groups.create(mailbox, request.request_id(), count, request.account.name)
-    mailbox.backend.commit.then(request.finish, success(group=group.decode(), duplicate=is_duplicate))
+    group, is_duplicate = request.partition.tasks.groups.create(
+        mailbox, request.request_id(), count, request.account.name
+    )
+    mailbox.backend.commit.then(
+        request.finish, success(group=group.decode(), duplicate=is_duplicate)
+    )

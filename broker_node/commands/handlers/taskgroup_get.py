@@ -45,7 +45,9 @@ class _Page(NamedTuple):
 
     def ends_behind(self, head: GroupHead) -> int:
         """How many ends follow `after`. A reader that wants only questions has none, however often tasks run again."""
-        wants_only_questions = self.questions_after is not None and self.after == TASK_GROUP_TASKS_MAX
+        wants_only_questions = (
+            self.questions_after is not None and self.after == TASK_GROUP_TASKS_MAX
+        )
         return 0 if wants_only_questions else max(head.end_rows - self.after, 0)
 
 
@@ -60,8 +62,17 @@ def handle(request: Request) -> None:
     partition.check_level(TASK_GROUPS, "task groups")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, _POSITION_MAX)
-    asked = None if body.questions_after is None else bounded("questions_after", body.questions_after, 0, 0, _POSITION_MAX)
-    page = _Page(after, bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX), asked, bool(body.subtasks))
+    asked = (
+        None
+        if body.questions_after is None
+        else bounded("questions_after", body.questions_after, 0, 0, _POSITION_MAX)
+    )
+    page = _Page(
+        after,
+        bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX),
+        asked,
+        bool(body.subtasks),
+    )
     if asked is not None:
         partition.check_level(GROUP_QUESTIONS, "questions of task groups")
         groups.list_older_questions(mailbox, group)
@@ -78,7 +89,9 @@ def handle(request: Request) -> None:
     partition.tasks.watches.wait(watch, wait_ms)
 
 
-def _on_news(request: Request, mailbox: Mailbox, group: bytes, page: _Page, failure: Mq9Error | None) -> None:
+def _on_news(
+    request: Request, mailbox: Mailbox, group: bytes, page: _Page, failure: Mq9Error | None
+) -> None:
     """The reply waits until the state in it is durable. Otherwise, the next leader could give its positions to other tasks."""
     groups = request.partition.tasks.groups
     if failure is not None:
@@ -94,7 +107,9 @@ def _on_news(request: Request, mailbox: Mailbox, group: bytes, page: _Page, fail
         if problem is not None:
             request.fail(problem)
         else:
-            request.partition.mailboxes.scans.run(request.client.id, scan, request.fail, request.account.name)
+            request.partition.mailboxes.scans.run(
+                request.client.id, scan, request.fail, request.account.name
+            )
 
     if groups.is_durable(mailbox, group):
         on_durable(None)
@@ -104,14 +119,21 @@ def _on_news(request: Request, mailbox: Mailbox, group: bytes, page: _Page, fail
 
 def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> Scan:
     request.partition.check_open()
-    groups, until = request.partition.tasks.groups, page.after + min(page.limit, page.ends_behind(head))
+    groups, until = (
+        request.partition.tasks.groups,
+        page.after + min(page.limit, page.ends_behind(head)),
+    )
     ends = groups.read_ends(mailbox, group, page.after, until)
     # it has expired, or its mailbox was removed, while the request waited
     if len(ends) < until - page.after:
         raise error("TASK_NOT_FOUND", task="group " + group.decode())
     has_ended = head.has_ended
     if head.reruns and ends:
-        ends = [end for position, end in enumerate(ends, page.after) if not groups.is_void(mailbox, group, end, position)]
+        ends = [
+            end
+            for position, end in enumerate(ends, page.after)
+            if not groups.is_void(mailbox, group, end, position)
+        ]
         looks_like_last_page = not ends or until >= head.sent
         has_newer_rerun = groups.get(mailbox, group).reruns > head.reruns
         if has_newer_rerun or (looks_like_last_page and until < head.end_rows):
@@ -120,15 +142,29 @@ def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, pa
     questions = _questions(request, mailbox, group, head, page)
     yield page.limit if questions else until - page.after
     status = {"count": head.count, "sent": head.sent, "states": head.states, "ended": has_ended}
-    request.respond(success(**status, canceled=head.is_canceled, tasks=tasks, next=until, **questions))
+    request.respond(
+        success(**status, canceled=head.is_canceled, tasks=tasks, next=until, **questions)
+    )
 
 
-def _questions(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> dict[str, object]:
+def _questions(
+    request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page
+) -> dict[str, object]:
     """The fields of the reply for the tasks that wait for an answer."""
     after = page.questions_after or 0
     read = partial(request.partition.tasks.groups.read_questions, mailbox, group)
-    kinds = (TaskGroupRow.QUESTION, TaskGroupRow.SUBTASK_QUESTION) if page.has_subtasks else (TaskGroupRow.QUESTION,)
-    found = sorted([each for kind in kinds for each in read(kind, range(after + 1, head.questions + 1), page.limit)])
+    kinds = (
+        (TaskGroupRow.QUESTION, TaskGroupRow.SUBTASK_QUESTION)
+        if page.has_subtasks
+        else (TaskGroupRow.QUESTION,)
+    )
+    found = sorted(
+        [
+            each
+            for kind in kinds
+            for each in read(kind, range(after + 1, head.questions + 1), page.limit)
+        ]
+    )
     if page.questions_after is None and not found:
         return {}
     questions: list[msgspec.Raw] = []
@@ -139,7 +175,10 @@ def _questions(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead
         if text := _question(request, mailbox, each):
             questions.append(msgspec.Raw(text))
         size_bytes, last = size_bytes + len(text), number
-    return {"questions": questions, "next_question": head.questions if len(found) < page.limit else last}
+    return {
+        "questions": questions,
+        "next_question": head.questions if len(found) < page.limit else last,
+    }
 
 
 def _question(request: Request, mailbox: Mailbox, question: Question) -> bytes:
@@ -150,4 +189,6 @@ def _question(request: Request, mailbox: Mailbox, question: Question) -> bytes:
     node = read_descendant(mailbox, question.task, question.node)
     if node is None or not node.question:
         return b""
-    return msgspec.json.encode(fields | {"question": question_fields(node, request.partition.clock)})
+    return msgspec.json.encode(
+        fields | {"question": question_fields(node, request.partition.clock)}
+    )

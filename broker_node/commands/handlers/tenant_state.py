@@ -43,7 +43,10 @@ def handle(request: Request) -> None:
     """Reply: `{error, found: {KIND: COUNT}, collisions: {AGENT: [ADDRESS]}, next?}`; `next` is a partition."""
     policy = request.broker.access.policy
     if request.owner_hash is not None or policy is None:  # no grant permits the request
-        raise error("FORBIDDEN", reason="tenants need access control; docs/run/access.md explains how to turn it on")
+        raise error(
+            "FORBIDDEN",
+            reason="tenants need access control; docs/run/access.md explains how to turn it on",
+        )
     # as the older brokers of this cluster would reply
     if request.broker.feature_level < TENANT_STATE:
         raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
@@ -68,7 +71,9 @@ class _Search:
 
     def start(self) -> None:
         request = self._request
-        self._partition.mailboxes.scans.run(request.client.id, self._scan(), self._on_done, request.account.name)
+        self._partition.mailboxes.scans.run(
+            request.client.id, self._scan(), self._on_done, request.account.name
+        )
 
     def _scan(self) -> Scan:
         self._partition.check_open()
@@ -108,10 +113,16 @@ class _Search:
         for agent in list(registry.table.with_prefix(prefix)):
             # its card goes with its name
             is_held = agent.is_stopped and registry.held.get(agent.key) is not None
-            is_live = self._is_here(agent.name) and not (agent.gone or agent.is_unregistering or is_held)
+            is_live = self._is_here(agent.name) and not (
+                agent.gone or agent.is_unregistering or is_held
+            )
             yield Owned("agents", partial(self._unregister, agent.name)) if is_live else None
         for hold in [each for each in registry.held if each.name.startswith(prefix)]:
-            yield Owned("agents", partial(registry.release, hold)) if self._is_here(hold.name) else None
+            yield (
+                Owned("agents", partial(registry.release, hold))
+                if self._is_here(hold.name)
+                else None
+            )
 
     def _is_here(self, name: str) -> bool:
         shard = self._partition.shard
@@ -120,14 +131,20 @@ class _Search:
     def _unregister(self, name: str, done: Done) -> None:
         """Without a mailbox in the body, this also releases the name."""
         operator = Registrant(has_grant=lambda _mailbox: True)
-        self._request.broker.registry.unregister(msgspec.json.encode({"name": name}), done, client=operator)
+        self._request.broker.registry.unregister(
+            msgspec.json.encode({"name": name}), done, client=operator
+        )
 
     def _mailboxes(self) -> State:
         mailboxes = self._partition.mailboxes
         if (namesake := mailboxes.lookup(self._owner.name.encode())) is not None:
             self._note_collision(namesake.definition.agent, namesake.name)
         for mailbox in mailboxes_with(self._partition, self._owner.prefix.encode()):
-            if mailbox is None or self._note_collision(mailbox.definition.agent, mailbox.name) or mailbox.name in self._body.keep:
+            if (
+                mailbox is None
+                or self._note_collision(mailbox.definition.agent, mailbox.name)
+                or mailbox.name in self._body.keep
+            ):
                 yield None
             else:
                 yield Owned("mailboxes", partial(mailboxes.remove, mailbox))
@@ -135,7 +152,10 @@ class _Search:
     def _pins(self) -> State:
         pins = self._partition.pins
         for slot in slots_of(self._partition):
-            yield from (Owned("routing decisions", partial(pins.remove, key)) for key in pins.keys_of(self._owner.name, slot))
+            yield from (
+                Owned("routing decisions", partial(pins.remove, key))
+                for key in pins.keys_of(self._owner.name, slot)
+            )
             yield None
 
     def _note_collision(self, agent: str, address: str) -> bool:
@@ -155,4 +175,6 @@ class _Search:
             following = {"next": max(self._request.slot, 0)}
         elif shard is not None and shard.stop < self._partition.mailboxes.slots:
             following = {"next": shard.stop}
-        self._request.finish(self._failure, success(found=self._found, collisions=self._collisions, **following))
+        self._request.finish(
+            self._failure, success(found=self._found, collisions=self._collisions, **following)
+        )

@@ -49,27 +49,46 @@ class Purpose(Enum):
 class Chooser:
     """Call `choose`, again after each successful `withdraw`, and `close` when the message is stored or rejected."""
 
-    def __init__(self, request: Request, need: Need, purpose: Purpose = Purpose.MESSAGE, *, can_move: bool = False) -> None:
+    def __init__(
+        self,
+        request: Request,
+        need: Need,
+        purpose: Purpose = Purpose.MESSAGE,
+        *,
+        can_move: bool = False,
+    ) -> None:
         """Raises FORBIDDEN if the client may find no agents, and UNAVAILABLE for what older brokers cannot do."""
         broker = self._broker = request.broker
         self.access = request.access
         self.has_pins = broker.feature_level >= ROUTING
         if need.route_id and not self.has_pins:
-            raise error("UNAVAILABLE", reason="files and batches for a capability need the newest release on all brokers")
+            raise error(
+                "UNAVAILABLE",
+                reason="files and batches for a capability need the newest release on all brokers",
+            )
         self._need, self._purpose = need, purpose
         self._can_move = can_move or purpose is Purpose.DRY_RUN
         self._query = replace(
             need.query,
             visibility=visibility_of(self.access),
             recipients=only_recipients(PUBLIC, self.access),
-            seed=(need.options.session or need.options.idempotency_id).hex() or secrets.token_hex(8),
+            seed=(need.options.session or need.options.idempotency_id).hex()
+            or secrets.token_hex(8),
             user=request.account.name or f"#{request.client.id}",
         )
-        given_id = b"" if purpose is Purpose.DRY_RUN else need.route_id or need.options.idempotency_id
+        given_id = (
+            b"" if purpose is Purpose.DRY_RUN else need.route_id or need.options.idempotency_id
+        )
         self._id = given_id and id_owner(request.author) + given_id
-        self._pin = pin_name(need.names.tenant, self._id, need.digest) if self._id and self.has_pins else b""
+        self._pin = (
+            pin_name(need.names.tenant, self._id, need.digest)
+            if self._id and self.has_pins
+            else b""
+        )
         has_identity = need.options.task and is_chosen(need.options.idempotency_id)
-        self._identity = id_owner(request.author) + need.options.idempotency_id if has_identity else b""
+        self._identity = (
+            id_owner(request.author) + need.options.idempotency_id if has_identity else b""
+        )
         self._holder = PERMANENT
         self._conversation = b""  # the name of its pin
         self._observation = Observation(broker.cluster.routed)
@@ -97,13 +116,23 @@ class Chooser:
     async def withdraw(self, choice: Choice, refusal: Mq9Error) -> bool:
         """This request has certainly stored nothing. Returns whether no duplicate of it can have done so either."""
         self._refusals[choice.routing.mail_address] = refusal
-        return not self._pin or bool(await ask_pin(self._broker, Withdraw(self._pin, self._holder), bool))
+        return not self._pin or bool(
+            await ask_pin(self._broker, Withdraw(self._pin, self._holder), bool)
+        )
 
     def alternatives(self, choice: Choice) -> list[str]:
         """The mailboxes that can get the task if the chosen agent rejects it, or does not start it."""
-        verdicts = (Verdict.EQUALLY_FIT, Verdict.OFFLINE) if self._need.waits_for_offline else (Verdict.EQUALLY_FIT,)
-        others = dict.fromkeys(each.mail_address for each in choice.routing.candidates if each.verdict in verdicts)
-        return [each for each in others if each != choice.routing.mail_address and self._may_send(each)]
+        verdicts = (
+            (Verdict.EQUALLY_FIT, Verdict.OFFLINE)
+            if self._need.waits_for_offline
+            else (Verdict.EQUALLY_FIT,)
+        )
+        others = dict.fromkeys(
+            each.mail_address for each in choice.routing.candidates if each.verdict in verdicts
+        )
+        return [
+            each for each in others if each != choice.routing.mail_address and self._may_send(each)
+        ]
 
     async def _claim(self, proposal: Choice | None) -> Choice | None:
         if not self._pin:
@@ -112,7 +141,13 @@ class Chooser:
         window_s = TASK_DEDUP_WINDOW_S if is_long else self._broker.settings.dedup_window_s
         if self._purpose is Purpose.MESSAGE:
             self._holder = secrets.randbits(63) | 1
-        claim = Claim(self._pin, self._holder, proposal, keep_ms=(window_s + _DELIVERY_S) * 1000, identity=self._identity)
+        claim = Claim(
+            self._pin,
+            self._holder,
+            proposal,
+            keep_ms=(window_s + _DELIVERY_S) * 1000,
+            identity=self._identity,
+        )
         choice: Choice | None = await ask_pin(self._broker, claim, Choice | None)
         return choice
 
@@ -120,12 +155,18 @@ class Chooser:
 
     async def _propose(self) -> Choice:
         fit = self._fit = self._fit or await self._survey()
-        ranked = sorted(filter(self._is_usable, fit.fitting), key=lambda each: self._rank(each, fit))
+        ranked = sorted(
+            filter(self._is_usable, fit.fitting), key=lambda each: self._rank(each, fit)
+        )
         shown = {each.name: self._shown(each) for each in (*ranked, *fit.candidates)}
         # before the next wait, so that other requests see it
         self._observation.choose(ranked[0].mailbox if ranked else "")
         repeated = next((each for each in fit.fitting if self._load(each).has_id), None)
-        kept = await self._agent_of_conversation(fit, ranked) if self._conversation and repeated is None else None
+        kept = (
+            await self._agent_of_conversation(fit, ranked)
+            if self._conversation and repeated is None
+            else None
+        )
         chosen = repeated or kept or next(iter(ranked), None)
         if chosen is None or chosen.mailbox in self._refusals:
             raise self._failure(fit, list(shown.values()))
@@ -171,7 +212,11 @@ class Chooser:
         self._broker.agents.fit(self._query, lambda failure, fit: done(failure or fit))
 
     async def _agent_of_conversation(self, fit: Fit, ranked: list[Candidate]) -> Candidate | None:
-        usable = [each for each in fit.candidates if each.verdict != BELOW_THRESHOLD and self._is_usable(each)]
+        usable = [
+            each
+            for each in fit.candidates
+            if each.verdict != BELOW_THRESHOLD and self._is_usable(each)
+        ]
         stay = Stay(
             self._conversation,
             need=self._need.digest,
@@ -194,7 +239,11 @@ class Chooser:
 
     def _is_usable(self, candidate: Candidate) -> bool:
         can_wait = candidate.is_available or self._need.waits_for_offline
-        return can_wait and candidate.mailbox not in self._refusals and self._may_send(candidate.mailbox)
+        return (
+            can_wait
+            and candidate.mailbox not in self._refusals
+            and self._may_send(candidate.mailbox)
+        )
 
     def _load(self, candidate: Candidate) -> Load:
         return self._loads.get(candidate.mailbox, _UNKNOWN)
@@ -213,19 +262,40 @@ class Chooser:
             return obstacles
         # A crashed agent is online until its heartbeats are missed. Only what can move later may wait there.
         may_be_stranded = not (load.has_workers or self._can_move)
-        return (*obstacles, may_be_stranded, backlog is None, backlog or 0, -candidate.confidence, load.newest)
+        return (
+            *obstacles,
+            may_be_stranded,
+            backlog is None,
+            backlog or 0,
+            -candidate.confidence,
+            load.newest,
+        )
 
     # --- The explanation ------------------------------------------------------------------------------------------
 
     def _reason(self, fit: Fit, chosen: Candidate, ranked: list[Candidate]) -> Reason:
         if not chosen.is_available:
             return Reason.WAIT_FOR_OFFLINE
-        rivals = [each for each in ranked if each is not chosen and self._verdict(each) == Verdict.EQUALLY_FIT]
-        return Reason.LEAST_BACKLOG if rivals and self._loads and not fit.is_ordered else Reason.BEST_FIT
+        rivals = [
+            each
+            for each in ranked
+            if each is not chosen and self._verdict(each) == Verdict.EQUALLY_FIT
+        ]
+        return (
+            Reason.LEAST_BACKLOG
+            if rivals and self._loads and not fit.is_ordered
+            else Reason.BEST_FIT
+        )
 
     def _shown(self, candidate: Candidate) -> RoutingCandidate:
         verdict, backlog = self._verdict(candidate), self._backlog(candidate)
-        return RoutingCandidate(candidate.name, candidate.mailbox, candidate.confidence, verdict=verdict, backlog=backlog)
+        return RoutingCandidate(
+            candidate.name,
+            candidate.mailbox,
+            candidate.confidence,
+            verdict=verdict,
+            backlog=backlog,
+        )
 
     def _verdict(self, candidate: Candidate) -> Verdict:
         if candidate.verdict != FITS:
@@ -251,7 +321,10 @@ class Chooser:
     def _explanation(self, fit: Fit, nearest: list[RoutingCandidate]) -> str:
         if not nearest:
             return "no agent that this client may find matches the description and the filter"
-        listed = ", ".join(str(replace(each, agent=self._need.names.short(each.agent), backlog=None)) for each in nearest)
+        listed = ", ".join(
+            str(replace(each, agent=self._need.names.short(each.agent), backlog=None))
+            for each in nearest
+        )
         if any(each.verdict == Verdict.OFFLINE for each in nearest):
             advice = "set wait_for_offline to queue the request"
         elif fit.fitting:

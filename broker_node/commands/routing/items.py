@@ -9,7 +9,13 @@ from broker_node.base.coroutines import spawn
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.commands.request import Request
 from broker_node.commands.routing.chooser import Chooser
-from broker_node.commands.routing.need import NOT_STORED, TENANT, Need, is_for_capability, parse_need
+from broker_node.commands.routing.need import (
+    NOT_STORED,
+    TENANT,
+    Need,
+    is_for_capability,
+    parse_need,
+)
 from broker_node.commands.send_items import headers_block, payload_bytes
 from broker_node.mailbox.model import Choice
 from broker_node.mailbox.writing.admission import check_item
@@ -35,9 +41,13 @@ def need_of(request: Request, item: SendItem) -> Need:
     return parse_need(header, names, payload_bytes(item))
 
 
-def addressed(request: Request, item: SendItem, address: str, choice: Choice | None = None) -> RoutedItem:
+def addressed(
+    request: Request, item: SendItem, address: str, choice: Choice | None = None
+) -> RoutedItem:
     """The item for this mailbox. Raises FORBIDDEN as the gate does for other items."""
-    headers = {name: text for name, text in (item.headers or {}).items() if name.lower() not in NOT_STORED}
+    headers = {
+        name: text for name, text in (item.headers or {}).items() if name.lower() not in NOT_STORED
+    }
     if (access := request.access) is not None:
         check_item(access, address.encode(), headers_block(headers), payload_bytes(item))
     return RoutedItem(address, item.payload, item.encoding, headers=headers, choice=choice)
@@ -63,13 +73,19 @@ class ItemRouter:
         while self._choosers:
             self._choosers.pop().close()
 
-    async def _route(self, items: Sequence[SendItem], then: Callable[[list[SendItem]], None]) -> None:
+    async def _route(
+        self, items: Sequence[SendItem], then: Callable[[list[SendItem]], None]
+    ) -> None:
         request = self._request
         mailbox = request.mailbox()
-        routed = [await self._with_address(item) if is_for_capability(item) else item for item in items]
+        routed = [
+            await self._with_address(item) if is_for_capability(item) else item for item in items
+        ]
         request.partition.check_open()
         if request.mailbox() is not mailbox:
-            raise error("UNAVAILABLE", reason="the mailbox has changed while the request waited; retry")
+            raise error(
+                "UNAVAILABLE", reason="the mailbox has changed while the request waited; retry"
+            )
         self._timer = request.broker.hooks.call_later(_IN_FLIGHT_S, self.close)
         then(routed)
 

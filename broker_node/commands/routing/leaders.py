@@ -15,9 +15,13 @@ from broker_node.mailbox.routing.pins import PIN, PinRequest
 from mq9.errors import Mq9Error
 
 
-async def read_loads(broker: Broker, mailboxes: list[str], idempotency_id: bytes) -> dict[str, Load]:
+async def read_loads(
+    broker: Broker, mailboxes: list[str], idempotency_id: bytes
+) -> dict[str, Load]:
     """A mailbox whose leader does not reply has a `refusal`."""
-    starts = [partial(_read_load, broker, LoadQuery(each.encode(), idempotency_id)) for each in mailboxes]
+    starts = [
+        partial(_read_load, broker, LoadQuery(each.encode(), idempotency_id)) for each in mailboxes
+    ]
     return dict(zip(mailboxes, await gather(starts), strict=True))
 
 
@@ -25,7 +29,9 @@ def _read_load(broker: Broker, query: LoadQuery, done: Callable[[Load], None]) -
     slot, partition = broker.find_partition(query.address)
     if partition is None:
         body = msgspec.msgpack.encode(query)
-        broker.cluster.request_slot(slot, READ_LOAD, body, lambda failure, reply: done(load_in(failure, reply)))
+        broker.cluster.request_slot(
+            slot, READ_LOAD, body, lambda failure, reply: done(load_in(failure, reply))
+        )
     else:
         done(load_of(partition.writer, query))
 

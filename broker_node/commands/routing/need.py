@@ -49,14 +49,20 @@ class Need(NamedTuple):
     def requirement(self) -> Requirement:
         query = self.query
         return Requirement(
-            query.text, owner=query.owner, verified=query.verified, tags=query.tags, may_be_offline=self.waits_for_offline
+            query.text,
+            owner=query.owner,
+            verified=query.verified,
+            tags=query.tags,
+            may_be_offline=self.waits_for_offline,
         )
 
     @property
     def digest(self) -> bytes:
         """The same for each spelling, and for a retry with another threshold."""
         query = self.query
-        return digest(query.text.casefold(), query.prefix, query.owner, query.verified, sorted(query.tags))
+        return digest(
+            query.text.casefold(), query.prefix, query.owner, query.verified, sorted(query.tags)
+        )
 
 
 def parse_need(header: bytes, names: Names, size_bytes: int) -> Need:
@@ -64,11 +70,19 @@ def parse_need(header: bytes, names: Names, size_bytes: int) -> Need:
     options, route_id = parse_send_headers(header), value(header, ROUTE_ID)
     text = " ".join(options.capability.decode("utf-8-sig", "replace").split())
     if not text or len(options.capability) > CAPABILITY_BYTES_MAX:
-        raise error("INVALID_HEADER", name=CAPABILITY, reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_HEADER",
+            name=CAPABILITY,
+            reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes",
+        )
     if len(route_id) > MSG_ID_HEADER_BYTES_MAX:
-        raise error("INVALID_HEADER", name=ROUTE_ID, reason=f"longer than {MSG_ID_HEADER_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_HEADER", name=ROUTE_ID, reason=f"longer than {MSG_ID_HEADER_BYTES_MAX} bytes"
+        )
     wanted = _filter_in(header)
-    search = parse_discover(msgspec.json.encode({"prefix": wanted.prefix, "owner": wanted.owner, "tags": wanted.tags}))
+    search = parse_discover(
+        msgspec.json.encode({"prefix": wanted.prefix, "owner": wanted.owner, "tags": wanted.tags})
+    )
     query = FitQuery(
         text,
         min_confidence=wanted.min_confidence,
@@ -78,7 +92,14 @@ def parse_need(header: bytes, names: Names, size_bytes: int) -> Need:
         tags=search.tags,
     )
     waits = bool(wanted.wait_for_offline)
-    return Need(query, waits_for_offline=waits, route_id=route_id, names=names, options=options, size_bytes=size_bytes)
+    return Need(
+        query,
+        waits_for_offline=waits,
+        route_id=route_id,
+        names=names,
+        options=options,
+        size_bytes=size_bytes,
+    )
 
 
 def _filter_in(header: bytes) -> AgentFilter:

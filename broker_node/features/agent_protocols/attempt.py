@@ -70,12 +70,19 @@ class Attempt(Proxy):
 
     async def output(self, *texts: str) -> None:
         """Add to the live output."""
-        parts = [text[start : start + _PART_CHARS] for text in texts for start in range(0, len(text), _PART_CHARS)]
+        parts = [
+            text[start : start + _PART_CHARS]
+            for text in texts
+            for start in range(0, len(text), _PART_CHARS)
+        ]
         while parts and self.task and self.fence:
             some, parts = parts[:_PARTS_PER_REQUEST], parts[_PARTS_PER_REQUEST:]
             number, self._parts = self._parts + 1, self._parts + len(some)
             with suppress(Mq9Error):  # the parts count as omitted; `_renew` notices a lost lease
-                await self.call(f"TASK.EMIT.{self._path}", {"fence": self.fence, "number": number, "parts": some})
+                await self.call(
+                    f"TASK.EMIT.{self._path}",
+                    {"fence": self.fence, "number": number, "parts": some},
+                )
 
     async def ask(self, question: str, state: str = "input-required") -> str | None:
         """The answer of the caller; None after `stop_asking`."""
@@ -92,7 +99,9 @@ class Attempt(Proxy):
         # the answer can overtake the reply
         fence, self.fence, self._is_asking = self.fence, "", True
         try:
-            self._generation = (await self._update(fence=fence, state=state, event=question, snapshot=snapshot))["generation"]
+            self._generation = (
+                await self._update(fence=fence, state=state, event=question, snapshot=snapshot)
+            )["generation"]
         except Mq9Error:
             self.fence, self._is_asking = fence, False
             raise
@@ -122,7 +131,10 @@ class Attempt(Proxy):
 
     def on_closing(self) -> None:
         if self.fence and not self.is_canceled:
-            self.tell(f"MSG.ACK.{self._worker.address}", self._outcome("retry", reason="the agent has gone offline"))
+            self.tell(
+                f"MSG.ACK.{self._worker.address}",
+                self._outcome("retry", reason="the agent has gone offline"),
+            )
         del self._worker.attempts[self]
         self._worker.room.wake()
 
@@ -130,7 +142,10 @@ class Attempt(Proxy):
         try:
             _check_text(self.message)
             if "mq9-cleanup" in self.headers:  # the agent would take the input for new work
-                raise Failure("this agent cannot clean up after the steps of another kind of worker", "rejected")
+                raise Failure(
+                    "this agent cannot clean up after the steps of another kind of worker",
+                    "rejected",
+                )
             if not self.hold(len(self.text)):
                 self._worker.release(self.message, LEASE_MS / 1000)
             elif self.task and not await self._load():
@@ -140,7 +155,12 @@ class Attempt(Proxy):
         except Failure as failure:
             await self._fail(failure)
         except Mq9Error as failure:
-            await self._fail(Failure(failure.text, "failed" if failure.code in ("POLICY_VIOLATION", "PAYLOAD_TOO_LARGE") else ""))
+            await self._fail(
+                Failure(
+                    failure.text,
+                    "failed" if failure.code in ("POLICY_VIOLATION", "PAYLOAD_TOO_LARGE") else "",
+                )
+            )
         self.fence = ""
         self.close()
 
@@ -158,7 +178,10 @@ class Attempt(Proxy):
 
     async def _watch(self, task: Json) -> None:
         while task["state"] not in ENDED:
-            task = await self.call(f"TASK.GET.{self._path}", {"after": task["generation"], "limit": 1, "max_wait_ms": WAIT_MS})
+            task = await self.call(
+                f"TASK.GET.{self._path}",
+                {"after": task["generation"], "limit": 1, "max_wait_ms": WAIT_MS},
+            )
             self.is_answered = self._is_asking and task["state"] == "submitted"
             self._worker.room.wake()
         self.is_canceled = True
@@ -169,7 +192,10 @@ class Attempt(Proxy):
             await self.sleep(LEASE_MS / 3000)  # so that one renewal can be late
             if fence := self.fence:
                 try:
-                    await self.call(f"MSG.ACK.{self._worker.address}", self._outcome("working", ack_wait_ms=LEASE_MS))
+                    await self.call(
+                        f"MSG.ACK.{self._worker.address}",
+                        self._outcome("working", ack_wait_ms=LEASE_MS),
+                    )
                 except Mq9Error as failure:
                     if fence == self.fence:
                         self.is_canceled = failure.code == "TASK_ENDED"
@@ -206,7 +232,13 @@ class Attempt(Proxy):
         await self.call(f"MSG.ACK.{self._worker.address}", self._outcome(outcome, **fields), once())
 
     def _outcome(self, outcome: str, **fields: object) -> Json:
-        return {"group_name": GROUP, "msg_id": self.message["msg_id"], "fence": self.fence, "outcome": outcome, **fields}
+        return {
+            "group_name": GROUP,
+            "msg_id": self.message["msg_id"],
+            "fence": self.fence,
+            "outcome": outcome,
+            **fields,
+        }
 
 
 def _headers_of(message: Json) -> dict[str, str]:
@@ -223,4 +255,6 @@ def _text_of(message: Json) -> str:
 
 def _check_text(message: Json) -> None:
     if message["payload_encoding"] == "base64" or not _NOT_TEXT.isdisjoint(_headers_of(message)):
-        raise Failure("this agent takes only text and JSON: no bytes, files or sealed messages", "rejected")
+        raise Failure(
+            "this agent takes only text and JSON: no bytes, files or sealed messages", "rejected"
+        )

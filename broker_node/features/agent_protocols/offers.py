@@ -30,16 +30,28 @@ class Caller(Proxy):
 
     async def find(self, tag: str, name: str) -> Json:
         """The agent as DISCOVER returns it, also if it is offline."""
-        reply = await self.call("AGENT.DISCOVER", {"tags": [tag], "prefix": name, "name": name, "status": "any"})
+        reply = await self.call(
+            "AGENT.DISCOVER", {"tags": [tag], "prefix": name, "name": name, "status": "any"}
+        )
         found: list[Json] = [each for each in reply["agents"] if each["name"] == name]
         if not found:
-            raise error("UNAVAILABLE", reason="a broker does not reply") if reply.get("partial") else error("AGENT_NOT_FOUND")
+            raise (
+                error("UNAVAILABLE", reason="a broker does not reply")
+                if reply.get("partial")
+                else error("AGENT_NOT_FOUND")
+            )
         return found[0]
 
-    async def submit(self, address: str, value: object, once_id: str = "", lines: bytes = b"") -> bool:
+    async def submit(
+        self, address: str, value: object, once_id: str = "", lines: bytes = b""
+    ) -> bool:
         """Open the task, with more header `lines`. False: `once_id`, which must be valid in a header, names an earlier one."""
-        lines += b"mq9-task: new\r\nmq9-type: %b\r\n" % (b"text" if isinstance(value, str) else b"json")
-        reply = await self.call(f"MSG.SEND.{address}", as_text(value).encode(), with_lines(once(once_id), lines))
+        lines += b"mq9-task: new\r\nmq9-type: %b\r\n" % (
+            b"text" if isinstance(value, str) else b"json"
+        )
+        reply = await self.call(
+            f"MSG.SEND.{address}", as_text(value).encode(), with_lines(once(once_id), lines)
+        )
         if not reply.get("task"):
             raise error("FORBIDDEN", reason="the content policy has put the message in quarantine")
         self.address, self.task = address, reply["task"]
@@ -66,7 +78,11 @@ class Caller(Proxy):
                 return await self.call(command, body)
             except Mq9Error as failure:
                 access, address = self.client.access, self.full(self.address).encode()
-                if not (failure.code == "FORBIDDEN" and access and access.decide("send", address).is_permitted):
+                if not (
+                    failure.code == "FORBIDDEN"
+                    and access
+                    and access.decide("send", address).is_permitted
+                ):
                     raise
             await self.sleep(1)  # the period of a rate
         return await self.call(command, body)
@@ -76,11 +92,24 @@ class Caller(Proxy):
         task = await self._follow("GET", {"after": _LAST_EVENT, "questions_mark": ""})
         if task.get("result_object"):
             file = task["result"]["$object"]
-            if file.get("type") == "bytes" or file["size"] > FOREIGN_RESULT_BYTES_MAX or not self.hold(file["size"]):
-                raise error("LIMIT_EXCEEDED", reason=f"the result must be text or JSON of up to {FOREIGN_RESULT_BYTES_MAX} bytes")
+            if (
+                file.get("type") == "bytes"
+                or file["size"] > FOREIGN_RESULT_BYTES_MAX
+                or not self.hold(file["size"])
+            ):
+                raise error(
+                    "LIMIT_EXCEEDED",
+                    reason=f"the result must be text or JSON of up to {FOREIGN_RESULT_BYTES_MAX} bytes",
+                )
             data = bytearray()
             for part in range(file["parts"]):
-                data += b64decode((await self.call(f"OBJECT.GET.{self.address}", {"id": file["id"], "part": part}))["data"])
+                data += b64decode(
+                    (
+                        await self.call(
+                            f"OBJECT.GET.{self.address}", {"id": file["id"], "part": part}
+                        )
+                    )["data"]
+                )
             task["result"] = data.decode(errors="replace")
         return task
 

@@ -78,7 +78,11 @@ class Queue(Generic[T]):
 
     async def get(self, timeout_s: float | None = None) -> T | None:
         """The next value; None after the time, or after `wake`. Other work of the broker has its turn first."""
-        timer = None if timeout_s is None or self.items else self._hooks.call_later(timeout_s, self.wake)
+        timer = (
+            None
+            if timeout_s is None or self.items
+            else self._hooks.call_later(timeout_s, self.wake)
+        )
         try:
             await wait(self._on_waiting)
         finally:
@@ -144,7 +148,9 @@ class Proxy:
 
     def hold(self, size_bytes: int) -> bool:
         """Count memory until `close`, or return some with a negative size. False: the user has its share."""
-        if self.is_closed or (size_bytes > 0 and not self._all.memory.has_room(self.port.account.name, size_bytes)):
+        if self.is_closed or (
+            size_bytes > 0 and not self._all.memory.has_room(self.port.account.name, size_bytes)
+        ):
             return False
         self._all.memory.add(self.port.account.name, size_bytes)
         self._held_bytes += size_bytes
@@ -177,7 +183,9 @@ class Proxy:
         replies: Queue[bytes] = Queue(self.broker)
         tries = itertools.count(1)
         while True:
-            self.port.relay(command.encode(), header, payload, lambda _, reply: replies.put(reply), self._tenant)
+            self.port.relay(
+                command.encode(), header, payload, lambda _, reply: replies.put(reply), self._tenant
+            )
             reply = await replies.get() or b""
             if (failure := failure_in(reply)) is None:
                 return msgspec.json.decode(reply, type=Json)
@@ -207,7 +215,9 @@ class Proxy:
             self.broker.core.subscribe(sub)
         return subject
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         if sub in self._listeners:
             self._listeners[sub](Publish(subject, reply, header, payload))
 
@@ -223,12 +233,16 @@ def tell(broker: Broker, client: Client, command: str, body: Json) -> None:
 
 
 def _tell(broker: Broker, client: Client, command: str, body: Json, tenant: Tenant | None) -> None:
-    ClientPort(broker, PROTOCOL, client).relay(command.encode(), once(), msgspec.json.encode(body), ignore_result, tenant)
+    ClientPort(broker, PROTOCOL, client).relay(
+        command.encode(), once(), msgspec.json.encode(body), ignore_result, tenant
+    )
 
 
 def tenant_of(client: Client) -> Tenant | None:
     """The tenant of a client that has its own copy of the subjects of the protocol. All others use full names."""
-    return client.tenant if isinstance(client, Session) and client.own_subjects is not None else None
+    return (
+        client.tenant if isinstance(client, Session) and client.own_subjects is not None else None
+    )
 
 
 def forms_of(client: Client, subject: bytes) -> list[bytes]:
@@ -240,12 +254,18 @@ def forms_of(client: Client, subject: bytes) -> list[bytes]:
 def queue_groups(broker: Broker, client: Client, subject: bytes) -> set[bytes]:
     """The queue groups that get a publication of this client."""
     own = client.own_subjects if isinstance(client, Session) else None
-    return broker.core.queue_groups(own.space + subject if own is not None and own.has("publish", subject) else subject)
+    return broker.core.queue_groups(
+        own.space + subject if own is not None and own.has("publish", subject) else subject
+    )
 
 
 def subscription_of(broker: Broker, client: Client, subject: bytes) -> Subscription | None:
     """The most exact subscription with which this client gets the subject."""
-    subs = [sub for sub in (broker.core.sublist.match(subject) or NO_MATCH).candidates() if sub.client is client]
+    subs = [
+        sub
+        for sub in (broker.core.sublist.match(subject) or NO_MATCH).candidates()
+        if sub.client is client
+    ]
     if isinstance(client, Session) and client.own_subjects is not None:
         subs += client.own_subjects.subscriptions(subject)
     return max(subs, key=lambda sub: (len(sub.subject), sub.queue), default=None)

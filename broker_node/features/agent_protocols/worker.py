@@ -49,7 +49,13 @@ class Worker(Proxy, ABC):
             self.name, self.address = name, address_of(name)
             self.spawn(self._stay_registered())
             self.spawn(self._fetch())
-        self._body = {"ttl": FOREIGN_AGENT_KEEP_S, **fields, "name": self.name, "mailbox": self.address, "heartbeat": REPORT_S}
+        self._body = {
+            "ttl": FOREIGN_AGENT_KEEP_S,
+            **fields,
+            "name": self.name,
+            "mailbox": self.address,
+            "heartbeat": REPORT_S,
+        }
         self.check()
 
     def check(self) -> None:
@@ -96,7 +102,12 @@ class Worker(Proxy, ABC):
         self.room.wake()
 
     async def _create_mailbox(self) -> None:
-        body = {"name": self.address, "agent": self.name, "exist_ok": True, "max_deliver": FOREIGN_AGENT_ATTEMPTS_MAX}
+        body = {
+            "name": self.address,
+            "agent": self.name,
+            "exist_ok": True,
+            "max_deliver": FOREIGN_AGENT_ATTEMPTS_MAX,
+        }
         access, dead = self.client.access, dead_letter_address(self.address)
         if access is None or access.decide("send", self.full(dead).encode()).is_permitted:
             body["dead_letter"] = dead
@@ -111,10 +122,22 @@ class Worker(Proxy, ABC):
         self._problem, self._registered = failure.code, None
 
     async def _fetch(self) -> None:
-        config = {"num_msgs": 1, "max_wait_ms": WAIT_MS, "ack_wait_ms": LEASE_MS, "fence": True, "hold": True}
-        body = {"group_name": GROUP, "encoding": "text", "config": {**config, "worker": f"connection {self.client.id}"}}
+        config = {
+            "num_msgs": 1,
+            "max_wait_ms": WAIT_MS,
+            "ack_wait_ms": LEASE_MS,
+            "fence": True,
+            "hold": True,
+        }
+        body = {
+            "group_name": GROUP,
+            "encoding": "text",
+            "config": {**config, "worker": f"connection {self.client.id}"},
+        }
         while True:
-            while not self._is_online or (self._is_full() and not any(each.is_answered for each in self.attempts)):
+            while not self._is_online or (
+                self._is_full() and not any(each.is_answered for each in self.attempts)
+            ):
                 await self.room.get()
             try:
                 for message in (await self.call(f"MSG.FETCH.{self.address}", body))["messages"]:
@@ -131,7 +154,9 @@ class Worker(Proxy, ABC):
             self._go_offline()
             self.release(message)
             return
-        for earlier in [each for each in self.attempts if each.task and each.task == message.get("task")]:
+        for earlier in [
+            each for each in self.attempts if each.task and each.task == message.get("task")
+        ]:
             if earlier.take_answer(message):
                 return
             earlier.close()

@@ -40,14 +40,20 @@ def normalized(names: ClusterNames, address: bytes) -> bytes:
     if found[3] == names.own:
         return name + token
     if token:
-        raise error("INVALID_ADDRESS", reason="an owner token must not leave its cluster: use the part before '~'")
+        raise error(
+            "INVALID_ADDRESS",
+            reason="an owner token must not leave its cluster: use the part before '~'",
+        )
     return address
 
 
 def check_name(name: bytes) -> None:
     """Raise INVALID_ADDRESS unless this can be the address of a mailbox within its cluster."""
     if b"@" in check_public_address(name):
-        raise error("INVALID_ADDRESS", reason="more than one '@': a message never passes through a third cluster")
+        raise error(
+            "INVALID_ADDRESS",
+            reason="more than one '@': a message never passes through a third cluster",
+        )
 
 
 def normalize_request(names: ClusterNames, request: Request) -> None:
@@ -59,7 +65,9 @@ def normalize_request(names: ClusterNames, request: Request) -> None:
         items = decode(sends_decoder, request.payload).sends or []
         new = [_normalized_item(names, item) for item in items]
         if new != list(items):
-            request.payload = msgspec.json.encode({**_objects.decode(request.payload), "sends": new})
+            request.payload = msgspec.json.encode(
+                {**_objects.decode(request.payload), "sends": new}
+            )
 
 
 def _normalized_item(names: ClusterNames, item: SendItem) -> SendItem:
@@ -68,7 +76,9 @@ def _normalized_item(names: ClusterNames, item: SendItem) -> SendItem:
     new = _normalized_header(names, header, peer) if b"@" in header else header
     if peer and new:
         SENDS_TO_PEER.parse(new)
-    return msgspec.structs.replace(item, to=to.decode(), headers=item.headers if new == header else header_dict(new))
+    return msgspec.structs.replace(
+        item, to=to.decode(), headers=item.headers if new == header else header_dict(new)
+    )
 
 
 def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes:
@@ -88,7 +98,11 @@ def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes
 def check_alternatives(names: ClusterNames, options: SendOptions, peer: bytes) -> None:
     """Raise INVALID_HEADER if a task would have to move between clusters."""
     if any(names.peer_of(address) != peer for address in options.alternatives):
-        raise error("INVALID_HEADER", name="mq9-alternatives", reason="all must be in the same cluster as the first agent")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-alternatives",
+            reason="all must be in the same cluster as the first agent",
+        )
 
 
 def leaving_header(names: ClusterNames, header: bytes) -> bytes:
@@ -101,7 +115,9 @@ def leaving_header(names: ClusterNames, header: bytes) -> bytes:
     return with_values(header, (*_RECIPIENTS, "mq9-to"), qualify)
 
 
-def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) -> tuple[bytes, bool]:
+def arriving_header(
+    names: ClusterNames, header: bytes, sender: str, peer: str
+) -> tuple[bytes, bool]:
     """The block of a message from a peer as it is stored, and whether the message is a copy for a session.
 
     The peer is not trusted. Raises INVALID_REQUEST or INVALID_HEADER.
@@ -114,8 +130,14 @@ def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) 
         if not is_block or len(header) > HEADERS_BYTES_MAX + _BROKER_LINES_BYTES:
             raise error("INVALID_REQUEST", reason="the header block is not valid, or too large")
         copy_lines = b"".join(
-            [b"%b: %b\r\n" % (name.lower(), text) for name, text in _COPY_LINES.findall(header) if _is_public(text)]
+            [
+                b"%b: %b\r\n" % (name.lower(), text)
+                for name, text in _COPY_LINES.findall(header)
+                if _is_public(text)
+            ]
         )
         header = without_lines(foreign_header(header), TASK_LINES)
         header = _normalized_header(names, header, b"") if b"@" in header else header
-    return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(copy_lines)
+    return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(
+        copy_lines
+    )

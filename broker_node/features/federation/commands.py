@@ -43,7 +43,9 @@ from mq9.peers import ClusterNames
 from mq9.protocol.replies import success
 
 SEND: Final = "MSG.SEND"
-TASK_COMMANDS: Final = frozenset(("TASK.GET", "TASK.STREAM", "TASK.CANCEL", "TASK.MOVE", "TASK.LIST", "TASK.DELETE"))
+TASK_COMMANDS: Final = frozenset(
+    ("TASK.GET", "TASK.STREAM", "TASK.CANCEL", "TASK.MOVE", "TASK.LIST", "TASK.DELETE")
+)
 
 _IN_OUTBOX: Final = success(msg_id=DELAYED_ID)
 _DUPLICATE: Final = success(msg_id=DELAYED_ID, duplicate=True)
@@ -67,14 +69,24 @@ class RemoteCommands:
         """`find_route` for a broker that knows names of clusters."""
         route = find_route(self._commands, subject)
         command = route.command
-        if b"@" not in subject or command.scope not in (Scope.ADDRESS, Scope.ADDRESS_AND_ID) or command.dialect is Dialect.V1:
+        if (
+            b"@" not in subject
+            or command.scope not in (Scope.ADDRESS, Scope.ADDRESS_AND_ID)
+            or command.dialect is Dialect.V1
+        ):
             return route
         *start, argument = subject.split(b".", 4)
-        address, dot, last = argument.rpartition(b".") if command.scope is Scope.ADDRESS_AND_ID else (argument, b"", b"")
+        address, dot, last = (
+            argument.rpartition(b".")
+            if command.scope is Scope.ADDRESS_AND_ID
+            else (argument, b"", b"")
+        )
         try:
             address = normalized(self._names, address)
             if not self._names.peer_of(address):
-                return find_route(self._commands, b".".join([*start, address + dot + last]))._replace(subject=subject)
+                return find_route(
+                    self._commands, b".".join([*start, address + dot + last])
+                )._replace(subject=subject)
             if b"~" in last:
                 raise error("INVALID_ADDRESS", reason="an owner token must not leave its cluster")
             if command.name not in self._rows:
@@ -82,7 +94,13 @@ class RemoteCommands:
                 raise error("INVALID_ADDRESS", reason=reason)
         except Mq9Error as failure:
             reject = partial(Request.fail, failure=failure.with_traceback(None))
-            return Route(subject, Command(reject, Scope.BROKER, None, error_fields=command.error_fields, name=command.name), b"")
+            return Route(
+                subject,
+                Command(
+                    reject, Scope.BROKER, None, error_fields=command.error_fields, name=command.name
+                ),
+                b"",
+            )
         return Route(subject, self._rows[command.name], argument)
 
     def _send(self, request: Request) -> None:
@@ -112,17 +130,23 @@ class RemoteCommands:
         name, _, rest = request.argument.partition(b"@")
         cluster, dot, task = rest.partition(b".")
         peer = self._peers[cluster.decode()]
-        call = Call(0, request.command.name, name + dot + task, request.payload, header, sender_of(request))
+        call = Call(
+            0, request.command.name, name + dot + task, request.payload, header, sender_of(request)
+        )
         peer.call_for(request.account.name, call, partial(self._on_answer, request, peer))
 
-    def _on_answer(self, request: Request, peer: Peer, failure: Mq9Error | None, body: bytes) -> None:
+    def _on_answer(
+        self, request: Request, peer: Peer, failure: Mq9Error | None, body: bytes
+    ) -> None:
         try:
             if failure is not None:
                 raise failure
             fields: dict[str, Any] = read_reply(peer, body)
             self._translate(peer, fields)
             if "tasks" in fields:
-                fields["tasks"] = [self._translate(peer, task) for task in read(_tasks, fields["tasks"])]
+                fields["tasks"] = [
+                    self._translate(peer, task) for task in read(_tasks, fields["tasks"])
+                ]
         except Mq9Error as problem:
             request.reply_error(problem)
         else:
@@ -133,7 +157,11 @@ class RemoteCommands:
         own = f"@{self._names.own.decode()}"
         for field in task.keys() & {"moved_to", "session"}:
             address = read(_texts, task[field])
-            task[field] = address.removesuffix(own) if field == "session" and address.endswith(own) else f"{address}@{peer.name}"
+            task[field] = (
+                address.removesuffix(own)
+                if field == "session" and address.endswith(own)
+                else f"{address}@{peer.name}"
+            )
         return task
 
 
@@ -156,12 +184,24 @@ def read_reply(peer: Peer, body: bytes) -> dict[str, msgspec.Raw]:
 
 def _store(request: Request, source: Mailbox, message: NewMessage) -> None:
     """One commit contains the message, its idempotency id, and the copy for its session."""
-    partition, msg_id, session = request.partition, message.options.idempotency_id, message.options.session
-    if msg_id and partition.writer.reply_if_duplicate(source, msg_id, partial(_on_duplicate, request)):
+    partition, msg_id, session = (
+        request.partition,
+        message.options.idempotency_id,
+        message.options.session,
+    )
+    if msg_id and partition.writer.reply_if_duplicate(
+        source, msg_id, partial(_on_duplicate, request)
+    ):
         return
-    copies = [admit(partition.mailboxes, copy_for_session(SESSION_COPY, source, message, session))] if session else []
+    copies = (
+        [admit(partition.mailboxes, copy_for_session(SESSION_COPY, source, message, session))]
+        if session
+        else []
+    )
     account = message.account or request.account.name
-    transfers = tuple([msgspec.structs.replace(each.transfer(), account=account) for each in (message, *copies)])
+    transfers = tuple(
+        [msgspec.structs.replace(each.transfer(), account=account) for each in (message, *copies)]
+    )
     done = partial(request.finish, reply=_IN_OUTBOX)
     partition.sends.commit_with(source, transfers, msg_id, source.backend.commit.then, done)
 

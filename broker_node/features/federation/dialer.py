@@ -25,7 +25,13 @@ from mq9 import __version__
 from mq9.access.principal import Actor
 from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error
-from mq9.limits import PEER_CHUNK_BYTES, PEER_DIAL_PAUSE_S_MAX, PEER_FRAME_BYTES_MAX, PEER_SILENCE_S_MAX, PENDING_BYTES_MAX
+from mq9.limits import (
+    PEER_CHUNK_BYTES,
+    PEER_DIAL_PAUSE_S_MAX,
+    PEER_FRAME_BYTES_MAX,
+    PEER_SILENCE_S_MAX,
+    PENDING_BYTES_MAX,
+)
 from mq9.nats import replies, seeds
 from mq9.nats.frames import Ping, ProtocolError
 from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING, is_clear_text
@@ -48,7 +54,11 @@ def dialers_of(federation: Federation | None, settings: Settings) -> list[Dialer
     """One for each peer that has an address."""
     if federation is None:
         return []
-    return [Dialer(federation, settings, name) for name, peer in federation.settings.items() if peer.endpoints]
+    return [
+        Dialer(federation, settings, name)
+        for name, peer in federation.settings.items()
+        if peer.endpoints
+    ]
 
 
 class Dialer:
@@ -62,13 +72,22 @@ class Dialer:
         self._settings = settings
         self._seed = seeds.private_key(self._key)
         if self._key.startswith("SU") and self._seed is None:
-            raise error("INVALID_REQUEST", reason=f"the nkey seed for {name} in MQ9_PEER_KEY has a typing error")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the nkey seed for {name} in MQ9_PEER_KEY has a typing error",
+            )
         if not (self._key or settings.peer_cert):
-            raise error("INVALID_REQUEST", reason=f"set MQ9_PEER_KEY to the key of the user {settings.cluster_name} in {name}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"set MQ9_PEER_KEY to the key of the user {settings.cluster_name} in {name}",
+            )
         if settings.peer_ca or settings.peer_cert:
             self._tls()
         if not all(each.needs_tls or is_local(each.host) for each in self._endpoints):
-            log.warning("the link to %s does not demand TLS: who can read the network can read its key and its messages", name)
+            log.warning(
+                "the link to %s does not demand TLS: who can read the network can read its key and its messages",
+                name,
+            )
 
     def _tls(self) -> ssl.SSLContext:
         """Reads the files for each connection, because certificates are renewed."""
@@ -77,7 +96,9 @@ class Dialer:
             if self._settings.peer_cert:
                 context.load_cert_chain(self._settings.peer_cert)
         except OSError as failure:
-            raise error("INVALID_REQUEST", reason=f"--peer-ca or --peer-cert cannot be used: {failure}") from None
+            raise error(
+                "INVALID_REQUEST", reason=f"--peer-ca or --peer-cert cannot be used: {failure}"
+            ) from None
         return context
 
     async def run(self) -> None:
@@ -92,7 +113,9 @@ class Dialer:
                 await self._serve(endpoint, connection)
             except TimeoutError:
                 problem = f"no reply within {PEER_SILENCE_S_MAX:g} s"
-                if connection.writer is not None and not (connection.greeting or endpoint.needs_tls):
+                if connection.writer is not None and not (
+                    connection.greeting or endpoint.needs_tls
+                ):
                     problem += f": {NO_GREETING}"
             except (OSError, ProtocolError, Mq9Error, _Refusal) as failure:
                 problem = one_line(str(failure)) or type(failure).__name__
@@ -113,15 +136,23 @@ class Dialer:
             await self._say_hello(endpoint, connection)
             async with aclosing(_frames(reader)) as frames:
                 async for frame in frames:
-                    if isinstance(frame, replies.Delivery) and frame.sid == _LINK and connection.link is None:
+                    if (
+                        isinstance(frame, replies.Delivery)
+                        and frame.sid == _LINK
+                        and connection.link is None
+                    ):
                         self._open(endpoint, connection, read(_hellos, frame.payload))
                         deadline.reschedule(None)
                     else:
                         connection.on_frame(frame)
 
-    async def _greet(self, endpoint: Endpoint, connection: _Connection, *, may_be_tls_first: bool) -> asyncio.StreamReader:
+    async def _greet(
+        self, endpoint: Endpoint, connection: _Connection, *, may_be_tls_first: bool
+    ) -> asyncio.StreamReader:
         """Connect, and read the first line. A load balancer that terminates TLS sends it only after the handshake."""
-        reader, connection.writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=replies.LINE_BYTES_MAX)
+        reader, connection.writer = await asyncio.open_connection(
+            endpoint.host, endpoint.port, limit=replies.LINE_BYTES_MAX
+        )
         try:
             async with asyncio.timeout(GREETING_WAIT_S if may_be_tls_first else None):
                 connection.greeting = await _first_line(reader)
@@ -133,7 +164,9 @@ class Dialer:
             return await self._greet_in_tls(endpoint, connection)
         return reader
 
-    async def _greet_in_tls(self, endpoint: Endpoint, connection: _Connection) -> asyncio.StreamReader:
+    async def _greet_in_tls(
+        self, endpoint: Endpoint, connection: _Connection
+    ) -> asyncio.StreamReader:
         try:
             reader, connection.writer = await asyncio.open_connection(
                 endpoint.host, endpoint.port, ssl=self._tls(), limit=replies.LINE_BYTES_MAX
@@ -155,14 +188,22 @@ class Dialer:
         if isinstance(info, replies.ServerError):
             raise _Refusal(info.text)
         if not isinstance(info, replies.Info):
-            raise _Refusal("no broker has answered: it does not run, or this is not its port for clients")
+            raise _Refusal(
+                "no broker has answered: it does not run, or this is not its port for clients"
+            )
         has_tls = connection.writer.get_extra_info("ssl_object") is not None
         if info.fields.get("tls_required") and not has_tls:
             await connection.writer.start_tls(self._tls(), server_hostname=endpoint.host)
         elif endpoint.needs_tls and not has_tls:
-            raise _Refusal("the peer has no TLS: start it with --tls-cert, or write nats:// in --peers")
+            raise _Refusal(
+                "the peer has no TLS: start it with --tls-cert, or write nats:// in --peers"
+            )
         limit = info.fields.get("max_payload")
-        connection.chunk_bytes = min(limit, PEER_CHUNK_BYTES) if isinstance(limit, int) and limit > 0 else PEER_CHUNK_BYTES
+        connection.chunk_bytes = (
+            min(limit, PEER_CHUNK_BYTES)
+            if isinstance(limit, int) and limit > 0
+            else PEER_CHUNK_BYTES
+        )
         hello = msgspec.json.encode(self._federation.hello(self._peer.name))
         connection.send(
             replies.connect(self._options(str(info.fields.get("nonce", ""))))
@@ -173,14 +214,21 @@ class Dialer:
         )
 
     def _options(self, nonce: str) -> dict[str, Any]:
-        options = {"verbose": False, "name": f"peer {self._settings.cluster_name}", "lang": "mq9", "version": __version__}
+        options = {
+            "verbose": False,
+            "name": f"peer {self._settings.cluster_name}",
+            "lang": "mq9",
+            "version": __version__,
+        }
         if self._seed is not None:
             return options | seeds.sign(self._seed, nonce)
         return options | {"auth_token": self._key} if self._key else options
 
     def _open(self, endpoint: Endpoint, connection: _Connection, hello: Hello) -> None:
         if hello.code == "UNKNOWN_COMMAND":
-            raise _Refusal("the release of the peer has no federation: messages wait until it is upgraded")
+            raise _Refusal(
+                "the release of the peer has no federation: messages wait until it is upgraded"
+            )
         if self._federation.is_closed:
             raise _Refusal("this broker stops")
         if hello.error or hello.name != self._peer.name:
@@ -188,7 +236,9 @@ class Dialer:
         assert connection.writer is not None
         method = "certificate" if connection.writer.get_extra_info("ssl_object") else "address"
         address = (connection.writer.get_extra_info("peername") or ("0.0.0.0",))[0]  # noqa: S104  # the socket has just closed
-        connection.link = self._federation.open_link(connection, Actor(hello.name, method, address), hello.release)
+        connection.link = self._federation.open_link(
+            connection, Actor(hello.name, method, address), hello.release
+        )
 
 
 async def _first_line(reader: asyncio.StreamReader) -> bytes:
@@ -240,7 +290,11 @@ class _Connection:
 
     def write(self, chunk: bytes) -> None:
         for start in range(0, len(chunk), self.chunk_bytes):
-            self.send(replies.publish(DATA, self.inbox + b".errors", b"", chunk[start : start + self.chunk_bytes]))
+            self.send(
+                replies.publish(
+                    DATA, self.inbox + b".errors", b"", chunk[start : start + self.chunk_bytes]
+                )
+            )
 
     def send(self, frames: bytes) -> None:
         """uvloop raises RuntimeError for a write to a connection that was reset."""
@@ -248,7 +302,11 @@ class _Connection:
             self.writer.write(frames)
 
     def unsent_bytes(self) -> int:
-        return self.writer.transport.get_write_buffer_size() if self.writer is not None and not self.writer.is_closing() else 0
+        return (
+            self.writer.transport.get_write_buffer_size()
+            if self.writer is not None and not self.writer.is_closing()
+            else 0
+        )
 
     def on_link_closed(self, reason: str) -> None:
         if self.writer is not None:

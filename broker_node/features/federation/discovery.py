@@ -80,7 +80,10 @@ _replies: Final = msgspec.json.Decoder(_Reply)
 
 def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
     """Reply: that of DISCOVER. Agents of peers have `cluster`, and `partial` is true if a peer is missing."""
-    if isinstance(request.client, Port) and (rules := decode(_from_peers, request.payload).within) is not None:
+    if (
+        isinstance(request.client, Port)
+        and (rules := decode(_from_peers, request.payload).within) is not None
+    ):
         _reply_to_peer(request, rules)
     elif decode(_wheres, request.payload).clusters:
         _Search(request, hooks, peers).begin()
@@ -92,7 +95,9 @@ def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
     """The peer sees only the agents to which it may send."""
     access = request.client.access
     visibility = only_recipients(visibility_of(access), access)
-    wildcards = sum(len(each.prefixes) + len(each.starred) for rule in rules for each in (rule.may, rule.never))
+    wildcards = sum(
+        len(each.prefixes) + len(each.starred) for rule in rules for each in (rule.may, rule.never)
+    )
     # one rule for names, and one for mailboxes
     is_within = len(rules) <= 2 and wildcards <= PEER_PATTERNS_MAX
 
@@ -101,7 +106,9 @@ def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
 
     request.broker.counters.discovers += 1
     visibility = visibility.within(*rules) if is_within else visibility
-    request.broker.agents.discover(request.payload, request.client.id, on_found, request.account.name, visibility)
+    request.broker.agents.discover(
+        request.payload, request.client.id, on_found, request.account.name, visibility
+    )
 
 
 class _Search:
@@ -112,12 +119,16 @@ class _Search:
         self._hooks = hooks
         self._params = parse_discover(request.payload, visibility_of(request.client.access))
         if self._params.depth > DISCOVER_LIMIT_MAX:
-            raise error("INVALID_REQUEST", reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents",
+            )
         # an owner is a user of this cluster
         self._waiting = set(() if self._params.owner else peers)
         visibility, access = self._params.visibility, request.client.access
         self._visibilities = {
-            peer: only_recipients(visibility, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting
+            peer: only_recipients(visibility, access, GRANT_PREFIX + peer.name.encode())
+            for peer in self._waiting
         }
         self._found: list[dict[str, Any]] = []  # of the peers
         self._unchecked = 0  # replies of peers
@@ -127,15 +138,26 @@ class _Search:
 
     def begin(self) -> None:
         request = self._request
-        query = {**_objects.decode(request.payload), "limit": self._params.depth, "page": 1, "clusters": None}
+        query = {
+            **_objects.decode(request.payload),
+            "limit": self._params.depth,
+            "page": 1,
+            "clusters": None,
+        }
         body = msgspec.json.encode(query)
         request.broker.counters.discovers += 1
-        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name, self._params.visibility)
+        request.broker.agents.discover(
+            body, request.client.id, self._on_own, request.account.name, self._params.visibility
+        )
         timer = self._hooks.call_later(PEER_DISCOVER_S, self._on_late)
         for peer in list(self._waiting):
-            body = msgspec.json.encode({**query, "verified": None, "within": self._visibilities[peer].rules})
+            body = msgspec.json.encode(
+                {**query, "verified": None, "within": self._visibilities[peer].rules}
+            )
             peer.call_for(
-                request.account.name, Call(0, DISCOVER, b"", body, sender=sender_of(request)), partial(self._on_peer, peer)
+                request.account.name,
+                Call(0, DISCOVER, b"", body, sender=sender_of(request)),
+                partial(self._on_peer, peer),
             )
         if not self._waiting:
             timer.cancel()
@@ -166,7 +188,9 @@ class _Search:
 
     def _check(self, peer: Peer, offered: list[dict[str, Any]]) -> None:
         """Take the agents that the client may find, in steps."""
-        found = [agent for each in offered[:_CHECKED_PER_TURN] if (agent := self._remote(peer, each))]
+        found = [
+            agent for each in offered[:_CHECKED_PER_TURN] if (agent := self._remote(peer, each))
+        ]
         self._found += found
         self._total += len(found)
         if rest := offered[_CHECKED_PER_TURN:]:
@@ -216,7 +240,10 @@ class _Search:
             params.page * params.limit : params.depth
         ]
         own.update(
-            agents=_within_size(agents), total=own["total"] + max(self._total, 0), page=params.page + 1, limit=params.limit
+            agents=_within_size(agents),
+            total=own["total"] + max(self._total, 0),
+            page=params.page + 1,
+            limit=params.limit,
         )
         if self._is_partial:
             own["partial"] = True
@@ -230,6 +257,8 @@ def _within_size(agents: list[dict[str, Any]]) -> list[dict[str, Any]]:
         free_bytes -= len(msgspec.json.encode(agent))
         short = {name: agent[name] for name in _SHORT_FIELDS if name in agent}
         shown.append(
-            agent if free_bytes >= 0 else {**short, "payload": "", "description": "", "agent_info": "{}", "truncated": True}
+            agent
+            if free_bytes >= 0
+            else {**short, "payload": "", "description": "", "agent_info": "{}", "truncated": True}
         )
     return shown

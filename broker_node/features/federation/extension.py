@@ -37,13 +37,33 @@ if TYPE_CHECKING:
 # field of `PeerStatus` -> metric, description, and whether it is a counter. The label `peer` is a name in --peers.
 _METRICS: Final = {
     "connected": ("mq9_peer_connected", "1 while this broker can reach the other cluster.", False),
-    "waiting_messages": ("mq9_peer_waiting_messages", "Messages in the outbox for the other cluster.", False),
-    "waiting_bytes": ("mq9_peer_waiting_bytes", "Their size, as --peer-max-bytes counts it.", False),
+    "waiting_messages": (
+        "mq9_peer_waiting_messages",
+        "Messages in the outbox for the other cluster.",
+        False,
+    ),
+    "waiting_bytes": (
+        "mq9_peer_waiting_bytes",
+        "Their size, as --peer-max-bytes counts it.",
+        False,
+    ),
     "oldest_s": ("mq9_peer_oldest_seconds", "Age of the oldest of them.", False),
     "sent": ("mq9_peer_sent_messages", "Messages that the other cluster has accepted.", True),
-    "refused": ("mq9_peer_refused_messages", "Messages that have moved to the mailbox refused.NAME.", True),
-    "expired": ("mq9_peer_expired_messages", "Messages whose time to live has ended in the outbox.", True),
-    "received": ("mq9_peer_received_messages", "Messages from the other cluster that this broker has stored.", True),
+    "refused": (
+        "mq9_peer_refused_messages",
+        "Messages that have moved to the mailbox refused.NAME.",
+        True,
+    ),
+    "expired": (
+        "mq9_peer_expired_messages",
+        "Messages whose time to live has ended in the outbox.",
+        True,
+    ),
+    "received": (
+        "mq9_peer_received_messages",
+        "Messages from the other cluster that this broker has stored.",
+        True,
+    ),
 }
 
 
@@ -54,13 +74,17 @@ class FederationExtension(ClusterExtension, ServerExtension):
         # only the users that --peers names
         (b"PEER", b"HELLO"): Command(peer_hello.handle, Scope.BROKER, None),
         (b"PEER", b"DATA"): Command(peer_data.handle, Scope.BROKER, None),
-        (b"PEER", b"STATUS"): Command(peer_status.handle, Scope.BROKER, Permission.RECEIVE, b"$peers", Repeat.ALWAYS),
+        (b"PEER", b"STATUS"): Command(
+            peer_status.handle, Scope.BROKER, Permission.RECEIVE, b"$peers", Repeat.ALWAYS
+        ),
     }
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
         names = broker.access.names
-        self.rewriter = self._federation = broker.parts.add(Federation(broker, names)) if names is not None else None
+        self.rewriter = self._federation = (
+            broker.parts.add(Federation(broker, names)) if names is not None else None
+        )
         self._dialers: list[Dialer] = []
 
     @classmethod
@@ -100,7 +124,13 @@ class FederationExtension(ClusterExtension, ServerExtension):
     def metrics(self) -> Iterator[Measure]:
         statuses = self._federation.own_status() if self._federation is not None else []
         for field, (name, doc, is_counter) in _METRICS.items():
-            yield Measure(name, doc, {each.name: getattr(each, field) for each in statuses}, is_counter, "peer")
+            yield Measure(
+                name,
+                doc,
+                {each.name: getattr(each, field) for each in statuses},
+                is_counter,
+                "peer",
+            )
         limit = self.broker.settings.peer_max_bytes if statuses else None
         yield Measure("mq9_peer_limit_bytes", "Size of the outbox for each other cluster.", limit)
 

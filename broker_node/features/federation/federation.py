@@ -97,7 +97,9 @@ class Federation:
         """The broker is in a cluster."""
         self._router = router
         self._relay = Relay(router, self.peers, self.own_status)
-        router.internal_handlers[SHIP] = lambda _slot, body, done: self._receive(read(_shipments, body), done)
+        router.internal_handlers[SHIP] = lambda _slot, body, done: self._receive(
+            read(_shipments, body), done
+        )
 
     def start(self) -> None:
         self._tick()
@@ -164,7 +166,9 @@ class Federation:
         if self._router is None:
             self._receive(shipment, done)
         elif self._router.feature_level < FEDERATION:
-            raise error("UNAVAILABLE", reason="the peer needs the newest release on all its brokers")
+            raise error(
+                "UNAVAILABLE", reason="the peer needs the newest release on all its brokers"
+            )
         else:
             slot = self._broker.find_partition(shipment.address)[0]
             self._router.request_slot(slot, SHIP, msgspec.msgpack.encode(shipment), done)
@@ -202,25 +206,39 @@ class Federation:
     def on_hello(self, request: Request) -> None:
         """A client says that it is a peer. Raises an error that tells its operator what is wrong."""
         hello, client, own = read(_hellos, request.payload), request.client, self.names.own.decode()
-        policy, user = self._broker.access.policy, request.author.name if request.author is not None else ""
+        policy, user = (
+            self._broker.access.policy,
+            request.author.name if request.author is not None else "",
+        )
         if hello.to != own:
-            raise error("INVALID_REQUEST", reason=f"this is the cluster {own}, and not {one_line(hello.to)}")
+            raise error(
+                "INVALID_REQUEST", reason=f"this is the cluster {own}, and not {one_line(hello.to)}"
+            )
         if policy is None:
             raise error(
-                "FORBIDDEN", reason=f"the cluster {own} has no users: each of its peers must be one, see docs/run/federation.md"
+                "FORBIDDEN",
+                reason=f"the cluster {own} has no users: each of its peers must be one, see docs/run/federation.md",
             )
         # the issuer of access tokens does not choose the peers
         if user != hello.name or client.actor.method == "token":
-            raise error("FORBIDDEN", reason=f"the key must be that of the user {one_line(hello.name)}, not of {user}")
+            raise error(
+                "FORBIDDEN",
+                reason=f"the key must be that of the user {one_line(hello.name)}, not of {user}",
+            )
         if user not in self.peers:
             raise error("FORBIDDEN", reason=f"the cluster {own} does not have {user} in --peers")
         if not request.reply_to or client.id in self._accepted:
-            raise error("INVALID_REQUEST", reason="a connection has one link, and needs a reply subject")
+            raise error(
+                "INVALID_REQUEST", reason="a connection has one link, and needs a reply subject"
+            )
         if len(self.peers[user].links) >= PEER_LINKS_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"{PEER_LINKS_MAX} links of one peer")
         request.respond(msgspec.json.encode(self.hello(user)))
         pipe = _Accepted(client, request.reply_to, partial(self._accepted.pop, client.id, None))
-        self._accepted[client.id] = user, self.open_link(pipe, client.actor._replace(name=user), hello.release)
+        self._accepted[client.id] = (
+            user,
+            self.open_link(pipe, client.actor._replace(name=user), hello.release),
+        )
 
     def on_data(self, request: Request) -> None:
         """Bytes of a link that the peer has dialed."""
@@ -243,7 +261,9 @@ class Federation:
 
     def own_status(self) -> list[PeerStatus]:
         """The state of each peer on this broker. It is at most a second old, because it needs all queues."""
-        self._status = self._status or [peer.status(self._broker.clock.wall_ms()) for peer in self._all_peers()]
+        self._status = self._status or [
+            peer.status(self._broker.clock.wall_ms()) for peer in self._all_peers()
+        ]
         return self._status
 
     def status(self) -> list[PeerStatus]:

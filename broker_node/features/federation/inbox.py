@@ -33,8 +33,24 @@ from broker_node.core import (
 from broker_node.features.federation.addresses import arriving_header
 from broker_node.features.federation.origins import BATCH, COPY_IN_BATCH
 from broker_node.features.federation.peer import Peer
-from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
-from broker_node.features.federation.wire import Answered, Letter, MessageBatch, Receipt, describe, read
+from broker_node.features.federation.rows import (
+    Kind,
+    Mark,
+    digest,
+    mark_key,
+    peer_in,
+    ranges,
+    stage_row,
+    stand_in,
+)
+from broker_node.features.federation.wire import (
+    Answered,
+    Letter,
+    MessageBatch,
+    Receipt,
+    describe,
+    read,
+)
 from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
 from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
@@ -67,7 +83,13 @@ class Shipment(msgspec.Struct, array_like=True, frozen=True):
 class Inbox:
     """Receives the batches for one partition, and deletes the marks that are not needed any more."""
 
-    def __init__(self, broker: CommandHost, partition: Partition, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+    def __init__(
+        self,
+        broker: CommandHost,
+        partition: Partition,
+        names: ClusterNames,
+        peers: Mapping[str, Peer],
+    ) -> None:
         self.broker = broker
         self.partition = partition
         self.names = names
@@ -90,7 +112,10 @@ class Inbox:
             raise error("STORAGE_FULL")
         value = backend.store.get(Table.PEER, key)
         if value is None and peer.marks_bytes > PEER_MARKS_BYTES_MAX:
-            raise error("LIMIT_EXCEEDED", reason="the peer remembers too many streams and mailboxes of this cluster")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason="the peer remembers too many streams and mailboxes of this cluster",
+            )
         self.active.add(key)
         _Arrival(self, peer, shipment, key, value, done).begin(batch)
 
@@ -102,7 +127,9 @@ class Inbox:
             self.partition.on_damaged(failure)
             if self.partition.has_intact_replica():
                 raise
-            log.warning("the mark of a peer is damaged, so one batch may be stored twice; run `mq9 verify`")
+            log.warning(
+                "the mark of a peer is damaged, so one batch may be stored twice; run `mq9 verify`"
+            )
             return Mark()
 
     def count(self, peer: bytes, size: int) -> None:
@@ -147,13 +174,23 @@ class Inbox:
             return False
         # Without the shorter time, one user of the peer could use up the room for marks with mailboxes that do not exist.
         keep_s = PEER_MARK_KEEP_S if mark.has_stored else _SWEEP_S
-        return key not in self.active and mark.used_ms + keep_s * 1000 < self.partition.clock.wall_ms()
+        return (
+            key not in self.active and mark.used_ms + keep_s * 1000 < self.partition.clock.wall_ms()
+        )
 
 
 class _Arrival:
     """One batch while it is being stored. For the content policy, it is the request of the peer's user."""
 
-    def __init__(self, inbox: Inbox, peer: Peer, shipment: Shipment, key: bytes, value: bytes | None, done: Answered) -> None:
+    def __init__(
+        self,
+        inbox: Inbox,
+        peer: Peer,
+        shipment: Shipment,
+        key: bytes,
+        value: bytes | None,
+        done: Answered,
+    ) -> None:
         self.broker, self.partition = inbox.broker, inbox.partition
         self.author: Author | None = shipment.author
         self.event: AuditEvent | None = None
@@ -195,7 +232,10 @@ class _Arrival:
             self._results.append(failure)
             return
         if self._failure is not None or self.partition.transfers.is_closed:
-            self._end(self._failure or error("UNAVAILABLE", reason="the mailbox is moving to another broker"))
+            self._end(
+                self._failure
+                or error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+            )
             return
         commit, self._results = self.partition.durable.commit, [failure]
         with commit.atomic():
@@ -245,7 +285,9 @@ class _Arrival:
             new = [letter for letter in batch.letters if letter.number > mark.last]
             if new:  # the sender has committed all refusals that it does not send again
                 numbers = {letter.number for letter in batch.letters}
-                mark.refusals = {number: text for number, text in mark.refusals.items() if number in numbers}
+                mark.refusals = {
+                    number: text for number, text in mark.refusals.items() if number in numbers
+                }
             for count, letter in enumerate(new, 1):
                 if letter.number > mark.last:
                     yield from self._store_or_refuse(letter)
@@ -261,7 +303,9 @@ class _Arrival:
     def _store_or_refuse(self, letter: Letter) -> _Steps:
         """Raises the errors that can end by themselves."""
         audit = self.broker.audit
-        event = self.event = AuditEvent(self._actor, _COMMAND, self._address, len(letter.payload)) if audit else None
+        event = self.event = (
+            AuditEvent(self._actor, _COMMAND, self._address, len(letter.payload)) if audit else None
+        )
         try:
             yield from self._store(letter)
             self._stored += 1
@@ -285,7 +329,9 @@ class _Arrival:
             [message] = screened
             if not message.is_held:
                 yield from self._check_mailbox()  # again, because the model can take a while
-        self.partition.transfers.stage(self._source, msgspec.structs.replace(message.transfer(), actor=self._actor))
+        self.partition.transfers.stage(
+            self._source, msgspec.structs.replace(message.transfer(), actor=self._actor)
+        )
 
     def _check_mailbox(self) -> _Steps:
         if self._missing is not None:
@@ -312,14 +358,31 @@ class _Arrival:
 
     def _read(self, letter: Letter) -> Offer:
         """The prepared message. Its delay and its time to live have begun at the sender."""
-        size, limit, name = len(letter.header) + len(letter.payload), self.broker.settings.max_payload, self._peer.name
+        size, limit, name = (
+            len(letter.header) + len(letter.payload),
+            self.broker.settings.max_payload,
+            self._peer.name,
+        )
         if size > limit:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
         header, is_copy = arriving_header(self._inbox.names, letter.header, letter.sender, name)
-        offer = Offer(COPY_IN_BATCH if is_copy else BATCH, self._source, self._address, header, b"", letter.payload)
-        offer.author, offer.request, offer.id_scope = self.author, self, letter.sender.encode() + b" "
+        offer = Offer(
+            COPY_IN_BATCH if is_copy else BATCH,
+            self._source,
+            self._address,
+            header,
+            b"",
+            letter.payload,
+        )
+        offer.author, offer.request, offer.id_scope = (
+            self.author,
+            self,
+            letter.sender.encode() + b" ",
+        )
         options = prepare(self.partition.mailboxes, offer)
         delay_ms = max(options.delay_ms - letter.waited_ms, 0)
-        ttl_ms = options.ttl_ms and max(options.ttl_ms - max(letter.waited_ms - options.delay_ms, 0), 1)
+        ttl_ms = options.ttl_ms and max(
+            options.ttl_ms - max(letter.waited_ms - options.delay_ms, 0), 1
+        )
         offer.options = msgspec.structs.replace(options, delay_ms=delay_ms, ttl_ms=ttl_ms)
         return offer

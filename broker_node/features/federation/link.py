@@ -48,7 +48,11 @@ class Link:
     """Its owner passes arriving bytes to `feed`, and calls `tick` once a second."""
 
     def __init__(
-        self, pipe: Pipe, clock: Clock, on_call: Callable[[Call, Answered], None], on_closed: Callable[[str], None]
+        self,
+        pipe: Pipe,
+        clock: Clock,
+        on_call: Callable[[Call, Answered], None],
+        on_closed: Callable[[str], None],
     ) -> None:
         self.is_closed = False
         self.heard_s = clock.monotonic_s()  # when the last bytes arrived
@@ -99,7 +103,11 @@ class Link:
         if isinstance(frame, Call):
             self._serve(frame, len(data) + PEER_CALL_BYTES)
         elif (waiting := self._waiting.pop(frame.id, None)) is not None:
-            problem = error_of_peer(frame.code, frame.body.decode(errors="replace")) if frame.code else None
+            problem = (
+                error_of_peer(frame.code, frame.body.decode(errors="replace"))
+                if frame.code
+                else None
+            )
             waiting[1](problem, frame.body)
 
     def _serve(self, call: Call, size: int) -> None:
@@ -107,7 +115,9 @@ class Link:
         answer = partial(self._answer, call.id, size)
         try:
             if self._serving_bytes > 2 * PEER_CALLS_BYTES_MAX:
-                raise error("UNAVAILABLE", reason="the peer has too many requests of this cluster, retry")
+                raise error(
+                    "UNAVAILABLE", reason="the peer has too many requests of this cluster, retry"
+                )
             self._on_call(call, answer)
         except Mq9Error as failure:
             answer(failure, b"")
@@ -115,10 +125,16 @@ class Link:
     def _answer(self, number: int, size: int, failure: Mq9Error | None, body: bytes) -> None:
         self._serving_bytes -= size
         if len(body) > PEER_FRAME_BYTES_MAX - PEER_CHUNK_BYTES:
-            failure = error("INVALID_REQUEST", reason="the reply is too large for the link: ask for less")
+            failure = error(
+                "INVALID_REQUEST", reason="the reply is too large for the link: ask for less"
+            )
         elif len(body) > PEER_CALL_BYTES and self._pipe.unsent_bytes() > PEER_CALLS_BYTES_MAX:
             failure = error("UNAVAILABLE", reason="the link is busy with other replies, retry")
-        answer = Answer(number, body) if failure is None else Answer(number, failure.text.encode(), failure.code)
+        answer = (
+            Answer(number, body)
+            if failure is None
+            else Answer(number, failure.text.encode(), failure.code)
+        )
         self._write(msgspec.msgpack.encode(answer))
 
     def tick(self) -> None:
@@ -129,7 +145,9 @@ class Link:
             return
         self._write(b"")
         while self._waiting and self._waiting[oldest := next(iter(self._waiting))][0] <= now_s:
-            self._waiting.pop(oldest)[1](error("UNAVAILABLE", reason="the peer has not answered"), b"")
+            self._waiting.pop(oldest)[1](
+                error("UNAVAILABLE", reason="the peer has not answered"), b""
+            )
 
     def close(self, reason: str) -> None:
         """End the link, and the calls that wait. The peer may have executed them."""

@@ -13,7 +13,9 @@ _NO_FILE: Final = "a file (mq9-object) cannot go to a mailbox or a session in an
 _REFUSALS: Final[dict[str, Refusal]] = {
     "context": invalid_header("mq9-context", "not possible for a mailbox in another cluster"),
     "file": partial(error, "INVALID_REQUEST", reason=_NO_FILE),
-    "archive": invalid_header("mq9-storage", "`archive` is not possible for a mailbox in another cluster"),
+    "archive": invalid_header(
+        "mq9-storage", "`archive` is not possible for a mailbox in another cluster"
+    ),
 }
 _IN_BATCH: Final = ("session", "delay", "memory")
 _TASKS: Final = ("new task", "open task", "task group", "alternatives")
@@ -24,10 +26,16 @@ def _without_tasks(reason: str) -> dict[str, Refusal]:
 
 
 TO_PEER: Final = Origin(
-    name="a message for another cluster", permits=_IN_BATCH + _TASKS, grant=None, policy="request", refusals=_REFUSALS
+    name="a message for another cluster",
+    permits=_IN_BATCH + _TASKS,
+    grant=None,
+    policy="request",
+    refusals=_REFUSALS,
 )
 SENDS_TO_PEER: Final = replace(
-    TO_PEER, permits=_IN_BATCH, refusals=_without_tasks("`sends` cannot open a task in another cluster: use a SEND")
+    TO_PEER,
+    permits=_IN_BATCH,
+    refusals=_without_tasks("`sends` cannot open a task in another cluster: use a SEND"),
 )
 # `arriving_header` has cleaned the headers. The sender has made the copy for a session, but the peer needs the grant for it,
 # because the receiver will send its answers there.
@@ -41,4 +49,6 @@ BATCH: Final = Origin(
 )
 COPY_IN_BATCH: Final = replace(BATCH, keeps=("tier", "tags", "storage", "task"))
 # It was admitted for the mailbox of the peer.
-REFUSED: Final = Origin(name="a refused message", permits=None, grant=None, policy=None, is_clean=True)
+REFUSED: Final = Origin(
+    name="a refused message", permits=None, grant=None, policy=None, is_clean=True
+)

@@ -60,7 +60,16 @@ from broker_node.features.federation.rows import (
     stand_in,
     waiting_prefix,
 )
-from broker_node.features.federation.wire import STORE, Call, Letter, MessageBatch, Receipt, describe, one_line, read
+from broker_node.features.federation.wire import (
+    STORE,
+    Call,
+    Letter,
+    MessageBatch,
+    Receipt,
+    describe,
+    one_line,
+    read,
+)
 from mq9.access.policy import ANONYMOUS
 from mq9.backoff import pause_after
 from mq9.errors import Mq9Error, StorageError, error
@@ -100,7 +109,9 @@ class _Row(NamedTuple):
 class Outbox:
     """The `RemoteMailboxes` of the transfers of one partition."""
 
-    def __init__(self, partition: Partition, names: ClusterNames, find_peer: Callable[[bytes], Peer]) -> None:
+    def __init__(
+        self, partition: Partition, names: ClusterNames, find_peer: Callable[[bytes], Peer]
+    ) -> None:
         self.partition = partition
         self.backend = partition.durable
         self.queues: dict[bytes, _Queue] = {}  # by key
@@ -119,7 +130,9 @@ class Outbox:
         """Load the first slot now, and each other one in a later step."""
         slot = slots[0]
         if len(slots) > 1:
-            self.partition.timers.at(self.partition.clock.monotonic_s(), self._load_slots, slots[1:])
+            self.partition.timers.at(
+                self.partition.clock.monotonic_s(), self._load_slots, slots[1:]
+            )
         if slot not in self._loaded:
             for start, stop in ranges(None if slot is None else (slot,), Kind.QUEUE):
                 self._load(start, stop)
@@ -150,7 +163,9 @@ class Outbox:
         return row
 
     def _open(self, key: bytes, row: QueueRow) -> _Queue:
-        queue = self.queues[key] = _Queue(self, self._find_peer(row.address.rpartition(b"@")[2]), key, row)
+        queue = self.queues[key] = _Queue(
+            self, self._find_peer(row.address.rpartition(b"@")[2]), key, row
+        )
         if key != queue.new_key:
             self.former.setdefault(queue.new_key, set()).add(key)
         return queue
@@ -166,7 +181,11 @@ class Outbox:
     def read(self, prefix: bytes, after: int, until: int, limit: int) -> list[_Row]:
         """The first rows of a queue with after < number <= until. Raises DATA_DAMAGED if another broker will repair one."""
         rows = self.backend.store.scan(
-            Table.PEER, prefix + pack_u64(after + 1), prefix + pack_u64(until + 1), limit, PARCEL_BYTES
+            Table.PEER,
+            prefix + pack_u64(after + 1),
+            prefix + pack_u64(until + 1),
+            limit,
+            PARCEL_BYTES,
         )
         if len(rows) > 1 and len(rows[-1][1]) > PARCEL_BYTES:
             # a large message travels alone, so that no request between brokers is larger than that
@@ -203,13 +222,22 @@ class Outbox:
         check_name(name)
         peer = self._find_peer(cluster)
         if backend.is_memory:
-            raise error("INVALID_REQUEST", reason="a mailbox in memory and one in another cluster cannot be combined")
+            raise error(
+                "INVALID_REQUEST",
+                reason="a mailbox in memory and one in another cluster cannot be combined",
+            )
         if self.partition.feature_level < FEDERATION:
-            raise error("UNAVAILABLE", reason="messages to other clusters need the newest release on all brokers")
+            raise error(
+                "UNAVAILABLE",
+                reason="messages to other clusters need the newest release on all brokers",
+            )
         if not backend.is_writable:
             raise error("STORAGE_FULL")
         if not peer.outbox.has_room(account):
-            raise error("UNAVAILABLE", reason=f"the outbox for the cluster {peer.name} is full (--peer-max-bytes)")
+            raise error(
+                "UNAVAILABLE",
+                reason=f"the outbox for the cluster {peer.name} is full (--peer-max-bytes)",
+            )
 
     def stage(self, source: Mailbox, transfer: Transfer) -> None:
         slot = source.slot
@@ -330,7 +358,9 @@ class _Queue:
 
     def _set_timer(self, delay_s: float) -> None:
         self._cancel_timer()
-        self._timer = self._partition.timers.at(self._partition.clock.monotonic_s() + delay_s, self._continue)
+        self._timer = self._partition.timers.at(
+            self._partition.clock.monotonic_s() + delay_s, self._continue
+        )
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -379,7 +409,10 @@ class _Queue:
         reasons = {}
         for number, _, message in rows:
             if message is None:
-                log.error("a message for the peer %s is damaged and lost; run `mq9 verify`", self._peer.name)
+                log.error(
+                    "a message for the peer %s is damaged and lost; run `mq9 verify`",
+                    self._peer.name,
+                )
                 self._partition.mailboxes.counters.transfers_dropped += 1
             elif not 0 < message.expires_ms <= now_ms:
                 reasons[number] = _EXPIRED + self._doubt(number)
@@ -399,17 +432,29 @@ class _Queue:
 
     def _permitted(self, rows: list[_Row]) -> list[_Row]:
         """The rows, if all their senders have the grant. Otherwise none, and the queue continues by itself."""
-        messages, mailboxes = {each.number: each.message for each in rows if each.message}, self._partition.mailboxes
+        messages, mailboxes = (
+            {each.number: each.message for each in rows if each.message},
+            self._partition.mailboxes,
+        )
         authors = {each.author for each in messages.values()}
-        reasons = {each: refusal.reason for each in authors if (refusal := mailboxes.access.refusal(each, self._needs))}
+        reasons = {
+            each: refusal.reason
+            for each in authors
+            if (refusal := mailboxes.access.refusal(each, self._needs))
+        }
         if not reasons:
             return rows
         refused = [each for each in rows if messages[each.number].author in reasons]
         first = messages[refused[0].number]
         if len(self._row.sizes) > 1:
-            texts = {number: f"FORBIDDEN: {reasons[messages[number].author]}{self._doubt(number)}" for number, _, _ in refused}
+            texts = {
+                number: f"FORBIDDEN: {reasons[messages[number].author]}{self._doubt(number)}"
+                for number, _, _ in refused
+            }
             self._remove(refused, texts)
-        elif mailboxes.stops.permits(BATCHES, self._row.address, "", first.author, self._needs, self.wake):
+        elif mailboxes.stops.permits(
+            BATCHES, self._row.address, "", first.author, self._needs, self.wake
+        ):
             self.wake()  # a `never` line has just expired
         else:
             self._is_stopped = True
@@ -438,11 +483,24 @@ class _Queue:
             if message is None or stream not in (None, message.stream):
                 break
             stream = message.stream
-            letters.append(Letter(number, message.sender, message.header, message.payload, max(now_ms - message.created_ms, 0)))
+            letters.append(
+                Letter(
+                    number,
+                    message.sender,
+                    message.header,
+                    message.payload,
+                    max(now_ms - message.created_ms, 0),
+                )
+            )
         if stream is not None:
             self._is_busy = True
             self._sent = max(self._sent, letters[-1].number)
-            call = Call(0, STORE, self._row.address.rpartition(b"@")[0], msgspec.msgpack.encode(MessageBatch(stream, letters)))
+            call = Call(
+                0,
+                STORE,
+                self._row.address.rpartition(b"@")[0],
+                msgspec.msgpack.encode(MessageBatch(stream, letters)),
+            )
             self._peer.send_batch(call, partial(self._on_answer, rows[: len(letters)]))
 
     def _on_answer(self, rows: list[_Row], failure: Mq9Error | None, body: bytes) -> None:
@@ -459,26 +517,48 @@ class _Queue:
                 self.wake()  # the next link gives the turn
             return
         taken = [each for each in rows if each.number <= receipt.last]
-        obstacle = one_line(receipt.obstacle) or "the peer has not taken the messages" if len(taken) < len(rows) else ""
-        self._limit = min(max(2 * len(taken), _FEW), PARCEL_MESSAGES_MAX) if obstacle else PARCEL_MESSAGES_MAX
+        obstacle = (
+            one_line(receipt.obstacle) or "the peer has not taken the messages"
+            if len(taken) < len(rows)
+            else ""
+        )
+        self._limit = (
+            min(max(2 * len(taken), _FEW), PARCEL_MESSAGES_MAX) if obstacle else PARCEL_MESSAGES_MAX
+        )
         if not taken:
             self._retry(obstacle)
             return
         self._failures, self.obstacle = 0, ""
-        reasons = {each.number: one_line(receipt.refusals[each.number]) for each in taken if each.number in receipt.refusals}
+        reasons = {
+            each.number: one_line(receipt.refusals[each.number])
+            for each in taken
+            if each.number in receipt.refusals
+        }
         self._remove(taken, reasons, obstacle=obstacle)
 
     # --- Removing -------------------------------------------------------------------------------------------------
 
-    def _remove(self, rows: list[_Row], reasons: dict[int, str], *, obstacle: str = "", is_expired: bool = False) -> None:
+    def _remove(
+        self,
+        rows: list[_Row],
+        reasons: dict[int, str],
+        *,
+        obstacle: str = "",
+        is_expired: bool = False,
+    ) -> None:
         """Delete rows. Those with a reason move to the mailbox for refused messages, in the same commit."""
         self._is_busy = True
         source = stand_in(self._backend, self._row.address, self._slot)
         refused = (b"refused." + self._peer.name.encode(),)
-        transfers, then = self._partition.transfers, partial(self._retry, obstacle) if obstacle else partial(self.wake)
+        transfers, then = (
+            self._partition.transfers,
+            partial(self._retry, obstacle) if obstacle else partial(self.wake),
+        )
         if len(reasons) > _REFUSED_TOGETHER:
             rows, later = rows[:_REFUSED_TOGETHER], rows[_REFUSED_TOGETHER:]
-            of_later = {number: text for number, text in reasons.items() if number > rows[-1].number}
+            of_later = {
+                number: text for number, text in reasons.items() if number > rows[-1].number
+            }
             reasons = {number: text for number, text in reasons.items() if number not in of_later}
             then = partial(self._remove, later, of_later, obstacle=obstacle, is_expired=is_expired)
 
@@ -486,7 +566,9 @@ class _Queue:
             if self._is_closed:
                 return
             if failure is not None:
-                self._retry(f"refused.{self._peer.name} cannot take its refused messages: {failure.code}")
+                self._retry(
+                    f"refused.{self._peer.name} cannot take its refused messages: {failure.code}"
+                )
                 return
             with self._backend.commit.atomic():
                 for number, size, message in rows:
@@ -506,13 +588,20 @@ class _Queue:
                 stage(failure)
 
         if reasons:
-            definition = Definition(0, self._partition.clock.wall_ms(), desc="refused by a peer", is_provisional=True)
+            definition = Definition(
+                0, self._partition.clock.wall_ms(), desc="refused by a peer", is_provisional=True
+            )
             transfers.check(source, refused, on_created, missing=definition)
         else:
             stage(None)
 
     def _on_removed(
-        self, failure: Mq9Error | None, rows: list[_Row], refused: int, then: Callable[[], None], is_expired: bool
+        self,
+        failure: Mq9Error | None,
+        rows: list[_Row],
+        refused: int,
+        then: Callable[[], None],
+        is_expired: bool,
     ) -> None:
         if self._is_closed:
             return
@@ -522,9 +611,15 @@ class _Queue:
                 self._count(message.account if message else "", size if message else 0, 1)
             then = partial(self._retry, describe(failure))
         elif is_expired:
-            counts.refused, counts.expired = counts.refused + refused, counts.expired + len(rows) - refused
+            counts.refused, counts.expired = (
+                counts.refused + refused,
+                counts.expired + len(rows) - refused,
+            )
         else:
-            counts.refused, counts.sent = counts.refused + refused, counts.sent + len(rows) - refused
+            counts.refused, counts.sent = (
+                counts.refused + refused,
+                counts.sent + len(rows) - refused,
+            )
         then()
 
 
@@ -534,4 +629,13 @@ def _dead_letter(source: Mailbox, address: bytes, message: Waiting, reason: str)
     lines = f"mq9-dead-letter-error: {one_line(reason)}\r\nmq9-dead-letter-sender: {message.sender}\r\n".encode()
     header = dead_letter_header(message.header, message.address, "refused", 0, 0, lines)
     options = SendOptions(sent.tier, tags=sent.tags)
-    return Offer(REFUSED, source, address, header, b"", message.payload, options=options, account=message.account)
+    return Offer(
+        REFUSED,
+        source,
+        address,
+        header,
+        b"",
+        message.payload,
+        options=options,
+        account=message.account,
+    )

@@ -85,7 +85,9 @@ class Peer:
             waiting_messages=sum(map(attrgetter("messages"), self.backlogs)),
             waiting_bytes=self.outbox.used,
             oldest_s=max(now_ms - oldest_ms, 0) / 1000,
-            problem=next(filter(None, map(attrgetter("obstacle"), self.backlogs)), "") if self.is_connected else self.problem,
+            problem=next(filter(None, map(attrgetter("obstacle"), self.backlogs)), "")
+            if self.is_connected
+            else self.problem,
         )
 
     # --- Calls ----------------------------------------------------------------------------------------------------
@@ -104,7 +106,13 @@ class Peer:
         """`call` for a client, within the share of its user."""
         size = len(call.header) + len(call.body) + PEER_CALL_BYTES
         if not self._calls.has_room(account, size):
-            done(error("UNAVAILABLE", reason=f"too many requests wait for the cluster {self.name}, retry"), b"")
+            done(
+                error(
+                    "UNAVAILABLE",
+                    reason=f"too many requests wait for the cluster {self.name}, retry",
+                ),
+                b"",
+            )
             return
 
         def on_answer(failure: Mq9Error | None, body: bytes) -> None:
@@ -133,7 +141,12 @@ class Peer:
 
     def pump(self) -> None:
         """Give turns while there is room."""
-        while self._turns and self.is_connected and self._batches_bytes < PARCELS_BYTES_MAX and self._given < _BATCHES_PER_TURN:
+        while (
+            self._turns
+            and self.is_connected
+            and self._batches_bytes < PARCELS_BYTES_MAX
+            and self._given < _BATCHES_PER_TURN
+        ):
             if not self._given:
                 self._hooks.call_soon(self._on_next_turn)
             self._given += 1

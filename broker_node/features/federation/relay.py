@@ -46,22 +46,32 @@ class Router(Protocol):
 class Relay:
     """Sets `Peer.relay` for the peers to which another broker has a link."""
 
-    def __init__(self, router: Router, peers: Mapping[str, Peer], own_status: Callable[[], list[PeerStatus]]) -> None:
+    def __init__(
+        self, router: Router, peers: Mapping[str, Peer], own_status: Callable[[], list[PeerStatus]]
+    ) -> None:
         self.statuses: dict[str, list[PeerStatus]] = {}  # by broker
         self._router = router
         self._peers = peers
         self._asked: set[str] = set()  # brokers that have not replied yet
         router.internal_handlers[CALL] = self._on_call
-        router.internal_handlers[STATUS] = lambda _slot, _body, done: done(None, msgspec.msgpack.encode(own_status()))
+        router.internal_handlers[STATUS] = lambda _slot, _body, done: done(
+            None, msgspec.msgpack.encode(own_status())
+        )
 
     def tick(self) -> None:
         """Ask the other brokers. One that has not replied since the last tick is no way to a peer."""
         nodes = set(self._router.linked_nodes)
-        self.statuses = {node: each for node, each in self.statuses.items() if node in nodes and node not in self._asked}
+        self.statuses = {
+            node: each
+            for node, each in self.statuses.items()
+            if node in nodes and node not in self._asked
+        }
         self._choose()
         for node in nodes - self._asked:
             self._asked.add(node)
-            self._router.request_node(node, InternalRequest(STATUS, b"", partial(self._on_status, node)))
+            self._router.request_node(
+                node, InternalRequest(STATUS, b"", partial(self._on_status, node))
+            )
 
     def _on_status(self, node: str, failure: Mq9Error | None, body: bytes) -> None:
         self._asked.discard(node)
@@ -74,13 +84,20 @@ class Relay:
         self._choose()
 
     def _choose(self) -> None:
-        ways = {status.name: node for node, statuses in self.statuses.items() for status in statuses if status.links}
+        ways = {
+            status.name: node
+            for node, statuses in self.statuses.items()
+            for status in statuses
+            if status.links
+        }
         for name, peer in self._peers.items():
             peer.relay = partial(self._call, ways[name], name) if name in ways else None
             peer.pump()
 
     def _call(self, node: str, name: str, call: Call, done: Answered) -> None:
-        self._router.request_node(node, InternalRequest(CALL, msgspec.msgpack.encode((name, call)), done))
+        self._router.request_node(
+            node, InternalRequest(CALL, msgspec.msgpack.encode((name, call)), done)
+        )
 
     def _on_call(self, _slot: int, body: bytes, done: Answered) -> None:
         name, call = read(_calls, body)

@@ -121,7 +121,12 @@ def waiting_prefix(key_of_queue: bytes) -> bytes:
 
 def mark_key(backend: StorageBackend, peer: str, stream: int, address: bytes) -> bytes:
     """`address` is that of the mailbox in this cluster."""
-    return _START.pack(slot_of(address, backend.slots), Kind.MARK) + digest(peer.encode()) + pack_u64(stream) + digest(address)
+    return (
+        _START.pack(slot_of(address, backend.slots), Kind.MARK)
+        + digest(peer.encode())
+        + pack_u64(stream)
+        + digest(address)
+    )
 
 
 def peer_in(key_of_mark: bytes) -> bytes:

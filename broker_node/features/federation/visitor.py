@@ -29,7 +29,13 @@ _objects: Final = msgspec.json.Decoder(dict[str, Any])
 class Visitor:
     """`actor` names the peer, how it has proved this, and its IP address."""
 
-    def __init__(self, host: Broker, names: ClusterNames, actor: Actor, ship: Callable[[Shipment, Answered], None]) -> None:
+    def __init__(
+        self,
+        host: Broker,
+        names: ClusterNames,
+        actor: Actor,
+        ship: Callable[[Shipment, Answered], None],
+    ) -> None:
         """`ship` brings a batch to the leader of its mailbox."""
         self._port = Port(host, "peer", next(_ids), FROM_PEER)
         self._port.name = f"peer {actor.name}"
@@ -42,8 +48,12 @@ class Visitor:
 
     def _read_grants(self) -> None:
         policy, name = self._policy, self.actor.name
-        self._port.account = Principal(name, (policy.identities.groups_of(name) if policy is not None else None) or frozenset())
-        self._port.access = self._host.access.access_of(Identity(self._port.account, self.actor.method, ""), self.actor.address)
+        self._port.account = Principal(
+            name, (policy.identities.groups_of(name) if policy is not None else None) or frozenset()
+        )
+        self._port.access = self._host.access.access_of(
+            Identity(self._port.account, self.actor.method, ""), self.actor.address
+        )
 
     def update_access(self) -> None:
         """Use the access document that is in force."""
@@ -65,11 +75,24 @@ class Visitor:
             raise error("UNKNOWN_COMMAND", subject=one_line(call.kind))
         check_name(call.address)
         if call.kind == STORE:
-            self._ship(Shipment(Author(*self._port.account, self.actor.address), self.actor, call.address, call.body), done)
+            self._ship(
+                Shipment(
+                    Author(*self._port.account, self.actor.address),
+                    self.actor,
+                    call.address,
+                    call.body,
+                ),
+                done,
+            )
         else:
             header = self._task_header(call) if call.kind == SEND else b""
             self._check_size(len(header) + len(call.body))
-            self._port.relay(f"{call.kind}.".encode() + call.address, header, call.body, partial(self._on_reply, done))
+            self._port.relay(
+                f"{call.kind}.".encode() + call.address,
+                header,
+                call.body,
+                partial(self._on_reply, done),
+            )
 
     def _check_size(self, size: int) -> None:
         if size > (limit := self._host.settings.max_payload):
@@ -86,11 +109,20 @@ class Visitor:
         options = TO_PEER.parse(header)
         if is_copy or not options.task:
             raise error("INVALID_REQUEST", reason="only messages of tasks travel outside a batch")
-        if b"@" in options.session and self._names.peer_of(options.session) != self.actor.name.encode():
-            raise error("INVALID_HEADER", name="mq9-session", reason="must be in the cluster of the caller, or of the agent")
+        if (
+            b"@" in options.session
+            and self._names.peer_of(options.session) != self.actor.name.encode()
+        ):
+            raise error(
+                "INVALID_HEADER",
+                name="mq9-session",
+                reason="must be in the cluster of the caller, or of the agent",
+            )
         if not options.idempotency_id:
             return header
-        owned = blake2b(f"{call.sender}@{self.actor.name} ".encode() + options.idempotency_id, digest_size=16).hexdigest()
+        owned = blake2b(
+            f"{call.sender}@{self.actor.name} ".encode() + options.idempotency_id, digest_size=16
+        ).hexdigest()
         return with_lines(without_idempotency_id(header), f"mq9-msg-id: {owned}\r\n".encode())
 
     def _discover(self, call: Call, done: Answered) -> None:

@@ -83,15 +83,25 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 def read(decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes) -> T:
     """Decode what a peer has sent. Raises INVALID_REQUEST."""
     try:
-        return decoder.decode(shallow(bytes(data), REPLY_DEPTH_MAX) if isinstance(decoder, msgspec.json.Decoder) else data)
+        return decoder.decode(
+            shallow(bytes(data), REPLY_DEPTH_MAX)
+            if isinstance(decoder, msgspec.json.Decoder)
+            else data
+        )
     except (ValueError, RecursionError) as failure:  # also the errors of msgspec, and invalid UTF-8
-        raise error("INVALID_REQUEST", reason=f"the data of a peer cannot be read: {one_line(str(failure))}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"the data of a peer cannot be read: {one_line(str(failure))}"
+        ) from None
 
 
 def one_line(text: str) -> str:
     """A text of a peer for a header, a log or a terminal."""
     text = text[:_TEXT_CHARS_MAX]
-    return (text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)).strip()
+    return (
+        text
+        if text.isprintable()
+        else "".join(char if char.isprintable() else " " for char in text)
+    ).strip()
 
 
 def error_of_peer(code: str, text: str) -> Mq9Error:

@@ -29,7 +29,9 @@ def corrected(schedule: Schedule, now_ms: int) -> Schedule:
         next_ms = times.after(next_ms, 0)
     if next_ms == schedule.next_ms:
         return schedule
-    return replace(schedule, next_ms=next_ms, late_runs=0, left_ms=max(schedule.left_ms, _left_of(schedule)))
+    return replace(
+        schedule, next_ms=next_ms, late_runs=0, left_ms=max(schedule.left_ms, _left_of(schedule))
+    )
 
 
 def _leaves_out(schedule: Schedule, after_ms: int) -> bool:
@@ -52,11 +54,19 @@ def returned(schedule: Schedule, now_ms: int) -> Schedule | None:
         return None
     next_ms = schedule.times.after(schedule.left_ms, 0)
     has_returned = not 0 < schedule.times.after(now_ms, 0) <= schedule.left_ms
-    return replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=0, left_ms=0) if has_returned else None
+    return (
+        replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=0, left_ms=0)
+        if has_returned
+        else None
+    )
 
 
 def clock_problem(schedule: Schedule, now_ms: int) -> str:
     """Why the schedule waits longer than its times say; empty if it does not."""
-    if schedule.is_paused or not schedule.times.is_real or not _leaves_out(schedule, now_ms + SCHEDULE_LATE_S * 1000):
+    if (
+        schedule.is_paused
+        or not schedule.times.is_real
+        or not _leaves_out(schedule, now_ms + SCHEDULE_LATE_S * 1000)
+    ):
         return ""
     return "the clock was set back, so some times have passed before. To run them again, remove the schedule and set it again"

@@ -4,8 +4,25 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from broker_node.core import Broker, Command, Extension, KeyRules, Partition, Permission, Repeat, Scope, SlotChange, Table
-from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_run, schedule_set
+from broker_node.core import (
+    Broker,
+    Command,
+    Extension,
+    KeyRules,
+    Partition,
+    Permission,
+    Repeat,
+    Scope,
+    SlotChange,
+    Table,
+)
+from broker_node.features.schedules import (
+    schedule_list,
+    schedule_pause,
+    schedule_remove,
+    schedule_run,
+    schedule_set,
+)
 from broker_node.features.schedules.places import SchedulePlaces
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import entry_key_with
@@ -15,10 +32,18 @@ class ScheduleExtension(Extension):
     """Each partition runs the schedules of its mailboxes."""
 
     commands: ClassVar = {
-        (b"SCHEDULE", b"SET"): Command(schedule_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
-        (b"SCHEDULE", b"LIST"): Command(schedule_list.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
-        (b"SCHEDULE", b"PAUSE"): Command(schedule_pause.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
-        (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"SCHEDULE", b"SET"): Command(
+            schedule_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
+        (b"SCHEDULE", b"LIST"): Command(
+            schedule_list.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
+        (b"SCHEDULE", b"PAUSE"): Command(
+            schedule_pause.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
+        (b"SCHEDULE", b"REMOVE"): Command(
+            schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
         (b"SCHEDULE", b"RUN"): Command(schedule_run.handle, Scope.ADDRESS, Permission.MANAGE),
     }
     counters: ClassVar = {

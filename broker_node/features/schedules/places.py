@@ -29,7 +29,9 @@ class OwnTimers:
         # by mailbox id and name, with the account
         self._timers: dict[tuple[int, bytes], tuple[str, Timer]] = {}
 
-    def start(self, mailbox_id: int, name: bytes, account: str, deadline_s: float, run: Callable[[], int]) -> None:
+    def start(
+        self, mailbox_id: int, name: bytes, account: str, deadline_s: float, run: Callable[[], int]
+    ) -> None:
         """Give a timer to a schedule that has none, if its user has one left."""
         if self._places.of(account) < _TIMERS_PER_USER_MAX:
             self._places.add(account)

@@ -38,7 +38,9 @@ def parse_name(request: Request, name: str | None) -> bytes:
     """The name of the schedule, which the audit log gets too. It becomes the value of a header. Raises INVALID_REQUEST."""
     name = name or "default"
     if len(name.encode()) > SCHEDULE_NAME_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"name is longer than {SCHEDULE_NAME_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST", reason=f"name is longer than {SCHEDULE_NAME_BYTES_MAX} bytes"
+        )
     if _CONTROL.search(name):
         raise error("INVALID_REQUEST", reason="name contains a control character")
     if request.event is not None:
@@ -62,9 +64,17 @@ def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]
     """A schedule as clients get it."""
     times, problem = schedule.times, schedule.problem or clock_problem(schedule, clock.real_ms())
     return {
-        "name": name.decode(), "cron": schedule.text, "every": _seconds(times.every_ms), "at": _seconds(times.at_ms),
-        "timezone": times.zone, "missed": schedule.missed, "paused": schedule.is_paused, "next_ms": next_ms(schedule, clock),
-        "last_ms": schedule.last_ms, "runs": schedule.runs, "problem": problem,
+        "name": name.decode(),
+        "cron": schedule.text,
+        "every": _seconds(times.every_ms),
+        "at": _seconds(times.at_ms),
+        "timezone": times.zone,
+        "missed": schedule.missed,
+        "paused": schedule.is_paused,
+        "next_ms": next_ms(schedule, clock),
+        "last_ms": schedule.last_ms,
+        "runs": schedule.runs,
+        "problem": problem,
     }
 
 

@@ -33,7 +33,10 @@ _decoder: Final = msgspec.json.Decoder(ListRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, schedules, next}`; pass `next` as `after` to get the next page. It is empty at the end."""
     body = decode(_decoder, request.payload)
-    limit, after = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX), (body.after or "").encode()
+    limit, after = (
+        bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX),
+        (body.after or "").encode(),
+    )
     if len(after) > SCHEDULE_NAME_BYTES_MAX:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command")
     mailbox = find_mailbox(request)

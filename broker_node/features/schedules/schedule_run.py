@@ -15,6 +15,8 @@ def handle(request: Request) -> None:
         mailbox,
         name,
         request.author,
-        lambda failure, fields: request.finish(failure, success(**fields | {"mail_address": mailbox.name})),
+        lambda failure, fields: request.finish(
+            failure, success(**fields | {"mail_address": mailbox.name})
+        ),
         is_owner=bool(request.owner_hash),
     )

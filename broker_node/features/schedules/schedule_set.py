@@ -28,7 +28,12 @@ from broker_node.features.schedules.store import Missed, Schedule, ScheduledMess
 from mq9.clock import Clock
 from mq9.errors import error
 from mq9.features import COUNTED_USERS, QUARTZ_DAYS
-from mq9.limits import HEADERS_BYTES_MAX, SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN, SCHEDULE_NAME_BYTES_MAX
+from mq9.limits import (
+    HEADERS_BYTES_MAX,
+    SCHEDULE_AHEAD_S_MAX,
+    SCHEDULE_EVERY_S_MIN,
+    SCHEDULE_NAME_BYTES_MAX,
+)
 from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import without_lines
@@ -39,7 +44,15 @@ _UPCOMING: Final = 5
 _EARLIEST_AT_S: Final = 1e9  # in the year 2001; a smaller number is a duration by mistake
 _OWN_HEADER_BYTES: Final = SCHEDULE_NAME_BYTES_MAX + 64  # mq9-schedule, mq9-due and mq9-scheduled
 _REJECTED_HEADERS: Final = frozenset(
-    ("mq9-delay", "mq9-session", "mq9-context", "mq9-alternatives", "mq9-task-group", "mq9-schedule", "mq9-due")
+    (
+        "mq9-delay",
+        "mq9-session",
+        "mq9-context",
+        "mq9-alternatives",
+        "mq9-task-group",
+        "mq9-schedule",
+        "mq9-due",
+    )
 )
 _NO_FILE: Final = "a schedule cannot send a file (mq9-object): an object belongs to one message"
 SCHEDULE: Final = Origin(
@@ -96,33 +109,49 @@ def handle(request: Request) -> None:
         request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
     message = _scheduled_message(request, mailbox, body.message or MessageItem())
     schedule, is_new = request.partition.parts[Schedules].set(mailbox, name, wanted, message)
-    reply = success(schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock))
+    reply = success(
+        schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock)
+    )
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
 
 
 def _parse_times(body: SetRequest, clock: Clock) -> Times:
     """The empty values of a schedule in a reply count as absent, so that a client can send it back."""
     if sum(map(bool, (body.cron, body.every, body.at))) != 1:
-        raise error("INVALID_REQUEST", reason="a schedule needs exactly one of cron, every and at, and not empty or 0")
+        raise error(
+            "INVALID_REQUEST",
+            reason="a schedule needs exactly one of cron, every and at, and not empty or 0",
+        )
     zone = parse_zone(body.timezone or "UTC")
     if body.cron:
         return Times(cron=parse_cron(body.cron), zone=zone)
     if body.every:
         if not SCHEDULE_EVERY_S_MIN <= body.every <= SCHEDULE_AHEAD_S_MAX:
-            raise error("INVALID_REQUEST", reason=f"every must be from {SCHEDULE_EVERY_S_MIN} to {SCHEDULE_AHEAD_S_MAX} seconds")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"every must be from {SCHEDULE_EVERY_S_MIN} to {SCHEDULE_AHEAD_S_MAX} seconds",
+            )
         return Times(every_ms=milliseconds(body.every), zone=zone)
     if (body.at or 0) < _EARLIEST_AT_S:
-        raise error("INVALID_REQUEST", reason="at is a time in seconds since 1970, and not a duration")
+        raise error(
+            "INVALID_REQUEST", reason="at is a time in seconds since 1970, and not a duration"
+        )
     # a decimal fraction may be a little too small as a float
     at_ms = milliseconds_since((body.at or 0) + 0.0001)
     if at_ms > clock.real_ms() + SCHEDULE_AHEAD_S_MAX * 1000:
-        raise error("INVALID_REQUEST", reason=f"at is more than {SCHEDULE_AHEAD_S_MAX} seconds in the future")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"at is more than {SCHEDULE_AHEAD_S_MAX} seconds in the future",
+        )
     return Times(at_ms=at_ms, zone=zone)
 
 
 def _scheduled_message(request: Request, mailbox: Mailbox, item: MessageItem) -> ScheduledMessage:
     """The message, if the client could send it now. Each run checks the grants and the content again."""
-    header, payload = _parse_headers(item.headers or {}), item_payload(SendItem("", item.payload, item.encoding))
+    header, payload = (
+        _parse_headers(item.headers or {}),
+        item_payload(SendItem("", item.payload, item.encoding)),
+    )
     author, is_owner = request.author, bool(request.owner_hash)
     offer = Offer(
         SCHEDULE,
@@ -135,7 +164,9 @@ def _scheduled_message(request: Request, mailbox: Mailbox, item: MessageItem) ->
         request=request,
         is_owner=is_owner,
     )
-    return ScheduledMessage(admit(request.partition.mailboxes, offer).header, payload, author, is_owner)
+    return ScheduledMessage(
+        admit(request.partition.mailboxes, offer).header, payload, author, is_owner
+    )
 
 
 def _parse_headers(headers: dict[str, str]) -> bytes:
@@ -143,9 +174,14 @@ def _parse_headers(headers: dict[str, str]) -> bytes:
     for name in headers:
         if name.lower() in _REJECTED_HEADERS:
             raise error("INVALID_HEADER", name=name.lower(), reason="not possible in a schedule")
-    header = headers_block({name: value for name, value in headers.items() if name.lower() != "mq9-msg-id"})
+    header = headers_block(
+        {name: value for name, value in headers.items() if name.lower() != "mq9-msg-id"}
+    )
     if len(header) > HEADERS_BYTES_MAX - _OWN_HEADER_BYTES:
-        raise error("INVALID_REQUEST", reason=f"the headers are longer than {HEADERS_BYTES_MAX - _OWN_HEADER_BYTES} bytes")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the headers are longer than {HEADERS_BYTES_MAX - _OWN_HEADER_BYTES} bytes",
+        )
     return without_lines(header, SCHEDULE_LINES)  # in other spellings
 
 

@@ -80,7 +80,9 @@ _FIRST_OWNER: Final = -(1 << 20)
 
 RUNS: Final = Activity("schedule")
 # SCHEDULE.SET has decided about the options.
-RUN: Final = Origin(name="a run of a schedule", permits=ALL_USES, grant="send", policy="again", is_clean=True)
+RUN: Final = Origin(
+    name="a run of a schedule", permits=ALL_USES, grant="send", policy="again", is_clean=True
+)
 
 
 class Schedules(PartitionPart):
@@ -107,7 +109,10 @@ class Schedules(PartitionPart):
         # the latest real time since the last search for wrong times
         self._checked_ms = self._clock.real_ms()
         try:
-            for queue in (*stored_queues(self._mailboxes.durable), *stored_queues(self._mailboxes.memory)):
+            for queue in (
+                *stored_queues(self._mailboxes.durable),
+                *stored_queues(self._mailboxes.memory),
+            ):
                 self._read_earliest(queue)
         except StorageError as failure:
             if shard is not None:
@@ -117,7 +122,11 @@ class Schedules(PartitionPart):
 
     def start(self) -> None:
         self._mailboxes.scans.run(self._owner, self.store.count_stored(), self._report)
-        if stored := [each for each in (self._mailboxes.durable, self._mailboxes.memory) if any(stored_queues(each))]:
+        if stored := [
+            each
+            for each in (self._mailboxes.durable, self._mailboxes.memory)
+            if any(stored_queues(each))
+        ]:
             self._mailboxes.scans.run(self._correction_owner, self._correct(stored), self._report)
 
     def close(self) -> None:
@@ -133,13 +142,20 @@ class Schedules(PartitionPart):
     def page(self, mailbox: Mailbox, after: bytes, limit: int) -> dict[str, Any]:
         """The fields of a reply to SCHEDULE.LIST."""
         found = self.store.page(mailbox, after, limit + 1)
-        schedules = [describe(name, each, self._clock) for name, each in found[:limit] if each is not None]
-        return {"schedules": schedules, "next": found[limit - 1][0].decode() if len(found) > limit else ""}
+        schedules = [
+            describe(name, each, self._clock) for name, each in found[:limit] if each is not None
+        ]
+        return {
+            "schedules": schedules,
+            "next": found[limit - 1][0].decode() if len(found) > limit else "",
+        }
 
     def listed(self, having: str, mailbox: Mailbox) -> object:
         return self.page(mailbox, b"", _LISTED) if having == "schedules" else None
 
-    def set(self, mailbox: Mailbox, name: bytes, wanted: Schedule, message: ScheduledMessage) -> tuple[Schedule, bool]:
+    def set(
+        self, mailbox: Mailbox, name: bytes, wanted: Schedule, message: ScheduledMessage
+    ) -> tuple[Schedule, bool]:
         """Create or replace a schedule. Returns it, and whether it is new. Raises an Mq9Error before any change."""
         old, times = self.store.find(mailbox, name), wanted.times
         if old is None or old.account != wanted.account:
@@ -149,10 +165,15 @@ class Schedules(PartitionPart):
         if self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode()):
             new = replace(new, retry_ms=0, problem="")
         if old is None or old.times != times:
-            new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, left_ms=0, problem="")
+            new = replace(
+                new, times=times, next_ms=0, retry_ms=0, late_runs=0, left_ms=0, problem=""
+            )
             new = replace(new, next_ms=times.at_ms or self._from_now(mailbox, new))
             if not new.next_ms:
-                raise error("INVALID_REQUEST", reason=f"cron {wanted.text!r}: it never runs in the zone {times.zone}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"cron {wanted.text!r}: it never runs in the zone {times.zone}",
+                )
         if (growth := self.store.message_growth(mailbox, name, message)) > 0:
             self._writer.check_room(mailbox, growth)
         self.store.change(mailbox, name, old, new, message)
@@ -162,10 +183,20 @@ class Schedules(PartitionPart):
     def _check_places(self, mailbox: Mailbox, account: str, *, is_new: bool) -> None:
         """Raise LIMIT_EXCEEDED unless the user may have one more schedule."""
         count, own = self.store.count(mailbox), self.store.count(mailbox, account)
-        if is_new and own >= (share_of_one(SCHEDULES_PER_MAILBOX_MAX, count - own) if account else SCHEDULES_PER_MAILBOX_MAX):
-            raise error("LIMIT_EXCEEDED", reason=f"{count} schedules of one mailbox, of which each user has a share")
+        if is_new and own >= (
+            share_of_one(SCHEDULES_PER_MAILBOX_MAX, count - own)
+            if account
+            else SCHEDULES_PER_MAILBOX_MAX
+        ):
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{count} schedules of one mailbox, of which each user has a share",
+            )
         if account and not self._places.has_room(account):
-            raise error("LIMIT_EXCEEDED", reason=f"{SCHEDULES_MAX} schedules on one broker, or the share of one user")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{SCHEDULES_MAX} schedules on one broker, or the share of one user",
+            )
 
     def pause(self, mailbox: Mailbox, name: bytes, *, is_paused: bool) -> Schedule:
         """Pause or resume a schedule. The times in a pause do not run. Raises SCHEDULE_NOT_FOUND."""
@@ -185,7 +216,15 @@ class Schedules(PartitionPart):
         self.store.change(mailbox, name, self._find(mailbox, name), None)
         self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
 
-    def run_now(self, mailbox: Mailbox, name: bytes, author: Author | None, done: ReplyDone, *, is_owner: bool) -> None:
+    def run_now(
+        self,
+        mailbox: Mailbox,
+        name: bytes,
+        author: Author | None,
+        done: ReplyDone,
+        *,
+        is_owner: bool,
+    ) -> None:
         """Stage one more message, with the rights of the client that asks for it. Raises an Mq9Error before any change."""
         self._find(mailbox, name)
         message = replace(self.store.message(mailbox, name), author=author, is_owner=is_owner)
@@ -204,7 +243,9 @@ class Schedules(PartitionPart):
         """The first time in the future. If somebody has set the clock back a little, it is also after the latest run."""
         now_ms, times = self._now_ms(mailbox, schedule), schedule.times
         is_after_last = times.cron and now_ms < schedule.last_ms <= now_ms + SET_BACK_MS_MAX
-        return times.after(schedule.last_ms if is_after_last else now_ms, schedule.next_ms or now_ms)
+        return times.after(
+            schedule.last_ms if is_after_last else now_ms, schedule.next_ms or now_ms
+        )
 
     # --- A clock that was set back --------------------------------------------------------------------------------
 
@@ -232,11 +273,17 @@ class Schedules(PartitionPart):
                 yield 1 if is_near else _ROWS_PER_RUN
         if count:
             days = SET_BACK_MS_MAX // 86_400_000
-            log.warning("the clock was set back by more than %d days: %d schedules continue from the new time", days, count)
+            log.warning(
+                "the clock was set back by more than %d days: %d schedules continue from the new time",
+                days,
+                count,
+            )
 
     # --- The timer ------------------------------------------------------------------------------------------------
 
-    def _on_changed(self, backend: StorageBackend, mailbox_id: int, name: bytes, schedule: Schedule | None) -> None:
+    def _on_changed(
+        self, backend: StorageBackend, mailbox_id: int, name: bytes, schedule: Schedule | None
+    ) -> None:
         self._own_timers.cancel(mailbox_id, name)
         if schedule is None or not (time_ms := schedule.wake_ms) or self._is_closed:
             return
@@ -247,7 +294,11 @@ class Schedules(PartitionPart):
             self._wake_in(wait_ms)
         late_s = self._clock.monotonic_s() + (max(wait_ms, 0) + _OVERTAKE_MS) / 1000
         self._own_timers.start(
-            mailbox_id, name, schedule.account, late_s, partial(self._overtake, queue, mailbox_id, name, schedule)
+            mailbox_id,
+            name,
+            schedule.account,
+            late_s,
+            partial(self._overtake, queue, mailbox_id, name, schedule),
         )
 
     def _overtake(self, queue: Queue, mailbox_id: int, name: bytes, schedule: Schedule) -> int:
@@ -266,7 +317,10 @@ class Schedules(PartitionPart):
     def _waits_ms(self) -> dict[Queue, int]:
         """The time until the first entry of each queue."""
         real_ms, broker_ms = self._clock.real_ms(), self._clock.wall_ms()
-        return {queue: time_ms - (real_ms if queue.is_real else broker_ms) for queue, time_ms in self._earliest.items()}
+        return {
+            queue: time_ms - (real_ms if queue.is_real else broker_ms)
+            for queue, time_ms in self._earliest.items()
+        }
 
     def _start_timer(self) -> None:
         if self._earliest:
@@ -279,27 +333,38 @@ class Schedules(PartitionPart):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_s = self._mailboxes.timers.at(deadline_s, self._on_timer), deadline_s
+        self._timer, self._timer_s = (
+            self._mailboxes.timers.at(deadline_s, self._on_timer),
+            deadline_s,
+        )
 
     def _on_timer(self) -> None:
         self._timer = None
         self._watch_clock()
         waits_ms = self._waits_ms()
-        due = sorted((queue for queue, wait_ms in waits_ms.items() if wait_ms <= 0), key=waits_ms.__getitem__)
+        due = sorted(
+            (queue for queue, wait_ms in waits_ms.items() if wait_ms <= 0), key=waits_ms.__getitem__
+        )
         if not due:
             self._start_timer()
         elif not self._is_closed:
             self._is_running = True
             backend = due[0].backend
             queues = [queue for queue in due if queue.backend is backend]
-            self._mailboxes.scans.run(self._owner, self._round(backend, queues), partial(self._end_round, queues=[]))
+            self._mailboxes.scans.run(
+                self._owner, self._round(backend, queues), partial(self._end_round, queues=[])
+            )
 
     # --- Rounds ---------------------------------------------------------------------------------------------------
 
     def _round(self, backend: StorageBackend, queues: list[Queue]) -> Scan:
         """Run the first entries of these queues. The one that has waited longest is first."""
         size_bytes = 0
-        entries = ((queue, key) for queue in queues for key in queue.keys(queue.now_ms(self._clock), _ENTRIES_PER_QUEUE))
+        entries = (
+            (queue, key)
+            for queue in queues
+            for key in queue.keys(queue.now_ms(self._clock), _ENTRIES_PER_QUEUE)
+        )
         for queue, key in entries:
             stored_bytes = self._on_entry(queue, key)
             size_bytes += stored_bytes + _BURST_BYTES
@@ -343,7 +408,11 @@ class Schedules(PartitionPart):
             mailbox = None  # no client can use it either
         is_live = mailbox is not None and mailbox.expires_ms > self._clock.wall_ms()
         schedule = self.store.find(mailbox, entry.name) if mailbox is not None and is_live else None
-        if mailbox is None or schedule is None or entry_key(backend, mailbox.id, entry.name, schedule) != key:
+        if (
+            mailbox is None
+            or schedule is None
+            or entry_key(backend, mailbox.id, entry.name, schedule) != key
+        ):
             backend.commit.batch.delete(Table.SCHEDULE, key)
             return 0
         now_ms = queue.now_ms(self._clock)
@@ -356,7 +425,9 @@ class Schedules(PartitionPart):
 
     # --- Runs -----------------------------------------------------------------------------------------------------
 
-    def _run(self, mailbox: Mailbox, name: bytes, schedule: Schedule, now_ms: int) -> tuple[Schedule, int]:
+    def _run(
+        self, mailbox: Mailbox, name: bytes, schedule: Schedule, now_ms: int
+    ) -> tuple[Schedule, int]:
         """Run or skip one time. Returns the schedule after that, and the size of its message."""
         if schedule.left_ms and (continued := returned(schedule, now_ms)) is not None:
             return continued, 0
@@ -366,12 +437,16 @@ class Schedules(PartitionPart):
         if now_ms - due_ms > _LATE_MS and not catches_up:
             due_ms = times.latest(due_ms, now_ms)
         is_skipped = schedule.missed == "skip" and now_ms - due_ms > _LATE_MS
-        self._mailboxes.counters.of_extensions["schedule_skips"] += is_skipped or due_ms != schedule.next_ms
+        self._mailboxes.counters.of_extensions["schedule_skips"] += (
+            is_skipped or due_ms != schedule.next_ms
+        )
         size_bytes = 0
         if not is_skipped:
             schedule, size_bytes = self._attempt(mailbox, name, replace(schedule, next_ms=due_ms))
             if schedule.problem:  # the time stays due, and the pauses between the attempts double
-                pause_ms = min(max(now_ms - min(due_ms, failed_ms), _RETRY_MS), SCHEDULE_RETRY_S_MAX * 1000)
+                pause_ms = min(
+                    max(now_ms - min(due_ms, failed_ms), _RETRY_MS), SCHEDULE_RETRY_S_MAX * 1000
+                )
                 return replace(schedule, retry_ms=now_ms + pause_ms), size_bytes
         next_ms = times.after(due_ms, due_ms)
         late_runs = schedule.late_runs + 1 if 0 < next_ms <= now_ms else 0
@@ -380,7 +455,9 @@ class Schedules(PartitionPart):
     def _attempt(self, mailbox: Mailbox, name: bytes, schedule: Schedule) -> tuple[Schedule, int]:
         """Stage the message for `next_ms`, or set `problem`. Returns the same as `_run`."""
         counters = self._mailboxes.counters
-        due_ms = schedule.next_ms if schedule.times.is_real else shown_ms(self._clock, schedule.next_ms)
+        due_ms = (
+            schedule.next_ms if schedule.times.is_real else shown_ms(self._clock, schedule.next_ms)
+        )
         event = AuditEvent(NO_ACTOR, "SCHEDULE.RUN", audited_name(mailbox), detail=name.decode())
         try:
             message = self.store.message(mailbox, name)
@@ -399,28 +476,45 @@ class Schedules(PartitionPart):
         counters.of_extensions["schedule_runs"] += 1
         event.set_ids((mailbox.last_id,))
         self._add_event(mailbox, event)
-        return replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem=""), event.size + len(message.header)
+        return replace(
+            schedule, last_ms=due_ms, runs=schedule.runs + 1, problem=""
+        ), event.size + len(message.header)
 
     def _store(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int) -> None:
         """Stage the message as if its author had sent it now. Raises an Mq9Error before any change."""
         if message.author is not None:
             stops, resume = self._mailboxes.stops, partial(self._resume, mailbox.address, name)
-            if not stops.permits(RUNS, mailbox.address, name.decode(), message.author, message.needs(mailbox), resume):
+            if not stops.permits(
+                RUNS, mailbox.address, name.decode(), message.author, message.needs(mailbox), resume
+            ):
                 raise error("FORBIDDEN", reason=stops.reason(RUNS, mailbox.address, name.decode()))
         results: list[Mq9Error | None] = []  # a rejection arrives at once
         self._send(mailbox, name, message, due_ms, lambda failure, _: results.append(failure))
         if results and results[0] is not None:
             raise results[0]
 
-    def _send(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone) -> None:
+    def _send(
+        self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone
+    ) -> None:
         header = message.header
         # without a key, its runs would overlap
         if mailbox.definition.hold_key and not value(header, "mq9-fair-key"):
             header = with_lines(header, b"mq9-fair-key: %b\r\n" % name)
-        offer = Offer(RUN, mailbox, mailbox.address, header=header, reply=b"", payload=message.payload, author=message.author)
+        offer = Offer(
+            RUN,
+            mailbox,
+            mailbox.address,
+            header=header,
+            reply=b"",
+            payload=message.payload,
+            author=message.author,
+        )
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
-        header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms))
+        header = with_lines(
+            new.header,
+            b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms),
+        )
         self._sends.send(mailbox, replace(new, header=header), done)
 
     def _resume(self, address: bytes, name: bytes) -> None:

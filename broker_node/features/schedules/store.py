@@ -134,7 +134,9 @@ class Queue(NamedTuple):
 
     def keys(self, until_ms: int, limit: int) -> list[bytes]:
         """The keys of the first entries up to this time."""
-        return self.backend.store.keys(Table.SCHEDULE, self.prefix, self.prefix + pack_u64(until_ms + 1), limit)
+        return self.backend.store.keys(
+            Table.SCHEDULE, self.prefix, self.prefix + pack_u64(until_ms + 1), limit
+        )
 
 
 class Entry(NamedTuple):
@@ -164,7 +166,12 @@ def entry_key_with(key: bytes, new_id: Callable[[int], int]) -> bytes:
     """The key of an entry after its mailbox has got a new id, which begins with the new slot. Raises DATA_DAMAGED."""
     entry = unpack_entry(key)
     mailbox = new_id(entry.mailbox)
-    return pack_u64(mailbox)[:2] + key[2:_PREFIX_BYTES] + _ENTRY.pack(entry.time_ms, mailbox) + entry.name
+    return (
+        pack_u64(mailbox)[:2]
+        + key[2:_PREFIX_BYTES]
+        + _ENTRY.pack(entry.time_ms, mailbox)
+        + entry.name
+    )
 
 
 def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> Queue:
@@ -172,11 +179,17 @@ def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> Queue:
     return Queue(backend, mailbox >> SEQUENCE_BITS, times.is_real)
 
 
-def entry_key(backend: StorageBackend, mailbox: int, name: bytes, schedule: Schedule | None) -> bytes:
+def entry_key(
+    backend: StorageBackend, mailbox: int, name: bytes, schedule: Schedule | None
+) -> bytes:
     """The key of the schedule in its queue; empty if it is in none."""
     if schedule is None or not schedule.wake_ms:
         return b""
-    return queue_of(backend, mailbox, schedule.times).prefix + _ENTRY.pack(schedule.wake_ms, mailbox) + name
+    return (
+        queue_of(backend, mailbox, schedule.times).prefix
+        + _ENTRY.pack(schedule.wake_ms, mailbox)
+        + name
+    )
 
 
 def stored_queues(backend: StorageBackend) -> Iterator[Queue]:
@@ -218,13 +231,18 @@ class ScheduleStore:
         key = pack_u64(mailbox.id) + _MESSAGE + name
         payload = self._payload(mailbox, key, self._row(mailbox.backend, key))
         if payload is None:
-            raise error("DATA_DAMAGED", reason="the message of the schedule cannot be read; set the schedule again")
+            raise error(
+                "DATA_DAMAGED",
+                reason="the message of the schedule cannot be read; set the schedule again",
+            )
         return _messages.decode(payload)
 
     def message_growth(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage) -> int:
         """How many more bytes the mailbox has with this message for the schedule."""
         key = pack_u64(mailbox.id) + _MESSAGE + name
-        return len(seal(key, msgspec.msgpack.encode(message))) - len(self._row(mailbox.backend, key) or b"")
+        return len(seal(key, msgspec.msgpack.encode(message))) - len(
+            self._row(mailbox.backend, key) or b""
+        )
 
     def count(self, mailbox: Mailbox, account: str = "") -> int:
         """The number of schedules: all, or those of one user."""
@@ -232,15 +250,27 @@ class ScheduleStore:
         payload = self._payload(mailbox, key, self._row(mailbox.backend, key))
         return unpack_u64(payload) if payload is not None else 0
 
-    def page(self, mailbox: Mailbox, after: bytes, limit: int) -> list[tuple[bytes, Schedule | None]]:
+    def page(
+        self, mailbox: Mailbox, after: bytes, limit: int
+    ) -> list[tuple[bytes, Schedule | None]]:
         """The stored schedules whose names follow `after`, with their names. None stands for a damaged one."""
         prefix = mailbox_range(mailbox.id)[0]
-        rows = mailbox.backend.store.scan(Table.SCHEDULE, prefix + _SCHEDULE + after + b"\0", prefix + _MESSAGE, limit)
+        rows = mailbox.backend.store.scan(
+            Table.SCHEDULE, prefix + _SCHEDULE + after + b"\0", prefix + _MESSAGE, limit
+        )
         payloads = [(key[_PREFIX_BYTES:], self._payload(mailbox, key, row)) for key, row in rows]
-        return [(name, _schedules.decode(payload) if payload is not None else None) for name, payload in payloads]
+        return [
+            (name, _schedules.decode(payload) if payload is not None else None)
+            for name, payload in payloads
+        ]
 
     def change(
-        self, mailbox: Mailbox, name: bytes, old: Schedule | None, new: Schedule | None, message: ScheduledMessage | None = None
+        self,
+        mailbox: Mailbox,
+        name: bytes,
+        old: Schedule | None,
+        new: Schedule | None,
+        message: ScheduledMessage | None = None,
     ) -> None:
         """Stage a new schedule, a change or a removal. `old` comes from `find`. Without `message`, the schedule keeps its own."""
         backend = mailbox.backend
@@ -264,7 +294,12 @@ class ScheduleStore:
         mailbox.after_commit(self._on_committed, mailbox, changed, name, new)
 
     def _rows_after(
-        self, mailbox: Mailbox, name: bytes, old: Schedule | None, new: Schedule | None, message: ScheduledMessage | None
+        self,
+        mailbox: Mailbox,
+        name: bytes,
+        old: Schedule | None,
+        new: Schedule | None,
+        message: ScheduledMessage | None,
     ) -> dict[bytes, bytes | None]:
         """The rows that `change` may write; None stands for a deletion."""
         prefix = pack_u64(mailbox.id)
@@ -280,10 +315,18 @@ class ScheduleStore:
         for account in old_accounts ^ new_accounts:
             count = self.count(mailbox, account) + (1 if account in new_accounts else -1)
             payloads[_count_key(mailbox, account)] = pack_u64(count) if count > 0 else None
-        return {key: None if payload is None else seal(key, payload) for key, payload in payloads.items()}
+        return {
+            key: None if payload is None else seal(key, payload)
+            for key, payload in payloads.items()
+        }
 
     def _on_committed(
-        self, failure: Mq9Error | None, mailbox: Mailbox, keys: list[bytes], name: bytes, new: Schedule | None
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        keys: list[bytes],
+        name: bytes,
+        new: Schedule | None,
     ) -> None:
         for key in keys:
             values = self._staged[key]
@@ -303,7 +346,9 @@ class ScheduleStore:
         elif kind == _SCHEDULE and (row := backend.store.get(Table.SCHEDULE, key)) is not None:
             self._on_changed(backend, mailbox_id, name, None)
             with suppress(StorageError):  # the entry is deleted when its time has come
-                if entry := entry_key(backend, mailbox_id, name, _schedules.decode(unseal(key, row))):
+                if entry := entry_key(
+                    backend, mailbox_id, name, _schedules.decode(unseal(key, row))
+                ):
                     backend.commit.batch.delete(Table.SCHEDULE, entry)
 
     def count_stored(self) -> Scan:
@@ -323,7 +368,11 @@ class ScheduleStore:
             prefix, following = mailbox_range(mailbox_id)
             is_queue = not mailbox_id % (1 << SEQUENCE_BITS)
             first = max(start, prefix + _SCHEDULE)
-            rows = [] if is_queue else backend.store.scan(Table.SCHEDULE, first, prefix + _MESSAGE, _STEP_ROWS)
+            rows = (
+                []
+                if is_queue
+                else backend.store.scan(Table.SCHEDULE, first, prefix + _MESSAGE, _STEP_ROWS)
+            )
             start = rows[-1][0] + b"\0" if len(rows) == _STEP_ROWS else following
             for key, row in rows:
                 schedule = None
@@ -339,7 +388,10 @@ class ScheduleStore:
         with suppress(StorageError):  # a request reports the damage
             row = self._row(backend, key)
             count = unpack_u64(unseal(key, row)) if row is not None else 0
-        account, more = key[_PREFIX_BYTES:].decode(errors="replace"), count - self._counted.pop(key, 0)
+        account, more = (
+            key[_PREFIX_BYTES:].decode(errors="replace"),
+            count - self._counted.pop(key, 0),
+        )
         self._places.add(account, more)
         if total := self._sums.pop(account, 0) + more:
             self._sums[account] = total

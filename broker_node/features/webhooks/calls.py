@@ -63,7 +63,14 @@ class WebhookCalls:
 
     def _begin_next(self) -> None:
         while self._running.used < WEBHOOK_CALLS_MAX and self._begun < _BEGUN_PER_TURN:
-            account = next((each for each in self._waiting if self._running.of(each) < WEBHOOK_CALLS_PER_USER_MAX), None)
+            account = next(
+                (
+                    each
+                    for each in self._waiting
+                    if self._running.of(each) < WEBHOOK_CALLS_PER_USER_MAX
+                ),
+                None,
+            )
             if account is None:
                 return
             if not self._begun:

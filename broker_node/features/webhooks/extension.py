@@ -16,9 +16,15 @@ class WebhookExtension(Extension):
     """Each partition decides when its mailboxes call. All share the limits of the HTTP calls."""
 
     commands: ClassVar = {
-        (b"WEBHOOK", b"SET"): Command(webhook_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
-        (b"WEBHOOK", b"GET"): Command(webhook_get.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
-        (b"WEBHOOK", b"REMOVE"): Command(webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"WEBHOOK", b"SET"): Command(
+            webhook_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
+        (b"WEBHOOK", b"GET"): Command(
+            webhook_get.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
+        (b"WEBHOOK", b"REMOVE"): Command(
+            webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        ),
     }
     counters: ClassVar = {
         "webhook_calls": "Webhook calls, including failed ones.",
@@ -29,7 +35,9 @@ class WebhookExtension(Extension):
         super().__init__(broker)
         networks = parse_networks(broker.settings.webhook_networks, "--webhook-networks")
         self._calls = broker.parts.add(
-            WebhookCalls(networks, HttpSender(networks, broker.hooks.call_soon_threadsafe), broker.hooks)
+            WebhookCalls(
+                networks, HttpSender(networks, broker.hooks.call_soon_threadsafe), broker.hooks
+            )
         )
 
     def open(self, partition: Partition) -> Webhooks:

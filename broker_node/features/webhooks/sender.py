@@ -19,7 +19,9 @@ log = logging.getLogger("mq9.webhooks")
 class HttpSender:
     """A `Sender`. Its public methods run on the thread of the broker."""
 
-    def __init__(self, allowed: Networks, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self, allowed: Networks, call_soon_threadsafe: Callable[[Callable[[], None]], object]
+    ) -> None:
         self._allowed = allowed
         self._call_soon = call_soon_threadsafe
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -38,7 +38,9 @@ def key_of(secret: str) -> bytes:
 
 def signed_headers(key: bytes, call_id: str, time_s: int, body: bytes) -> dict[str, str]:
     """The headers of one attempt. `time_s`: real time in seconds since 1970."""
-    signature = b64encode(hmac.digest(key, f"{call_id}.{time_s}.".encode() + body, "sha256")).decode()
+    signature = b64encode(
+        hmac.digest(key, f"{call_id}.{time_s}.".encode() + body, "sha256")
+    ).decode()
     return {
         "Content-Type": "application/json",
         "webhook-id": call_id,

@@ -11,5 +11,7 @@ def handle(request: Request) -> None:
     """Reply: as WEBHOOK.SET, once earlier changes are durable."""
     partition, mailbox = request.partition, request.mailbox()
     partition.run_after_commit(
-        mailbox, lambda: request.respond(success(webhook=partition.parts[Webhooks].describe(mailbox))), request.fail
+        mailbox,
+        lambda: request.respond(success(webhook=partition.parts[Webhooks].describe(mailbox))),
+        request.fail,
     )

@@ -34,5 +34,12 @@ def handle(request: Request) -> None:
     url = (body.url or "").strip()
     check_url(url, webhooks.calls.allowed, "--webhook-networks")
     key = key_of(body.secret) if body.secret else b""
-    webhooks.set(mailbox, Webhook(url, key, request.account.name, request.author, is_by_owner=bool(request.owner_hash)))
-    mailbox.backend.commit.then(partial(request.finish, reply=success(webhook=webhooks.describe(mailbox))))
+    webhooks.set(
+        mailbox,
+        Webhook(
+            url, key, request.account.name, request.author, is_by_owner=bool(request.owner_hash)
+        ),
+    )
+    mailbox.backend.commit.then(
+        partial(request.finish, reply=success(webhook=webhooks.describe(mailbox)))
+    )

@@ -106,7 +106,9 @@ class _Watch:
 
     def is_new(self, work: Work) -> bool:
         """Whether a waiting group has made progress since the last call, or has not waited then."""
-        return any((self.called_for or {}).get(name) != progress for name, progress in work.waiting.items())
+        return any(
+            (self.called_for or {}).get(name) != progress for name, progress in work.waiting.items()
+        )
 
     def due_s(self, work: Work) -> float:
         """When the next call for this work may begin."""
@@ -137,7 +139,9 @@ class Webhooks(PartitionPart):
             self._report(failure)
             keys = []
         if len(keys) == _LOADED_TOGETHER:
-            self._mailboxes.timers.at(self._clock.monotonic_s(), self._load_from, backend, keys[-1] + b"\0")
+            self._mailboxes.timers.at(
+                self._clock.monotonic_s(), self._load_from, backend, keys[-1] + b"\0"
+            )
         elif backend.is_memory:
             return len(keys) + self._load_from(self._mailboxes.durable)
         else:
@@ -186,7 +190,9 @@ class Webhooks(PartitionPart):
     def close(self) -> None:
         """Make no more calls. The timers end with the partition."""
         self._is_closed = True
-        for account, count in Counter([watch.webhook.account for watch in self._watches.values()]).items():
+        for account, count in Counter(
+            [watch.webhook.account for watch in self._watches.values()]
+        ).items():
             self.calls.webhooks.add(account, -count)
         self.calls.observed.difference_update(self._watches.values())
         self._watches.clear()
@@ -215,20 +221,31 @@ class Webhooks(PartitionPart):
 
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
         if refusal := self._mailboxes.stops.reason(CALLS, mailbox.address, ""):
-            return Obstacle("missing_grant", "the webhook that wakes the agent lacks a grant", refusal)
+            return Obstacle(
+                "missing_grant", "the webhook that wakes the agent lacks a grant", refusal
+            )
         watch = self._watch_of(mailbox.backend, mailbox.id)
         if watch is None or not watch.webhook.problem:
             return None
-        return Obstacle("webhook_failing", "the webhook that wakes the agent fails", watch.webhook.problem)
+        return Obstacle(
+            "webhook_failing", "the webhook that wakes the agent fails", watch.webhook.problem
+        )
 
     def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
         """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""
         watch = self._watch_of(mailbox.backend, mailbox.id)
         backend = mailbox.backend
-        if not (backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))):
+        if not (
+            backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))
+        ):
             raise error("STORAGE_FULL")
-        if (watch is None or watch.webhook.account != webhook.account) and not self.calls.webhooks.has_room(webhook.account):
-            raise error("LIMIT_EXCEEDED", reason=f"{WEBHOOKS_MAX} webhooks on one broker, or the share of one user")
+        if (
+            watch is None or watch.webhook.account != webhook.account
+        ) and not self.calls.webhooks.has_room(webhook.account):
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{WEBHOOKS_MAX} webhooks on one broker, or the share of one user",
+            )
         if watch is None:
             webhook.key = webhook.key or new_key()
             watch = _Watch(mailbox.id, backend, webhook)
@@ -260,7 +277,9 @@ class Webhooks(PartitionPart):
     @staticmethod
     def _stage(watch: _Watch) -> None:
         key = pack_u64(watch.mailbox_id)
-        watch.backend.commit.batch.put(Table.WEBHOOK, key, seal(key, msgspec.msgpack.encode(watch.webhook)))
+        watch.backend.commit.batch.put(
+            Table.WEBHOOK, key, seal(key, msgspec.msgpack.encode(watch.webhook))
+        )
 
     def _on_changed(self, failure: Mq9Error | None, mailbox: Mailbox) -> None:
         if failure is not None:
@@ -290,7 +309,10 @@ class Webhooks(PartitionPart):
             return
         if watch.timer is not None:
             watch.timer.cancel()
-        watch.timer, watch.timer_due_s = self._mailboxes.timers.at(due_s, self._examine, watch), due_s
+        watch.timer, watch.timer_due_s = (
+            self._mailboxes.timers.at(due_s, self._examine, watch),
+            due_s,
+        )
 
     def _examine(self, watch: _Watch) -> int:
         watch.timer = None
@@ -330,8 +352,13 @@ class Webhooks(PartitionPart):
 
     def _is_permitted(self, watch: _Watch, mailbox: Mailbox) -> bool:
         """A call contains no message. It tells what MAILBOX.INFO does, and needs the same right."""
-        needs, resume = [Need("manage", mailbox.address, watch.webhook.is_by_owner)], partial(self._examine_in, watch, SETTLE_S)
-        return self._mailboxes.stops.permits(CALLS, mailbox.address, "", watch.webhook.author, needs, resume)
+        needs, resume = (
+            [Need("manage", mailbox.address, watch.webhook.is_by_owner)],
+            partial(self._examine_in, watch, SETTLE_S),
+        )
+        return self._mailboxes.stops.permits(
+            CALLS, mailbox.address, "", watch.webhook.author, needs, resume
+        )
 
     # --- Calling --------------------------------------------------------------------------------------------------
 
@@ -348,15 +375,25 @@ class Webhooks(PartitionPart):
         if watch.is_new(work):
             watch.pause_s, watch.event = 0.0, None
         watch.called_for = work.waiting
-        call_id, body = watch.event = watch.event or ("msg_" + secrets.token_hex(16), self._body(mailbox, work))
+        call_id, body = watch.event = watch.event or (
+            "msg_" + secrets.token_hex(16),
+            self._body(mailbox, work),
+        )
         headers = signed_headers(webhook.key, call_id, self._clock.real_ms() // 1000, body)
         return Call(webhook.url, headers, body, partial(self._on_called, watch, webhook))
 
     def _body(self, mailbox: Mailbox, work: Work) -> bytes:
-        timestamp = datetime.fromtimestamp(self._clock.real_ms() / 1000, UTC).isoformat(timespec="milliseconds")
+        timestamp = datetime.fromtimestamp(self._clock.real_ms() / 1000, UTC).isoformat(
+            timespec="milliseconds"
+        )
         groups = sorted(work.waiting.keys() - {NO_GROUP})[:_GROUPS_NAMED]
-        data = {"mail_address": self._mailboxes.access.shown_address(mailbox.name), "groups": groups}
-        return msgspec.json.encode({"type": EVENT_TYPE, "timestamp": timestamp.replace("+00:00", "Z"), "data": data})
+        data = {
+            "mail_address": self._mailboxes.access.shown_address(mailbox.name),
+            "groups": groups,
+        }
+        return msgspec.json.encode(
+            {"type": EVENT_TYPE, "timestamp": timestamp.replace("+00:00", "Z"), "data": data}
+        )
 
     def _on_called(self, watch: _Watch, called: Webhook, outcome: Outcome) -> None:
         if self._watches.get(watch.mailbox_id) is not watch:
@@ -368,12 +405,18 @@ class Webhooks(PartitionPart):
             self._examine_in(watch, WEBHOOK_GAP_S)
             return
         webhook.is_gone = outcome.is_gone
-        advice = "; there are no more calls until the webhook is set again" if webhook.is_gone else ""
+        advice = (
+            "; there are no more calls until the webhook is set again" if webhook.is_gone else ""
+        )
         self._end_call(watch, outcome.problem + advice, outcome.retry_after_s)
 
     def _end_call(self, watch: _Watch, problem: str, retry_after_s: float) -> None:
         """Record the outcome, and begin the pause."""
-        webhook, counters, now_s = watch.webhook, self._mailboxes.counters, self._clock.monotonic_s()
+        webhook, counters, now_s = (
+            watch.webhook,
+            self._mailboxes.counters,
+            self._clock.monotonic_s(),
+        )
         if problem and not webhook.problem:
             log.info("the webhook of mailbox id %d fails: %s", watch.mailbox_id, problem)
         webhook.calls += 1
@@ -385,7 +428,9 @@ class Webhooks(PartitionPart):
         watch.event = watch.event if problem else None
         watch.pause_s = next_pause(watch.pause_s, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX)
         watch.repeat_s = now_s + watch.pause_s * (1 + _JITTER * secrets.randbelow(1000) / 1000)
-        watch.earliest_s = now_s + (max(WEBHOOK_PAUSE_S, retry_after_s) if problem else WEBHOOK_GAP_S)
+        watch.earliest_s = now_s + (
+            max(WEBHOOK_PAUSE_S, retry_after_s) if problem else WEBHOOK_GAP_S
+        )
         self._examine_in(watch, WEBHOOK_GAP_S)
         # a failed commit would end leases
         if watch.backend.is_writable and not self._mailboxes.storage_failure:

@@ -16,7 +16,14 @@ import msgspec
 from broker_node.mailbox.host import ArchivePace
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.storage.archive import Block, decode_block, digest_of, encode_block, pack_content, ranges_of
+from broker_node.storage.archive import (
+    Block,
+    decode_block,
+    digest_of,
+    encode_block,
+    pack_content,
+    ranges_of,
+)
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     SEQUENCE_BITS,
@@ -136,7 +143,11 @@ class Archiver:
             row = self.backend.store.get(Table.STATE, key)
             # None: the mailbox was removed
             state = unpack_state(key, row) if row is not None else None
-            return self._examine_tiers(mailbox_id, state) if state and self._seen.get(mailbox_id) != state.last_id else 1
+            return (
+                self._examine_tiers(mailbox_id, state)
+                if state and self._seen.get(mailbox_id) != state.last_id
+                else 1
+            )
         except StorageError as failure:  # a later round tries again
             self.mailboxes.events.on_damaged(failure)
             return 1
@@ -157,7 +168,11 @@ class Archiver:
             if len(rows) < self._block_messages and size < ARCHIVE_BLOCK_BYTES:
                 continue  # they are no complete block yet
             mailbox = self.mailboxes.by_mailbox_id(self.backend, mailbox_id)
-            if mailbox is not None and mailbox.archive is not None and (is_large or self._created_ms(rows[-1]) <= old_ms):
+            if (
+                mailbox is not None
+                and mailbox.archive is not None
+                and (is_large or self._created_ms(rows[-1]) <= old_ms)
+            ):
                 self._begin(mailbox, tier, rows)
                 return read
             is_young = True
@@ -171,7 +186,9 @@ class Archiver:
         """The oldest messages of a tier that the archiver has not moved or passed yet."""
         after_id = self._passed.get((mailbox_id, tier), 0)
         last = self.backend.store.last(
-            Table.ARCHIVE, archive_key(mailbox_id, tier, after_id), archive_key(mailbox_id, tier, _LAST_ID)
+            Table.ARCHIVE,
+            archive_key(mailbox_id, tier, after_id),
+            archive_key(mailbox_id, tier, _LAST_ID),
         )
         if last is not None:
             after_id = unpack_message_key(last[0])[2]
@@ -202,7 +219,9 @@ class Archiver:
         deleted, self._deleted = self._deleted or set(), None
         if failure is not None or mailbox.is_removed:
             return
-        existing = set(self.backend.store.keys(Table.MESSAGE, rows[0][0], rows[-1][0] + b"\0", len(rows)))
+        existing = set(
+            self.backend.store.keys(Table.MESSAGE, rows[0][0], rows[-1][0] + b"\0", len(rows))
+        )
         messages: dict[bytes, MessageHead] = {}
         size, keeps_all = 0, mailbox.definition.archive
         for key, row in rows:
@@ -223,7 +242,9 @@ class Archiver:
             self._passed.clear()
         self._passed[mailbox.id, tier] = int.from_bytes(rows[-1][0][-8:])
 
-    def _stage(self, mailbox: Mailbox, tier: int, messages: dict[bytes, MessageHead], size: int) -> None:
+    def _stage(
+        self, mailbox: Mailbox, tier: int, messages: dict[bytes, MessageHead], size: int
+    ) -> None:
         """Replace messages by a block. `size`: of their rows."""
         heads = list(messages.values())
         ids = [int.from_bytes(key[-8:]) for key in messages]
@@ -234,7 +255,9 @@ class Archiver:
         content_key = archive_content_key(mailbox.id, tier, ids[-1])
         batch.put(Table.ARCHIVE, content_key, seal(content_key, content))
         self._new_key = archive_key(mailbox.id, tier, ids[-1])
-        block = Block(ranges, heads[0].create_ms, heads[-1].create_ms, len(content), digest_of(content))
+        block = Block(
+            ranges, heads[0].create_ms, heads[-1].create_ms, len(content), digest_of(content)
+        )
         self.stage_block(mailbox, self._new_key, block, len(content) - size)
         self._count(mailbox, len(messages))
         self._is_busy = True
@@ -273,7 +296,9 @@ class Archiver:
         The caller then calls `after_commit` or `after_ack_commit` of the mailbox.
         """
         key = archive_key(mailbox.id, tier, msg_id)
-        blocks = self.backend.store.scan(Table.ARCHIVE, key, archive_key(mailbox.id, tier, _LAST_ID), 1)
+        blocks = self.backend.store.scan(
+            Table.ARCHIVE, key, archive_key(mailbox.id, tier, _LAST_ID), 1
+        )
         for block_key in (*(key for key, _ in blocks), self._new_key):
             block = self.find_block(mailbox, block_key)
             if block is not None and block_key[:9] == key[:9] and msg_id in block:
@@ -284,7 +309,9 @@ class Archiver:
             return False
         mailbox.counts[tier] -= 1
         self._count(mailbox, -1)
-        rest = msgspec.structs.replace(block, ranges=ranges_of(each for each in block.ids() if each != msg_id))
+        rest = msgspec.structs.replace(
+            block, ranges=ranges_of(each for each in block.ids() if each != msg_id)
+        )
         if rest.ranges:
             self.stage_block(mailbox, block_key, rest)
             return True
@@ -318,7 +345,9 @@ class Archiver:
         """So many more messages are in blocks."""
         definition = mailbox.definition
         if definition.has_archived:
-            mailbox.define(msgspec.structs.replace(definition, archived=definition.archived + messages))
+            mailbox.define(
+                msgspec.structs.replace(definition, archived=definition.archived + messages)
+            )
             self.mailboxes.stage_definition(mailbox)
 
     def stage_removal(self, key: bytes) -> None:

@@ -71,15 +71,24 @@ class Uploader:
         if row is None:
             return b""
         size = unpack_state(key, row).size
-        is_short_of_space = size > self._mailboxes.settings.max_mailbox_bytes // 2 or not self._backend.is_writable
+        is_short_of_space = (
+            size > self._mailboxes.settings.max_mailbox_bytes // 2 or not self._backend.is_writable
+        )
         for tier in range(TIERS):
-            start, stop = archive_content_key(mailbox_id, tier, 0), archive_content_key(mailbox_id, tier, _LAST_ID)
+            start, stop = (
+                archive_content_key(mailbox_id, tier, 0),
+                archive_content_key(mailbox_id, tier, _LAST_ID),
+            )
             for content_key in store.keys(Table.ARCHIVE, start, stop, 1):
                 key = archive_key(mailbox_id, tier, unpack_message_key(content_key)[2])
                 block_row = store.get(Table.ARCHIVE, key)
                 if block_row is None:
                     continue  # a commit has removed the block since the last line but one
-                if is_short_of_space or decode_block(key, block_row).last_ms <= self._clock.wall_ms() - self._after_ms:
+                if (
+                    is_short_of_space
+                    or decode_block(key, block_row).last_ms
+                    <= self._clock.wall_ms() - self._after_ms
+                ):
                     return key
         return b""
 
@@ -100,14 +109,22 @@ class Uploader:
             return
         mailbox_id, tier, last_id = unpack_message_key(key)
         mailbox = self._mailboxes.by_mailbox_id(self._backend, mailbox_id)
-        block = self._archiver.find_block(mailbox, key) if mailbox is not None and not mailbox.is_removed else None
+        block = (
+            self._archiver.find_block(mailbox, key)
+            if mailbox is not None and not mailbox.is_removed
+            else None
+        )
         # its messages were deleted during the upload
         if mailbox is None or block is None or not block.ranges:
             self._archiver.stage_unused(key, url)
             self._backend.commit.then(ignore_result)
             return
-        self._backend.commit.batch.delete(Table.ARCHIVE, archive_content_key(mailbox_id, tier, last_id))
-        self._archiver.stage_block(mailbox, key, msgspec.structs.replace(block, object=url), -block.size)
+        self._backend.commit.batch.delete(
+            Table.ARCHIVE, archive_content_key(mailbox_id, tier, last_id)
+        )
+        self._archiver.stage_block(
+            mailbox, key, msgspec.structs.replace(block, object=url), -block.size
+        )
         self.is_busy = True
         mailbox.after_ack_commit(self._on_moved)
         self._mailboxes.counters.archive_uploads += 1
@@ -123,13 +140,19 @@ class Uploader:
         keys: list[bytes] = []
         for slot in list(self.walk.unused_in):
             start, stop = unused_objects_range(slot, self._clock.wall_ms())
-            keys += self._backend.store.keys(Table.ARCHIVE, start, stop, _DELETED_TOGETHER - len(keys))
+            keys += self._backend.store.keys(
+                Table.ARCHIVE, start, stop, _DELETED_TOGETHER - len(keys)
+            )
             if len(keys) >= _DELETED_TOGETHER:
                 break
             self.walk.unused_in.remove(slot)
         if keys:
             # A copy of the data, such as a restored backup, uses another URL. It must not delete the objects of the original.
-            own = {key: url for key in keys if (url := object_in_key(key)).startswith(f"{self._objects.url}/")}
+            own = {
+                key: url
+                for key in keys
+                if (url := object_in_key(key)).startswith(f"{self._objects.url}/")
+            }
             self._forget([key for key in keys if key not in own])
             if own:
                 self.is_busy = True

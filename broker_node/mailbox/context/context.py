@@ -87,7 +87,9 @@ def _words_of(text: str) -> bytes:
 def _scores(words: bytes, vector: bytes, entries: list[Entry]) -> list[float]:
     from broker_node.registry.relevance import scores  # noqa: PLC0415  see above
 
-    return scores(words, vector, [each.words for each in entries], [each.vector for each in entries])
+    return scores(
+        words, vector, [each.words for each in entries], [each.vector for each in entries]
+    )
 
 
 class Contexts:
@@ -131,7 +133,9 @@ class Contexts:
         else:
             self.request_after_copies(source, slot, SELECT, msgspec.msgpack.encode(request), done)
 
-    def request_after_copies(self, source: Mailbox, slot: int, subject: bytes, body: bytes, done: ReplyDone) -> None:
+    def request_after_copies(
+        self, source: Mailbox, slot: int, subject: bytes, body: bytes, done: ReplyDone
+    ) -> None:
         """Send a request to the slot of a session, when it has all that `source` has sent to it."""
 
         def on_arrived(failure: Mq9Error | None) -> None:
@@ -155,21 +159,32 @@ class Contexts:
             done(None, context_json((), 0))
             return
         if request.owner_hash is not None and not session.is_owner(request.owner_hash):
-            raise error("FORBIDDEN", reason="mq9-context needs the complete address of the session, with its owner token")
+            raise error(
+                "FORBIDDEN",
+                reason="mq9-context needs the complete address of the session, with its owner token",
+            )
         account = request.account or session.definition.account
         request = msgspec.structs.replace(request, account=account)
         is_ranked_by_meaning = self._has_model and request.text
-        scan = partial(self._embed_new, request, done) if is_ranked_by_meaning else partial(self._reply, request, None, done)
+        scan = (
+            partial(self._embed_new, request, done)
+            if is_ranked_by_meaning
+            else partial(self._reply, request, None, done)
+        )
         self.scan_when_visible(session, account, scan, done)
 
-    def scan_when_visible(self, session: Mailbox, account: str, scan: Callable[[Mailbox], Scan], done: ReplyDone) -> None:
+    def scan_when_visible(
+        self, session: Mailbox, account: str, scan: Callable[[Mailbox], Scan], done: ReplyDone
+    ) -> None:
         """Run a scan that sees the messages that are staged now. `done` gets its errors."""
         if session.staged_ops:
             session.backend.commit.then(lambda _: self._run(session, account, scan, done))
         else:
             self._run(session, account, scan, done)
 
-    def _run(self, session: Mailbox, account: str, scan: Callable[[Mailbox], Scan], done: ReplyDone) -> None:
+    def _run(
+        self, session: Mailbox, account: str, scan: Callable[[Mailbox], Scan], done: ReplyDone
+    ) -> None:
         """Run a scan of the session. `done` gets its errors."""
 
         def current() -> Mailbox:
@@ -185,7 +200,9 @@ class Contexts:
                 yield rows
                 current()
 
-        self._mailboxes.scans.run(_NO_CONNECTION, while_it_exists(), lambda failure: done(failure, b""), account)
+        self._mailboxes.scans.run(
+            _NO_CONNECTION, while_it_exists(), lambda failure: done(failure, b""), account
+        )
 
     def _embed_new(self, request: ContextRequest, done: ReplyDone, session: Mailbox) -> Scan:
         """Embed the new text, and the newest messages that have no vector."""
@@ -196,17 +213,27 @@ class Contexts:
             self._run(session, request.account, partial(self._reply, request, vectors, done), done)
 
         if any(entry.size_bytes for entry in history.entries.values()):
-            self.histories.embed(self._key(session), request.account, request.text, texts, on_embedded)
+            self.histories.embed(
+                self._key(session), request.account, request.text, texts, on_embedded
+            )
         else:
             on_embedded(None)  # there is nothing to rank
 
-    def _reply(self, request: ContextRequest, vectors: TextVectors | None, done: ReplyDone, session: Mailbox) -> Scan:
+    def _reply(
+        self,
+        request: ContextRequest,
+        vectors: TextVectors | None,
+        done: ReplyDone,
+        session: Mailbox,
+    ) -> Scan:
         history = yield from self._update(session, request.account)
         size_max, room = excerpt_bytes_max(request.budget), request.budget - FRAME_BYTES
         summary = self._writer.stored_for_key(session, SUMMARY_KEY)
         summary_id = summary.row.msg_id if summary is not None else 0
         excerpts: dict[int, bytes] = {}
-        if summary is not None and (excerpt := (yield from self._read(session, Entry(summary_id, summary.row.tier)))):
+        if summary is not None and (
+            excerpt := (yield from self._read(session, Entry(summary_id, summary.row.tier)))
+        ):
             excerpts[summary_id] = excerpt._replace(is_summary=True).encode(size_max)
             room -= len(excerpts[summary_id]) + 1
         entries = [entry for entry in self._with_text(history) if entry.msg_id != summary_id]
@@ -219,16 +246,29 @@ class Contexts:
                 excerpts[excerpt.msg_id] = excerpt.encode(sizes[position])
         excerpts = {msg_id: encoded for msg_id, encoded in excerpts.items() if encoded}
         # The broker has not read the messages before the history, so all of them count.
-        older = session.messages - len(history.entries) if len(history.entries) >= CONTEXT_MESSAGES_MAX else 0
+        older = (
+            session.messages - len(history.entries)
+            if len(history.entries) >= CONTEXT_MESSAGES_MAX
+            else 0
+        )
         known = len(entries) + (summary_id in excerpts and summary_id in history.entries)
         self._audit(request, session, excerpts)
         done(None, context_json(excerpts.values(), max(known + older - len(excerpts), 0)))
-        if self._has_model and not history.is_catching_up and not all(each.vector for each in entries):
+        if (
+            self._has_model
+            and not history.is_catching_up
+            and not all(each.vector for each in entries)
+        ):
             self._catch_up(session, history)
 
     def _audit(self, request: ContextRequest, session: Mailbox, excerpts: dict[int, bytes]) -> None:
         if self._mailboxes.audit is not None and excerpts:
-            event = AuditEvent(request.actor or NO_ACTOR, "CONTEXT", name_of(session), sum(map(len, excerpts.values())))
+            event = AuditEvent(
+                request.actor or NO_ACTOR,
+                "CONTEXT",
+                name_of(session),
+                sum(map(len, excerpts.values())),
+            )
             event.set_ids(sorted(excerpts))
             self._mailboxes.audit.add(event)
 
@@ -288,8 +328,16 @@ class Contexts:
         until_id, length = session.visible_id, CONTEXT_MESSAGES_MAX
         while until_id > 0 and len(found) < CONTEXT_MESSAGES_MAX:
             after_id = max(until_id - length, 0)
-            ranges = (tier_range(session.id, tier, after_id, until_id) for tier in range(TIERS) if session.counts[tier])
-            keys = [key for each in ranges for key in session.store.keys(Table.MESSAGE, *each, CONTEXT_MESSAGES_MAX + 1)]
+            ranges = (
+                tier_range(session.id, tier, after_id, until_id)
+                for tier in range(TIERS)
+                if session.counts[tier]
+            )
+            keys = [
+                key
+                for each in ranges
+                for key in session.store.keys(Table.MESSAGE, *each, CONTEXT_MESSAGES_MAX + 1)
+            ]
             if len(keys) > CONTEXT_MESSAGES_MAX:
                 length //= 2  # the newest ones may be missing
             else:
@@ -300,12 +348,18 @@ class Contexts:
 
     def _with_text(self, history: History) -> list[Entry]:
         now_ms = self._clock.wall_ms()
-        return [each for each in history.entries.values() if each.size_bytes and not 0 < each.expires_ms <= now_ms]
+        return [
+            each
+            for each in history.entries.values()
+            if each.size_bytes and not 0 < each.expires_ms <= now_ms
+        ]
 
     def _texts_without_vector(self, session: Mailbox, history: History) -> Steps[dict[int, str]]:
         """The texts for one job by their ids, the newest first."""
         texts: dict[int, str] = {}
-        for entry in islice((each for each in reversed(self._with_text(history)) if not each.vector), _TEXTS_PER_JOB):
+        for entry in islice(
+            (each for each in reversed(self._with_text(history)) if not each.vector), _TEXTS_PER_JOB
+        ):
             if excerpt := (yield from self._read(session, entry)):
                 texts[entry.msg_id] = excerpt.text
         return texts
@@ -319,7 +373,10 @@ class Contexts:
             return None
         entry.expires_ms = message.expires_ms
         return Excerpt(
-            entry.msg_id, shown_ms(self._clock, message.create_ms), recipient_of(message.header, session.address), text
+            entry.msg_id,
+            shown_ms(self._clock, message.create_ms),
+            recipient_of(message.header, session.address),
+            text,
         )
 
     def load(self, session: Mailbox, entry: Entry) -> Steps[StoredMessage | None]:

@@ -35,7 +35,14 @@ READ_HISTORY: Final = b"$mq9.IN.HISTORY"  # the subject of a request to the lead
 
 _TAG: Final = b"history"
 _CLOCK_SKEW_MS: Final = 5000  # between the leaders of a task and of its session
-_ORIGIN: Final = Origin(name="a history entry", permits=None, grant="send", policy="passed on", is_clean=True, is_counted=True)
+_ORIGIN: Final = Origin(
+    name="a history entry",
+    permits=None,
+    grant="send",
+    policy="passed on",
+    is_clean=True,
+    is_counted=True,
+)
 
 
 class NewEntry(NamedTuple):
@@ -64,7 +71,10 @@ _requests: Final = msgspec.msgpack.Decoder(HistoryRequest)
 
 def _header_start(reader: bytes, *, is_sealed: bool) -> bytes:
     """Only the broker writes these lines."""
-    return b"NATS/1.0\r\nmq9-history: %b\r\nmq9-to: %b\r\n" % (b"sealed" if is_sealed else b"plain", reader)
+    return b"NATS/1.0\r\nmq9-history: %b\r\nmq9-to: %b\r\n" % (
+        b"sealed" if is_sealed else b"plain",
+        reader,
+    )
 
 
 class Entries:
@@ -80,11 +90,27 @@ class Entries:
 
     def admit(self, mailbox: Mailbox, task: Task, entry: NewEntry) -> Transfer:
         """Apply the grants of the caller and the content policy of the session. Raises an Mq9Error."""
-        opening, start = task.head.opening, _header_start(mailbox.address, is_sealed=entry.is_sealed)
-        key = b"history-" + blake2b(start + entry.key.encode(), digest_size=12).hexdigest().encode() if entry.key else b""
+        opening, start = (
+            task.head.opening,
+            _header_start(mailbox.address, is_sealed=entry.is_sealed),
+        )
+        key = (
+            b"history-" + blake2b(start + entry.key.encode(), digest_size=12).hexdigest().encode()
+            if entry.key
+            else b""
+        )
         object_line = b"mq9-object: %b\r\n" % entry.reference if entry.link is not None else b""
         header = start + OF_TASK_LINE % task.id + object_line + b"\r\n"
-        offer = Offer(_ORIGIN, mailbox, opening.session, header, b"", entry.value, author=opening.author, link=entry.link)
+        offer = Offer(
+            _ORIGIN,
+            mailbox,
+            opening.session,
+            header,
+            b"",
+            entry.value,
+            author=opening.author,
+            link=entry.link,
+        )
         offer.options = SendOptions(key=key, tags=_TAG)
         return admit(self._mailboxes, offer).transfer()
 
@@ -105,7 +131,9 @@ class Entries:
         if slot is None:
             self._begin(request, done)
         else:
-            self._contexts.request_after_copies(mailbox, slot, READ_HISTORY, msgspec.msgpack.encode(request), done)
+            self._contexts.request_after_copies(
+                mailbox, slot, READ_HISTORY, msgspec.msgpack.encode(request), done
+            )
 
     # --- The partition of the session -----------------------------------------------------------------------------
 
@@ -118,17 +146,29 @@ class Entries:
         if session is None or session.definition.created_ms > request.submitted_ms + _CLOCK_SKEW_MS:
             done(None, success())
         else:
-            self._contexts.scan_when_visible(session, session.definition.account, partial(self._reply, request, done), done)
+            self._contexts.scan_when_visible(
+                session, session.definition.account, partial(self._reply, request, done), done
+            )
 
     def _reply(self, request: HistoryRequest, done: ReplyDone, session: Mailbox) -> Scan:
         found: list[Fetched] = []
-        reader, start = self._writer.fetcher.reader, _header_start(request.reader, is_sealed=request.is_sealed)
-        read_id = yield from reader.query(session, (_TAG,), request.after, STEP_PAGE_MAX, found, STEP_PAGE_BYTES)
+        reader, start = (
+            self._writer.fetcher.reader,
+            _header_start(request.reader, is_sealed=request.is_sealed),
+        )
+        read_id = yield from reader.query(
+            session, (_TAG,), request.after, STEP_PAGE_MAX, found, STEP_PAGE_BYTES
+        )
         found = [each for each in found if each.message.header.startswith(start)]
-        fields: dict[str, object] = {"session": session.name, "entries": list(map(_fields_of, found))}
+        fields: dict[str, object] = {
+            "session": session.name,
+            "entries": list(map(_fields_of, found)),
+        }
         if read_id < session.visible_id:
             fields["next"] = read_id
-        elif not request.is_sealed and (summary := (yield from self._summary(session, request.reader))):
+        elif not request.is_sealed and (
+            summary := (yield from self._summary(session, request.reader))
+        ):
             fields["summary"] = summary
         if self._mailboxes.audit is not None and found:
             event = AuditEvent(request.actor or NO_ACTOR, "CONTEXT", name_of(session))
@@ -139,7 +179,11 @@ class Entries:
     def _summary(self, session: Mailbox, reader: bytes) -> Steps[str]:
         """Its whole text, if the content policy of the reader permits it."""
         keyed = self._writer.stored_for_key(session, SUMMARY_KEY)
-        message = None if keyed is None else (yield from self._contexts.load(session, Entry(keyed.row.msg_id, keyed.row.tier)))
+        message = (
+            None
+            if keyed is None
+            else (yield from self._contexts.load(session, Entry(keyed.row.msg_id, keyed.row.tier)))
+        )
         if message is None or not text_of(message.header, message.payload):
             return ""
         text = message.payload.decode("utf-8-sig", "replace")

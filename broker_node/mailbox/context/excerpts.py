@@ -28,7 +28,9 @@ _START_BYTES: Final = 6 * CONTEXT_TEXT_CHARS_MAX
 _is_sealed_value: Final = re.compile(r'\s*\{\s*"\$sealed"\s*:').match
 _is_object_or_list: Final = re.compile(r'\s*(?:\{\s*"|\[)').match
 # its end may be missing
-_match_string: Final = re.compile(r'\s*"((?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*)').match
+_match_string: Final = re.compile(
+    r'\s*"((?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*)'
+).match
 # of characters that are not ASCII
 _ESCAPES: Final = re.compile(r"\\\\|(?:\\u(?!00[0-7])[0-9a-fA-F]{4})+")
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
@@ -65,7 +67,9 @@ def text_of(header: bytes, payload: bytes) -> str:
 def _start(payload: bytes) -> str:
     """The first characters; empty if the bytes are not text."""
     try:
-        text = codecs.utf_8_decode(payload[:_START_BYTES], "strict", len(payload) <= _START_BYTES)[0]
+        text = codecs.utf_8_decode(payload[:_START_BYTES], "strict", len(payload) <= _START_BYTES)[
+            0
+        ]
     except UnicodeDecodeError:
         return ""
     return "" if "\0" in text else text.removeprefix("\ufeff")
@@ -79,7 +83,9 @@ def _value_text(start: str) -> str:
     string = _match_string(start)
     if string is not None:
         return _unescape(string[1])
-    return _ESCAPES.sub(lambda found: found[0] if found[0] == "\\\\" else _unescape(found[0]), start)
+    return _ESCAPES.sub(
+        lambda found: found[0] if found[0] == "\\\\" else _unescape(found[0]), start
+    )
 
 
 def _unescape(content: str) -> str:
@@ -105,18 +111,29 @@ class Excerpt(NamedTuple):
 
     def encode(self, size_max: int) -> bytes:
         """Its JSON object, with as much text as fits. Empty if nothing fits."""
-        text = self.text if self.is_summary else self.text.encode()[:CONTEXT_EXCERPT_BYTES_MAX].decode("utf-8", "ignore")
+        text = (
+            self.text
+            if self.is_summary
+            else self.text.encode()[:CONTEXT_EXCERPT_BYTES_MAX].decode("utf-8", "ignore")
+        )
         encoded = self._with(text)
         if len(encoded) <= size_max:
             return encoded
         fits, too_long = 0, len(text)
         while too_long - fits > 1:
             middle = (fits + too_long) // 2
-            fits, too_long = (middle, too_long) if len(self._with(text[:middle])) <= size_max else (fits, middle)
+            fits, too_long = (
+                (middle, too_long) if len(self._with(text[:middle])) <= size_max else (fits, middle)
+            )
         return self._with(text[:fits]) if fits else b""
 
     def _with(self, text: str) -> bytes:
-        fields: dict[str, object] = {"id": self.msg_id, "time_ms": self.time_ms, "to": self.to, "text": text}
+        fields: dict[str, object] = {
+            "id": self.msg_id,
+            "time_ms": self.time_ms,
+            "to": self.to,
+            "text": text,
+        }
         if len(text) < len(self.text) or len(text) >= CONTEXT_TEXT_CHARS_MAX:
             fields["cut"] = True
         if self.is_summary:
@@ -129,7 +146,9 @@ def excerpt_bytes_max(budget: int) -> int:
     return (budget - FRAME_BYTES) // 2 - 1
 
 
-def choose(sizes: Sequence[int], scores: Sequence[float], room: int, latest_share: float = LATEST_SHARE) -> list[int]:
+def choose(
+    sizes: Sequence[int], scores: Sequence[float], room: int, latest_share: float = LATEST_SHARE
+) -> list[int]:
     """The positions of the messages that fill `room` bytes, in their order.
 
     `sizes` and `scores` begin with the oldest message. The latest messages get their share, and at least one place. The highest

@@ -14,7 +14,12 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.background import Background
 from broker_node.registry.jobs import TextsJob, TextVectors
-from mq9.limits import CONTEXT_EMBEDDING_S, CONTEXT_EMBEDDINGS_MAX, CONTEXT_MEMORY_BYTES, CONTEXT_WAITING_BYTES_MAX
+from mq9.limits import (
+    CONTEXT_EMBEDDING_S,
+    CONTEXT_EMBEDDINGS_MAX,
+    CONTEXT_MEMORY_BYTES,
+    CONTEXT_WAITING_BYTES_MAX,
+)
 from mq9.shares import Shares
 
 _ENTRY_BYTES: Final = 320  # the objects of an entry, without words and vector
@@ -95,7 +100,9 @@ class Histories:
         history = self._histories.get(key)
         if history is None:
             return
-        size = _HISTORY_BYTES + sum([_ENTRY_BYTES + len(each.words) + len(each.vector) for each in history.entries.values()])
+        size = _HISTORY_BYTES + sum(
+            [_ENTRY_BYTES + len(each.words) + len(each.vector) for each in history.entries.values()]
+        )
         self.memory.add(history.account, size - history.counted_bytes)
         history.counted_bytes = size
         while self.memory.used > self.memory.limit:
@@ -115,7 +122,9 @@ class Histories:
         for key in [key for key in self._histories if key[0] == shard]:
             self.drop(key)
 
-    def embed(self, key: HistoryKey, account: str, query: str, texts: dict[int, str], done: OnVectors) -> None:
+    def embed(
+        self, key: HistoryKey, account: str, query: str, texts: dict[int, str], done: OnVectors
+    ) -> None:
         """Add the vectors of these messages to the history, and embed the query unless it is empty.
 
         `done` gets None if no model works or too many requests wait. With a query, also if the model takes too long.
@@ -143,4 +152,6 @@ class Histories:
         timer = self._hooks.call_later(CONTEXT_EMBEDDING_S, reply) if query else None
         jobs.add(account)
         # The work in the background takes turns like one more user, so a request waits for at most one such job.
-        self._background.texts.submit(TextsJob(query, list(texts.values()), on_embedded), account if query else "\0")
+        self._background.texts.submit(
+            TextsJob(query, list(texts.values()), on_embedded), account if query else "\0"
+        )

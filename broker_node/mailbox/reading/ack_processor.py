@@ -95,7 +95,11 @@ class AckProcessor:
         if group is None or not ack.msg_ids:
             return 0
         if group.stored:
-            in_time = tuple(takewhile(lambda msg_id: not self.fetcher.leases.is_overdue(group, msg_id), ack.msg_ids))
+            in_time = tuple(
+                takewhile(
+                    lambda msg_id: not self.fetcher.leases.is_overdue(group, msg_id), ack.msg_ids
+                )
+            )
             if not in_time:
                 return 0
             ack = ack._replace(msg_ids=in_time)
@@ -104,7 +108,11 @@ class AckProcessor:
             return len(ack.msg_ids)
         msg_ids: set[int] = set()
         for msg_id in ack.msg_ids:
-            if msg_id in msg_ids or msg_id not in group.separate_by_id() or _is_unknown(group.separate_by_id()[msg_id], ack.mode):
+            if (
+                msg_id in msg_ids
+                or msg_id not in group.separate_by_id()
+                or _is_unknown(group.separate_by_id()[msg_id], ack.mode)
+            ):
                 break
             if ack.fence and (msg_id in group.stored or group.fenced(ack.fence, msg_id) is None):
                 break
@@ -128,11 +136,19 @@ class AckProcessor:
             return
         # An earlier leader may have delivered a message. The client must know that, if it expects the message to stay away.
         expects_no_delivery = ack.outcome in _FINAL_OUTCOMES or ack.delay_s
-        if mailbox.slot is not None and expects_no_delivery and (lost_id := self._find_lost(mailbox, group, ack)):
+        if (
+            mailbox.slot is not None
+            and expects_no_delivery
+            and (lost_id := self._find_lost(mailbox, group, ack))
+        ):
             done = partial(_report_lost, done, lost_id)
         if ack.outcome is not Outcome.DONE:
             group.separate()
-        deliveries = group.deliveries_of(ack.msg_ids) if ack.mode == SINGLE else group.deliveries_up_to(ack.msg_ids)
+        deliveries = (
+            group.deliveries_of(ack.msg_ids)
+            if ack.mode == SINGLE
+            else group.deliveries_up_to(ack.msg_ids)
+        )
         if group.stored:  # only stored deliveries have a time limit
             deliveries, done = self._without_overdue(group, deliveries, done)
         if ack.outcome is Outcome.DONE:
@@ -148,9 +164,13 @@ class AckProcessor:
                     stored.ends_ms = 0  # the attempt has ended in time
             self._return(mailbox, group, deliveries, ack, done)
 
-    def _without_overdue(self, group: Group, deliveries: list[Delivery], done: Done) -> tuple[list[Delivery], Done]:
+    def _without_overdue(
+        self, group: Group, deliveries: list[Delivery], done: Done
+    ) -> tuple[list[Delivery], Done]:
         """The deliveries within their time limit, and a `done` that reports the first other one as lost."""
-        overdue = {each for each in deliveries if self.fetcher.leases.is_overdue(group, each.msg_id)}
+        overdue = {
+            each for each in deliveries if self.fetcher.leases.is_overdue(group, each.msg_id)
+        }
         if not overdue:
             return deliveries, done
         in_time = [each for each in deliveries if each not in overdue]
@@ -162,7 +182,11 @@ class AckProcessor:
 
     def ack_pushed(self, mailbox: Mailbox, fence: int, msg_id: int, owner: ConnectionId) -> bool:
         """Acknowledge a message that is leased to this connection. Returns False if `ack` must do it."""
-        group = self.fetcher.groups.find_leased(mailbox, fence, msg_id) if fence and mailbox.groups_loaded else None
+        group = (
+            self.fetcher.groups.find_leased(mailbox, fence, msg_id)
+            if fence and mailbox.groups_loaded
+            else None
+        )
         if group is None or group.stored:
             return False
         deliveries = group.deliveries_of((msg_id,))
@@ -176,13 +200,23 @@ class AckProcessor:
     def _check_fence(self, mailbox: Mailbox, group: Group | None, ack: Ack) -> Group:
         if group is not None and group.are_joined(ack.msg_ids, ack.fence):
             return group
-        lost_id = self.fetcher.leases.hold(mailbox, group, ack.fence, ack.msg_ids) if group is not None else ack.msg_ids[0]
+        lost_id = (
+            self.fetcher.leases.hold(mailbox, group, ack.fence, ack.msg_ids)
+            if group is not None
+            else ack.msg_ids[0]
+        )
         if group is None or lost_id:
             raise self.fetcher.leases.loss(ack.fence, lost_id)
         return group
 
     def _acknowledge(
-        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], done: Done, *, is_awaited: bool = True
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: list[Delivery],
+        done: Done,
+        *,
+        is_awaited: bool = True,
     ) -> None:
         self._count_durations(deliveries)
         if deliveries and group.stored:
@@ -258,16 +292,26 @@ class AckProcessor:
     def on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
         """The time limit of these attempts has passed."""
         for delivery in deliveries:
-            ack = Ack(group.name, (delivery.msg_id,), SINGLE, Outcome.RETRY, reason=overdue_reason(group, delivery.msg_id))
+            ack = Ack(
+                group.name,
+                (delivery.msg_id,),
+                SINGLE,
+                Outcome.RETRY,
+                reason=overdue_reason(group, delivery.msg_id),
+            )
             self._return(mailbox, group, [delivery], ack, ignore_result)
 
-    def _return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done) -> None:
+    def _return(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done
+    ) -> None:
         """Deliver the messages again, or move those that were delivered too often."""
         is_changed, moved = False, 0
         must_survive = bool(ack.reason or ack.fence or ack.has_time)  # a restart
         for delivery in deliveries:
             definition = definition_for(mailbox, group, delivery.msg_id)
-            is_dead = _is_dead(definition, delivery, ack) and not is_replaced(group, delivery.msg_id)
+            is_dead = _is_dead(definition, delivery, ack) and not is_replaced(
+                group, delivery.msg_id
+            )
             if ack.outcome is Outcome.RELEASE:
                 delivery.count -= 1
             delay_s = 0.0 if is_dead else self._delay_s(definition, delivery, ack)
@@ -292,13 +336,17 @@ class AckProcessor:
         else:
             done(None)
 
-    def _report_return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack) -> None:
+    def _report_return(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack
+    ) -> None:
         stored = [each for each in deliveries if each.msg_id in group.stored]
         # not a failed attempt, so the rows do not contain the reason
         is_released = ack.outcome is Outcome.RELEASE
         self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
 
-    def _store_return(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float) -> None:
+    def _store_return(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float
+    ) -> None:
         """Store the time of the next delivery, and the reason if the attempt counts."""
         due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
         reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
@@ -308,7 +356,11 @@ class AckProcessor:
     def _delay_s(definition: Definition, delivery: Delivery, ack: Ack) -> float:
         if ack.delay_s is not None or ack.outcome is Outcome.RELEASE:
             return ack.delay_s or 0.0
-        return 0.0 if ack.is_nack and not definition.retry_delay_ms else definition.retry_ms(delivery.count) / 1000
+        return (
+            0.0
+            if ack.is_nack and not definition.retry_delay_ms
+            else definition.retry_ms(delivery.count) / 1000
+        )
 
     def _move(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack) -> None:
         """Make a dead letter of the message, if it still exists."""
@@ -316,10 +368,14 @@ class AckProcessor:
             self.nack(mailbox, group, [delivery], _RETRY_S)
             return
         try:
-            message = self.fetcher.reader.read(mailbox, delivery.tier, delivery.msg_id, self.mailboxes.clock.wall_ms())
+            message = self.fetcher.reader.read(
+                mailbox, delivery.tier, delivery.msg_id, self.mailboxes.clock.wall_ms()
+            )
         except NotLoaded as missing:
             group.delay([delivery])
-            missing.load(partial(self._on_loaded, mailbox, group, delivery, ack), mailbox.definition.account)
+            missing.load(
+                partial(self._on_loaded, mailbox, group, delivery, ack), mailbox.definition.account
+            )
             return
         if message is None:
             GroupStore.stage_changes(mailbox, group, group.untrack(delivery.msg_id))
@@ -327,7 +383,9 @@ class AckProcessor:
         item = Fetched(delivery.tier, delivery.msg_id, message, delivery.count)
         self.fetcher.events.on_dead_letter(mailbox, group, delivery, item, _reason_of(ack))
 
-    def _on_loaded(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, failure: Mq9Error | None) -> None:
+    def _on_loaded(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, failure: Mq9Error | None
+    ) -> None:
         """An archived message is in memory, unless there is a failure. Then the group gets it again."""
         if (
             not mailbox.has_group(group)
@@ -340,7 +398,9 @@ class AckProcessor:
         else:
             self._move(mailbox, group, delivery, ack)
 
-    def nack(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], delay_s: float) -> None:
+    def nack(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], delay_s: float
+    ) -> None:
         """Deliver the messages again, after a delay if there is one."""
         if delay_s:
             self.fetcher.leases.delay(mailbox, group, deliveries, delay_s)

@@ -49,7 +49,9 @@ def is_crowded(group: Group) -> bool:
 
 def for_crowded_retry(limits: Attempts, definition: Definition, lease_ms: int) -> Attempts:
     """The limits for a further attempt in a crowded group: the worker has at least the time of its lease."""
-    timeout_ms = limits.timeout_ms and _smaller(max(limits.timeout_ms, lease_ms), definition.attempt_timeout_ms)
+    timeout_ms = limits.timeout_ms and _smaller(
+        max(limits.timeout_ms, lease_ms), definition.attempt_timeout_ms
+    )
     return limits._replace(timeout_ms=timeout_ms)
 
 
@@ -72,7 +74,11 @@ def definition_for(mailbox: Mailbox, group: Group, msg_id: int) -> Definition:
     if stored is None or stored.limits is None:
         return definition
     max_deliver = _smaller(stored.limits.max_deliver, definition.max_deliver)
-    own = replace(definition, max_deliver=max_deliver, retry_delay_ms=stored.limits.retry_delay_ms or definition.retry_delay_ms)
+    own = replace(
+        definition,
+        max_deliver=max_deliver,
+        retry_delay_ms=stored.limits.retry_delay_ms or definition.retry_delay_ms,
+    )
     if stored.limits.retry_delay_ms and is_crowded(group):
         count = group.separate_by_id()[msg_id].count
         return replace(own, retry_delay_ms=(min(own.retry_ms(count), definition.retry_ms(count)),))

@@ -36,36 +36,59 @@ def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str, *, is_ho
 def delete_continued(mailbox: Mailbox, tier: int, msg_id: int) -> None:
     """Delete the row with the open batch."""
     for queue in (tier, tier + TIERS):
-        mailbox.backend.commit.batch.delete(Table.STEP, step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id))
+        mailbox.backend.commit.batch.delete(
+            Table.STEP, step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id)
+        )
 
 
 def reach_continued(mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
     """Make the next continued tasks READY, before the batch is filled."""
     if mailbox.hints.continued_id is None:
         start, stop = (step_key(mailbox.id, StepRow.CONTINUED, tier, 0) for tier in (0, 2 * TIERS))
-        mailbox.hints.continued_id = mailbox.last_id if mailbox.backend.store.keys(Table.STEP, start, stop, 1) else 0
+        mailbox.hints.continued_id = (
+            mailbox.last_id if mailbox.backend.store.keys(Table.STEP, start, stop, 1) else 0
+        )
     last_id = min(mailbox.hints.continued_id, mailbox.visible_id)
     limit = max(batch.limit, _READY_MIN)
     for tier, cursor in enumerate(group.tiers):
         if not mailbox.counts[tier] or len(cursor.ready) >= limit:
             continue
-        if mailbox.definition.key_limit and (after_id := max(cursor.holder_id, cursor.last_delivered_id)) < last_id:
-            cursor.holder_id = _reach(mailbox, group, tier + TIERS, after_id=after_id, last_id=last_id, limit=limit)
+        if (
+            mailbox.definition.key_limit
+            and (after_id := max(cursor.holder_id, cursor.last_delivered_id)) < last_id
+        ):
+            cursor.holder_id = _reach(
+                mailbox, group, tier + TIERS, after_id=after_id, last_id=last_id, limit=limit
+            )
         after_id = max(cursor.continued_id, cursor.last_delivered_id)
-        if after_id < last_id and len(cursor.unread_ranges) < FAIR_GAPS_MAX and not is_crowded(group):
-            cursor.continued_id = _reach(mailbox, group, tier, after_id=after_id, last_id=last_id, limit=limit)
+        if (
+            after_id < last_id
+            and len(cursor.unread_ranges) < FAIR_GAPS_MAX
+            and not is_crowded(group)
+        ):
+            cursor.continued_id = _reach(
+                mailbox, group, tier, after_id=after_id, last_id=last_id, limit=limit
+            )
 
 
-def _reach(mailbox: Mailbox, group: Group, queue: int, *, after_id: int, last_id: int, limit: int) -> int:
+def _reach(
+    mailbox: Mailbox, group: Group, queue: int, *, after_id: int, last_id: int, limit: int
+) -> int:
     """Returns the id up to which it has read."""
     tier = queue % TIERS
     cursor, name = group.tiers[tier], group.name.encode()
-    start, stop = (step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id + 1) for msg_id in (after_id, last_id))
+    start, stop = (
+        step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id + 1) for msg_id in (after_id, last_id)
+    )
     rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit)
     for key, row in rows:
         msg_id = unpack_u64(key[-8:])
         if unseal(key, row) != name or group.has_reached(tier, msg_id):
             continue
         low = id_before(mailbox, tier, cursor.last_delivered_id, msg_id)
-        group.skip(group.track(tier, msg_id) if low == cursor.last_delivered_id else group.track_ahead(tier, low, msg_id))
+        group.skip(
+            group.track(tier, msg_id)
+            if low == cursor.last_delivered_id
+            else group.track_ahead(tier, low, msg_id)
+        )
     return last_id if len(rows) < limit else unpack_u64(rows[-1][0][-8:])

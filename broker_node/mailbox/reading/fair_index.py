@@ -39,7 +39,9 @@ def last_fair_ids(mailbox: Mailbox) -> tuple[int, ...]:
     if mailbox.hints.fair_ids is None:
         store = mailbox.backend.store
         tiers = range(TIERS) if store.keys(Table.FAIR_KEY, *mailbox_range(mailbox.id), 1) else ()
-        rows = [store.last(Table.FAIR_KEY, *tier_range(mailbox.id, tier, 0, _LAST_ID)) for tier in tiers]
+        rows = [
+            store.last(Table.FAIR_KEY, *tier_range(mailbox.id, tier, 0, _LAST_ID)) for tier in tiers
+        ]
         mailbox.hints.fair_ids = tuple(_id_in(row[0]) if row is not None else 0 for row in rows)
     return mailbox.hints.fair_ids
 
@@ -69,7 +71,9 @@ def stage_key_removal(mailbox: Mailbox, tier: int, msg_id: int, digest: bytes) -
 
 
 def _row_keys(mailbox: Mailbox, tier: int, msg_id: int, digest: bytes) -> tuple[bytes, bytes]:
-    return message_key(mailbox.id, tier, msg_id) + digest, _prefix(mailbox, tier, digest) + pack_u64(msg_id)
+    return message_key(mailbox.id, tier, msg_id) + digest, _prefix(
+        mailbox, tier, digest
+    ) + pack_u64(msg_id)
 
 
 def _prefix(mailbox: Mailbox, tier: int, digest: bytes) -> bytes:
@@ -88,22 +92,32 @@ def digest_of(mailbox: Mailbox, tier: int, msg_id: int) -> bytes:
     """The digest of the fair key of a message, or NO_KEY."""
     if not has_keys_after(mailbox, tier, msg_id - 1):
         return NO_KEY
-    keys = mailbox.backend.store.keys(Table.FAIR_KEY, *tier_range(mailbox.id, tier, msg_id - 1, msg_id), 1)
+    keys = mailbox.backend.store.keys(
+        Table.FAIR_KEY, *tier_range(mailbox.id, tier, msg_id - 1, msg_id), 1
+    )
     return keys[0][_ID_END:] if keys else NO_KEY
 
 
 def ids_after(mailbox: Mailbox, tier: int, after_id: int, limit: int) -> list[int]:
     """The next visible messages of a tier, with or without a key."""
-    keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit)
+    keys = mailbox.store.keys(
+        Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit
+    )
     return [int.from_bytes(key[-8:]) for key in keys]
 
 
-def digests_after(mailbox: Mailbox, tier: int, after_id: int, limit: int) -> list[tuple[int, bytes]]:
+def digests_after(
+    mailbox: Mailbox, tier: int, after_id: int, limit: int
+) -> list[tuple[int, bytes]]:
     """The same messages, each with its digest or NO_KEY."""
-    keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit)
+    keys = mailbox.store.keys(
+        Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit
+    )
     if not keys:
         return []
-    rows = mailbox.backend.store.keys(Table.FAIR_KEY, *tier_range(mailbox.id, tier, after_id, _id_in(keys[-1])), 2 * limit)
+    rows = mailbox.backend.store.keys(
+        Table.FAIR_KEY, *tier_range(mailbox.id, tier, after_id, _id_in(keys[-1])), 2 * limit
+    )
     digests = {row[:_ID_END]: row[_ID_END:] for row in rows}
     return [(int.from_bytes(key[-8:]), digests.get(key, NO_KEY)) for key in keys]
 
@@ -112,12 +126,17 @@ def ids_of_key(mailbox: Mailbox, tier: int, digest: bytes, after_id: int, limit:
     """The next visible messages of a tier with this fair key."""
     prefix = _prefix(mailbox, tier, digest)
     start, stop = prefix + pack_u64(after_id + 1), prefix + pack_u64(mailbox.visible_id + 1)
-    return [int.from_bytes(key[-8:]) for key in mailbox.backend.store.keys(Table.FAIR_KEY, start, stop, limit)]
+    return [
+        int.from_bytes(key[-8:])
+        for key in mailbox.backend.store.keys(Table.FAIR_KEY, start, stop, limit)
+    ]
 
 
 def id_before(mailbox: Mailbox, tier: int, after_id: int, msg_id: int) -> int:
     """An id from `after_id` on, such that the tier has no message between it and `msg_id`. Without an archive, the lowest one."""
     if mailbox.archive is not None or msg_id - 1 == after_id:
         return msg_id - 1
-    row = mailbox.backend.store.last(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, msg_id - 1))
+    row = mailbox.backend.store.last(
+        Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, msg_id - 1)
+    )
     return after_id if row is None else _id_in(row[0])

@@ -110,7 +110,11 @@ class FairTaker:
                 self._mailboxes.report_damage(mailbox, failure)
         else:
             is_unfiltered = not batch.params.tags and batch.params.tiers == ALL_TIERS
-            if is_unfiltered and not (batch.is_full or fair.turns) and group.unacked_count < UNACKED_PER_GROUP_MAX:
+            if (
+                is_unfiltered
+                and not (batch.is_full or fair.turns)
+                and group.unacked_count < UNACKED_PER_GROUP_MAX
+            ):
                 group.on_read(mailbox.visible_id)
         self._mailboxes.counters.key_limit_waits += batch.is_key_limited
         self._mailboxes.counters.rate_limit_waits += not batch.limit
@@ -131,18 +135,32 @@ class FairTaker:
         """The monotonic time of the next delivery, if `rate_limit` permits none now."""
         rate = mailbox.definition.rate_limit
         pace = self._pace_of(mailbox, group) if rate else None
-        return None if pace is None or pace.allowed(rate, self._clock.monotonic_s()) else pace.next_s(rate)
+        return (
+            None
+            if pace is None or pace.allowed(rate, self._clock.monotonic_s())
+            else pace.next_s(rate)
+        )
 
     # --- Tiers ----------------------------------------------------------------------------------------------------
 
-    def _take_tiers(self, mailbox: Mailbox, group: Group, fair: Fairness, batch: FetchBatch, examined: Examined) -> None:
-        overtake_limit, overtaken, limit = mailbox.definition.overtake_limit, fair.overtaken, batch.limit
+    def _take_tiers(
+        self, mailbox: Mailbox, group: Group, fair: Fairness, batch: FetchBatch, examined: Examined
+    ) -> None:
+        overtake_limit, overtaken, limit = (
+            mailbox.definition.overtake_limit,
+            fair.overtaken,
+            batch.limit,
+        )
         tiers = [tier for tier in range(TIERS) if batch.params.tiers >> tier & 1]
         while tiers and not batch.is_full:
             waiting = [tier for tier in tiers[1:] if mailbox.counts[tier]] if overtake_limit else []
             due = next((tier for tier in waiting if overtaken[tier] >= overtake_limit), None)
             tier = tiers[0] if due is None else due
-            share = 1 if due is not None else min((overtake_limit - overtaken[each] for each in waiting), default=limit)
+            share = (
+                1
+                if due is not None
+                else min((overtake_limit - overtaken[each] for each in waiting), default=limit)
+            )
             before = len(batch.messages)
             batch.limit = min(limit, before + share)
             try:
@@ -160,11 +178,19 @@ class FairTaker:
                 overtaken[other] += taken
 
     def _take_tier(
-        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch, examined: Examined
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        fair: Fairness,
+        tier: int,
+        batch: FetchBatch,
+        examined: Examined,
     ) -> None:
         cursor = group.tiers[tier]
         # Returned messages take turns too, and they are between the floor and the position.
-        has_keys = has_keys_after(mailbox, tier, cursor.floor if cursor.ready else cursor.last_delivered_id)
+        has_keys = has_keys_after(
+            mailbox, tier, cursor.floor if cursor.ready else cursor.last_delivered_id
+        )
         if not (has_keys or tier in fair.turns or cursor.ahead_id > cursor.last_delivered_id):
             self._steps.take_tier(mailbox, group, tier, batch, examined)
             return
@@ -178,7 +204,9 @@ class FairTaker:
         if not batch.is_full:
             self._take_oldest(mailbox, group, fair, tier, batch, examined)
 
-    def _take_in_turns(self, mailbox: Mailbox, group: Group, turns: Turns, tier: int, batch: FetchBatch) -> None:
+    def _take_in_turns(
+        self, mailbox: Mailbox, group: Group, turns: Turns, tier: int, batch: FetchBatch
+    ) -> None:
         for delivery in turns.deliveries(batch):
             try:
                 self._steps.offer(mailbox, group, delivery, batch)
@@ -190,7 +218,13 @@ class FairTaker:
         reach_in_order(mailbox, group, tier, 0)
 
     def _take_oldest(
-        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch, examined: Examined
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        fair: Fairness,
+        tier: int,
+        batch: FetchBatch,
+        examined: Examined,
     ) -> None:
         """Without turns: for requests with tags, for the push dispatcher, and while the group is at a limit of its memory."""
         cursor = group.tiers[tier]
@@ -202,7 +236,10 @@ class FairTaker:
                 return
             if cursor.last_delivered_id >= mailbox.visible_id and not batch.params.tags:
                 fair.turns.pop(tier, None)
-            count = min(_TAGS_CHUNK if batch.params.tags else batch.room, UNACKED_PER_GROUP_MAX - group.unacked_count)
+            count = min(
+                _TAGS_CHUNK if batch.params.tags else batch.room,
+                UNACKED_PER_GROUP_MAX - group.unacked_count,
+            )
             rows = reach_in_order(mailbox, group, tier, max(count, 0))
             if not rows:
                 return
@@ -210,7 +247,9 @@ class FairTaker:
 
     # --- Limits ---------------------------------------------------------------------------------------------------
 
-    def _store_places(self, mailbox: Mailbox, group: Group, places: KeyPlaces, batch: FetchBatch) -> None:
+    def _store_places(
+        self, mailbox: Mailbox, group: Group, places: KeyPlaces, batch: FetchBatch
+    ) -> None:
         """Store the leases of messages with a place before the reply, so that the next leader counts them too."""
         lease = batch.lease
         stored = [delivery for delivery in lease.deliveries if delivery.msg_id in places.holders]
@@ -235,12 +274,19 @@ class FairTaker:
 
     def _count(self, mailbox: Mailbox, group: Group, pace: Pace, batch: FetchBatch) -> None:
         """Count the messages of a batch for `rate_limit`, and tell the consumer that they must not wait in its buffer."""
-        rate, now_s, messages = mailbox.definition.rate_limit, self._clock.monotonic_s(), batch.messages
+        rate, now_s, messages = (
+            mailbox.definition.rate_limit,
+            self._clock.monotonic_s(),
+            batch.messages,
+        )
         if messages:
             pace.count(rate, now_s, len(messages))
             line = b"mq9-rate-limit: %b\r\n" % f"{rate:.10g}".encode()
             messages[:] = [
-                each._replace(message=each.message._replace(header=with_lines(each.message.header, line))) for each in messages
+                each._replace(
+                    message=each.message._replace(header=with_lines(each.message.header, line))
+                )
+                for each in messages
             ]
             if 1 / rate > UNSTORED_S:
                 self._store_pace(mailbox, group, pace)
@@ -252,10 +298,14 @@ class FairTaker:
         self._wake_when_due(mailbox, pace)
 
     def _store_pace(self, mailbox: Mailbox, group: Group, pace: Pace) -> None:
-        group.paced_ms = self._clock.wall_ms() + 1 + round((pace.last_s - self._clock.monotonic_s()) * 1000)
+        group.paced_ms = (
+            self._clock.wall_ms() + 1 + round((pace.last_s - self._clock.monotonic_s()) * 1000)
+        )
         GroupStore.stage(mailbox, group)
 
-    def _on_committed(self, _: Mq9Error | None, mailbox: Mailbox, pace: Pace, rate: float, messages: int) -> None:
+    def _on_committed(
+        self, _: Mq9Error | None, mailbox: Mailbox, pace: Pace, rate: float, messages: int
+    ) -> None:
         pace.is_pending = False
         pace.on_late(rate, self._clock.monotonic_s(), messages)
         self._wake_when_due(mailbox, pace)
@@ -268,8 +318,13 @@ class FairTaker:
             pace.timer.cancel()
             pace.timer = None
         if rate and not pace.is_pending and not pace.allowed(rate, self._clock.monotonic_s()):
-            pace.timer = self._mailboxes.timers.at(pace.next_s(rate) - RATE_TOLERANCE_S / 2, self._steps.wake, mailbox)
+            pace.timer = self._mailboxes.timers.at(
+                pace.next_s(rate) - RATE_TOLERANCE_S / 2, self._steps.wake, mailbox
+            )
 
 
 def _can_reach_ahead(group: Group, tier: int) -> bool:
-    return group.unacked_count < UNACKED_PER_GROUP_MAX and len(group.tiers[tier].unread_ranges) < FAIR_GAPS_MAX
+    return (
+        group.unacked_count < UNACKED_PER_GROUP_MAX
+        and len(group.tiers[tier].unread_ranges) < FAIR_GAPS_MAX
+    )

@@ -34,7 +34,9 @@ class Credit:
 
     def use(self, messages: list[Fetched]) -> None:
         """These messages are one lease."""
-        self.size_bytes -= sum([1 + len(each.message.header) + len(each.message.payload) for each in messages])
+        self.size_bytes -= sum(
+            [1 + len(each.message.header) + len(each.message.payload) for each in messages]
+        )
         self.unsent += 1
 
 
@@ -78,7 +80,16 @@ class FetchBatch:
     """The messages that one FETCH has found so far, and the limits for more."""
 
     __slots__ = (
-        "budget", "is_key_limited", "lease", "limit", "messages", "needs_commit", "now_ms", "params", "places", "rows_skipped",
+        "budget",
+        "is_key_limited",
+        "lease",
+        "limit",
+        "messages",
+        "needs_commit",
+        "now_ms",
+        "params",
+        "places",
+        "rows_skipped",
     )
 
     def __init__(self, params: FetchParams, lease: Lease, now_ms: int) -> None:
@@ -103,7 +114,9 @@ class FetchBatch:
 
     @property
     def is_full(self) -> bool:
-        return len(self.messages) >= self.limit or self.budget <= 0 or self.rows_skipped >= SCAN_ROWS
+        return (
+            len(self.messages) >= self.limit or self.budget <= 0 or self.rows_skipped >= SCAN_ROWS
+        )
 
     @property
     def is_complete(self) -> bool:

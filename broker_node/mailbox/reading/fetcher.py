@@ -65,7 +65,9 @@ class Fetcher:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def fetch(self, mailbox: Mailbox, params: FetchParams, done: FetchDone, window: Window | None = None) -> None:
+    def fetch(
+        self, mailbox: Mailbox, params: FetchParams, done: FetchDone, window: Window | None = None
+    ) -> None:
         """Reply with the messages that exist, or that arrive within `wait_ms`, or with none. With a `window`, `done` only gets an
         error.
 
@@ -115,9 +117,17 @@ class Fetcher:
         former = self.repeated_polls.find(params.request)
         if former is not None and former.done is not None and former.params.owner != params.owner:
             # Usually the client has given up that connection. But a slow broker can pass on the older request last.
-            self._finish(former, error("UNAVAILABLE", reason="the request was repeated on another connection"), [])
+            self._finish(
+                former,
+                error("UNAVAILABLE", reason="the request was repeated on another connection"),
+                [],
+            )
         if params.feed and poll.window is None:  # a feed has one request at a time
-            for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
+            for former in [
+                each
+                for each in self.long_polls_of.get(params.owner, ())
+                if each.params.feed == params.feed
+            ]:
                 self._finish(former, None, [])
 
     def _end_replaced_leases(self, group: Group, poll: LongPoll) -> None:
@@ -177,7 +187,11 @@ class Fetcher:
             return True
         if not group.is_start_durable:
             return False  # `_on_group_durable` wakes the mailbox
-        if poll.window is not None and group.has_read(mailbox.visible_id) and not mailbox.staged.openings:
+        if (
+            poll.window is not None
+            and group.has_read(mailbox.visible_id)
+            and not mailbox.staged.openings
+        ):
             self._reply_or_wait(poll, [])
             return False
         try:
@@ -204,13 +218,22 @@ class Fetcher:
             _end_turn(poll)
             if poll.window.credit is not None:
                 poll.window.credit.use(batch.messages)
-            batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))(None, batch.messages)
+            batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))(
+                None, batch.messages
+            )
             if batch.room and not group.has_read(mailbox.visible_id):
                 self.wake(mailbox)
 
     # --- Windows --------------------------------------------------------------------------------------------------
 
-    def _deliver(self, group: Group, poll: LongPoll, lease: Lease, failure: Mq9Error | None, messages: list[Fetched]) -> None:
+    def _deliver(
+        self,
+        group: Group,
+        poll: LongPoll,
+        lease: Lease,
+        failure: Mq9Error | None,
+        messages: list[Fetched],
+    ) -> None:
         """Send leased messages to a window. If its client does not receive them, the group gets them back."""
         assert poll.window is not None
         if failure is None:  # otherwise, the leases have ended with the commit
@@ -231,7 +254,11 @@ class Fetcher:
     def stop_window(self, owner: ConnectionId, name: bytes) -> None:
         """The client of another broker takes no more messages now. It still gets those that are leased."""
         for poll in list(self.long_polls_of.get(owner, ())):
-            if poll.window is not None and poll.window.name == name and (credit := poll.window.credit) is not None:
+            if (
+                poll.window is not None
+                and poll.window.name == name
+                and (credit := poll.window.credit) is not None
+            ):
                 credit.size_bytes = 0
                 self._end_if_used(poll, credit)
 
@@ -257,16 +284,32 @@ class Fetcher:
     def _deliver_stored(self, poll: LongPoll, msg_id: int, message: StoredMessage) -> bool:
         """Deliver a new message to a window, if its group has got all earlier ones."""
         mailbox, params, window = poll.mailbox, poll.params, poll.window
-        if window is None or poll.done is None or poll.is_searching or params.tags or message.header.startswith(TASK_START):
+        if (
+            window is None
+            or poll.done is None
+            or poll.is_searching
+            or params.tags
+            or message.header.startswith(TASK_START)
+        ):
             return False
         group = self.groups.find(mailbox, params.group)
         if group is None or not group.is_start_durable or not group.has_read(msg_id - 1):
             return False
-        if self._room(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX or mailbox.definition.rate_limit:
+        if (
+            self._room(group, poll) <= 0
+            or group.unacked_count >= UNACKED_PER_GROUP_MAX
+            or mailbox.definition.rate_limit
+        ):
             return False
         now_ms = self.mailboxes.clock.wall_ms()
         self.groups.on_used(mailbox, group, now_ms)
-        lease = Lease(params.owner, window.new_fence(), started_ms=now_ms, request=client_key(params.request), window=window.name)
+        lease = Lease(
+            params.owner,
+            window.new_fence(),
+            started_ms=now_ms,
+            request=client_key(params.request),
+            window=window.name,
+        )
         messages = [Fetched(NORMAL, msg_id, message, 1)]
         group.lease_new(lease, messages)
         group.on_read(msg_id)
@@ -283,9 +326,15 @@ class Fetcher:
         """How many messages the client can take now."""
         if poll.window is None:
             return poll.params.limit
-        if poll.params.presence.is_silent or (poll.window.credit is not None and poll.window.credit.size_bytes <= 0):
+        if poll.params.presence.is_silent or (
+            poll.window.credit is not None and poll.window.credit.size_bytes <= 0
+        ):
             return 0
-        return poll.window.size - group.held_by(poll.params.owner, poll.window.name) if poll.window.is_ready() else 0
+        return (
+            poll.window.size - group.held_by(poll.params.owner, poll.window.name)
+            if poll.window.is_ready()
+            else 0
+        )
 
     def on_room(self, mailbox: Mailbox, group: Group) -> None:
         """The group has acknowledged messages: a window may have room for the next ones."""
@@ -327,7 +376,12 @@ class Fetcher:
         if not poll.is_searching:
             poll.is_searching = True
             scan = self._search_group(poll) if poll.params.group else self._search_mailbox(poll)
-            self.mailboxes.scans.run(poll.params.owner, scan, partial(self._finish, poll, messages=[]), poll.params.account)
+            self.mailboxes.scans.run(
+                poll.params.owner,
+                scan,
+                partial(self._finish, poll, messages=[]),
+                poll.params.account,
+            )
 
     def _search_mailbox(self, poll: LongPoll) -> Scan:
         """The search of a reader without a group."""
@@ -377,10 +431,16 @@ class Fetcher:
             if room <= 0:
                 return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
             # Each attempt begins a lease of its own, so that an acknowledgement cannot count for a later delivery.
-            params = params._replace(limit=room, fence=poll.window.new_fence(), request=client_key(params.request))
+            params = params._replace(
+                limit=room, fence=poll.window.new_fence(), request=client_key(params.request)
+            )
         elif params.shares and (others := _count_sharing(poll)):
-            params = params._replace(limit=min(params.limit, share_of_one(mailbox, group, others + 1)))
-        batch = self.taker.take(mailbox, group, params, poll.examined if poll.is_searching else None)
+            params = params._replace(
+                limit=min(params.limit, share_of_one(mailbox, group, others + 1))
+            )
+        batch = self.taker.take(
+            mailbox, group, params, poll.examined if poll.is_searching else None
+        )
         if poll.window is not None and mailbox.staged.openings:
             for delivery, message in reach_staged(mailbox, group, batch):
                 self.taker.lease(mailbox, group, delivery, message, batch)
@@ -390,7 +450,9 @@ class Fetcher:
             batch.messages = self.leases.limit(mailbox, group, batch.lease, batch.messages)
         return batch
 
-    def take(self, mailbox: Mailbox, group: Group, params: FetchParams) -> tuple[list[Fetched], Lease]:
+    def take(
+        self, mailbox: Mailbox, group: Group, params: FetchParams
+    ) -> tuple[list[Fetched], Lease]:
         """The next messages of the group. The lease is not registered: the caller begins it or claims its deliveries."""
         batch = self.taker.take(mailbox, group, params)
         group.separate()
@@ -473,7 +535,9 @@ class Fetcher:
         current iteration of the event loop."""
         if mailbox.rules is not None:
             mailbox.rules.plan(0)  # returned messages count for its limits
-        if mailbox.waiters.is_wake_scheduled or not (mailbox.waiters.long_polls or mailbox.waiters.has_subscribers):
+        if mailbox.waiters.is_wake_scheduled or not (
+            mailbox.waiters.long_polls or mailbox.waiters.has_subscribers
+        ):
             return
         mailbox.waiters.is_wake_scheduled = True
         if not self.to_wake:
@@ -498,7 +562,11 @@ class Fetcher:
         empty_groups: set[str] = set()
         for poll in list(mailbox.waiters.long_polls):
             params = poll.params
-            if poll.done is None or poll.is_searching or (params.group in empty_groups and not params.tags):
+            if (
+                poll.done is None
+                or poll.is_searching
+                or (params.group in empty_groups and not params.tags)
+            ):
                 continue
             try:
                 if not self._attempt(poll):
@@ -510,9 +578,16 @@ class Fetcher:
 
     def _probe(self, mailbox: Mailbox, lease: Lease) -> None:
         """The worker of this lease has not reported in time. If it waits for messages, find out whether it still runs."""
-        polls = [*self.long_polls_of.get(lease.owner, ()), *self.long_polls_of.get(lease.former_owner, ())]
+        polls = [
+            *self.long_polls_of.get(lease.owner, ()),
+            *self.long_polls_of.get(lease.former_owner, ()),
+        ]
         if lease.owner == NO_CONNECTION:  # its request may have followed the mailbox to this leader
-            polls += [poll for poll in mailbox.waiters.long_polls if is_same_client(poll.params.request, lease.request)]
+            polls += [
+                poll
+                for poll in mailbox.waiters.long_polls
+                if is_same_client(poll.params.request, lease.request)
+            ]
         for poll in polls:
             poll.params.presence.probe()
 
@@ -544,7 +619,11 @@ class Fetcher:
 def _count_sharing(poll: LongPoll) -> int:
     """The other waiting requests with which it shares the messages."""
     others = (each.params for each in poll.mailbox.waiters.long_polls if each is not poll)
-    sharing = (each for each in others if each.shares and each.group == poll.params.group and not each.presence.is_silent)
+    sharing = (
+        each
+        for each in others
+        if each.shares and each.group == poll.params.group and not each.presence.is_silent
+    )
     return sum(1 for _ in sharing)
 
 

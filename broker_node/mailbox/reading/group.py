@@ -199,7 +199,13 @@ class Group:
         "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tiers", "used_ms",
     )  # fmt: skip
 
-    def __init__(self, name: str, group_id: int, floors: tuple[int, ...], maybe_delivered: tuple[int, ...] = ()) -> None:
+    def __init__(
+        self,
+        name: str,
+        group_id: int,
+        floors: tuple[int, ...],
+        maybe_delivered: tuple[int, ...] = (),
+    ) -> None:
         self.name = name
         self.account = ""  # see GroupRow
         self.group_id = group_id  # the group's id in the keys of its ACKED rows
@@ -208,7 +214,10 @@ class Group:
         self.pace: Pace | None = None  # with `rate_limit`
         self.reserved: Reserved | None = None  # with tasks that only some workers may get
         self.paced_ms = 0  # see GroupRow
-        self.tiers = [TierCursor(floor, msg_id) for floor, msg_id in zip_longest(floors, maybe_delivered, fillvalue=0)]
+        self.tiers = [
+            TierCursor(floor, msg_id)
+            for floor, msg_id in zip_longest(floors, maybe_delivered, fillvalue=0)
+        ]
         self._by_id: dict[int, Delivery] = {}  # the unacknowledged deliveries
         self._joined: dict[int, Delivery] = {}  # those that are joined, oldest first
         self._joined_more = 0  # their messages, without the last one of each
@@ -244,7 +253,9 @@ class Group:
         """`track` for the next messages of a tier."""
         cursor = self.tiers[tier]
         counts = (int(msg_id <= cursor.last_maybe_delivered_id) for msg_id in msg_ids)
-        deliveries = list(map(Delivery, repeat(tier), [cursor.last_delivered_id, *msg_ids], msg_ids, counts))
+        deliveries = list(
+            map(Delivery, repeat(tier), [cursor.last_delivered_id, *msg_ids], msg_ids, counts)
+        )
         cursor.last_delivered_id = msg_ids[-1]
         cursor.order += deliveries
         self.separate_by_id().update(zip(msg_ids, deliveries, strict=True))
@@ -253,7 +264,9 @@ class Group:
     def track_ahead(self, tier: int, low: int, msg_id: int) -> Delivery:
         """`track` for a message that is not the next one. The tier has no message between `low` and it."""
         cursor = self.tiers[tier]
-        delivery = self.separate_by_id()[msg_id] = Delivery(tier, low, msg_id, int(msg_id <= cursor.last_maybe_delivered_id))
+        delivery = self.separate_by_id()[msg_id] = Delivery(
+            tier, low, msg_id, int(msg_id <= cursor.last_maybe_delivered_id)
+        )
         cursor.ahead_id = max(cursor.ahead_id, msg_id)
         return delivery
 
@@ -272,7 +285,9 @@ class Group:
         msg_ids = tuple(map(_msg_id, messages))
         cursor, last_id = self.tiers[messages[0].tier], msg_ids[-1]
         low, cursor.last_delivered_id = cursor.last_delivered_id, last_id
-        delivery = Delivery(messages[0].tier, low, last_id, 1, LEASED, lease, len(lease.deliveries), msg_ids)
+        delivery = Delivery(
+            messages[0].tier, low, last_id, 1, LEASED, lease, len(lease.deliveries), msg_ids
+        )
         self._by_id[last_id] = self._joined[last_id] = delivery
         self._joined_more += len(msg_ids) - 1
         cursor.order.append(delivery)
@@ -288,13 +303,18 @@ class Group:
     def separate(self) -> None:
         """Replace each joined delivery by one for each message. Joined ones are always the last of their tier and lease."""
         joined, self._joined, self._joined_more = self._joined, {}, 0
-        for tier, low, _, count, state, lease, _, msg_ids, _ in map(msgspec.structs.astuple, joined.values()):
+        for tier, low, _, count, state, lease, _, msg_ids, _ in map(
+            msgspec.structs.astuple, joined.values()
+        ):
             order = self.tiers[tier].order
             for deliveries in (lease.deliveries, order):
                 while deliveries and deliveries[-1].msg_ids:
                     deliveries.pop()
             ranges = enumerate(zip((low, *msg_ids), msg_ids, strict=False), len(lease.deliveries))
-            separated = [Delivery(tier, before, msg_id, count, state, lease, index) for index, (before, msg_id) in ranges]
+            separated = [
+                Delivery(tier, before, msg_id, count, state, lease, index)
+                for index, (before, msg_id) in ranges
+            ]
             lease.deliveries += separated
             order += separated
             self._by_id.update(zip(msg_ids, separated, strict=True))
@@ -311,14 +331,18 @@ class Group:
         heapq.heappush(cursor.ready, (delivery.msg_id, delivery))
         # `ready_after` leaves leased deliveries in the heap
         if len(cursor.ready) > _ORDER_SLACK + 2 * len(self._by_id):
-            cursor.ready = sorted({each.msg_id: each for _, each in cursor.ready if each.state == READY}.items())
+            cursor.ready = sorted(
+                {each.msg_id: each for _, each in cursor.ready if each.state == READY}.items()
+            )
 
     def ready_after(self, tier: int, msg_id: int, limit: int) -> tuple[list[Delivery], int]:
         """The READY deliveries among the next `limit` deliveries after an id, and the id of the last of these."""
         order = self.tiers[tier].order
         start = bisect_right(order, msg_id, key=_msg_id)
         found = [order[index] for index in range(start, min(len(order), start + limit))]
-        return [each for each in found if each.state == READY], found[-1].msg_id if found else msg_id
+        return [each for each in found if each.state == READY], found[
+            -1
+        ].msg_id if found else msg_id
 
     def pop_ready(self, tier: int) -> Delivery | None:
         """The first READY delivery of a tier. The caller leases it, delays it, or calls `make_ready`."""
@@ -359,7 +383,9 @@ class Group:
     def end_lease(self, lease: Lease) -> list[Delivery]:
         """Make the messages READY that the lease still holds, and return them."""
         self.separate()
-        returned = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
+        returned = [
+            each for each in lease.deliveries if each.state == LEASED and each.lease is lease
+        ]
         for delivery in returned:
             self.make_ready(delivery)
         lease.held = 0
@@ -368,7 +394,11 @@ class Group:
 
     def end_leases_of(self, owner: int) -> list[Delivery]:
         """End all leases of a connection. Returns the messages that became READY."""
-        return [delivery for lease in list(self.leases.get(owner, ())) for delivery in self.end_lease(lease)]
+        return [
+            delivery
+            for lease in list(self.leases.get(owner, ()))
+            for delivery in self.end_lease(lease)
+        ]
 
     def move_lease(self, lease: Lease, owner: int) -> None:
         """Another connection of the worker continues the lease, or none until the worker returns."""
@@ -465,7 +495,11 @@ class Group:
 
     def still_claimed(self, deliveries: Iterable[Delivery]) -> list[Delivery]:
         """The deliveries that this group still claims. Some may be deleted, or of an earlier group."""
-        return [each for each in deliveries if each.state == CLAIMED and self.separate_by_id().get(each.msg_id) is each]
+        return [
+            each
+            for each in deliveries
+            if each.state == CLAIMED and self.separate_by_id().get(each.msg_id) is each
+        ]
 
     def unclaim(self, deliveries: list[Delivery], *, is_known_undelivered: bool) -> None:
         """Deliver claimed messages again. If a client may have received them, they count as delivered."""
@@ -474,7 +508,9 @@ class Group:
                 delivery.count -= 1
             else:
                 cursor = self.tiers[delivery.tier]
-                cursor.last_maybe_delivered_id = max(cursor.last_maybe_delivered_id, delivery.msg_id)
+                cursor.last_maybe_delivered_id = max(
+                    cursor.last_maybe_delivered_id, delivery.msg_id
+                )
         self.nack(deliveries)
 
     # --- Acknowledging --------------------------------------------------------------------------------------------
@@ -502,30 +538,52 @@ class Group:
         if joined is not None and joined.msg_ids == msg_ids:
             return [joined]
         deliveries = (self.separate_by_id().get(msg_id) for msg_id in dict.fromkeys(msg_ids))
-        return [each for each in deliveries if each is not None and each.count > 0 and each.state != CLAIMED]
+        return [
+            each
+            for each in deliveries
+            if each is not None and each.count > 0 and each.state != CLAIMED
+        ]
 
     def are_joined(self, msg_ids: tuple[int, ...], fence: int) -> bool:
         """Whether these are the new messages of one FETCH, and the lease with this number still holds them all."""
         joined = self._joined.get(msg_ids[-1])
-        return joined is not None and joined.msg_ids == msg_ids and joined.lease is not None and joined.lease.fence == fence
+        return (
+            joined is not None
+            and joined.msg_ids == msg_ids
+            and joined.lease is not None
+            and joined.lease.fence == fence
+        )
 
     def fenced(self, fence: int, msg_id: int) -> Delivery | None:
         """The delivery of the message, if the lease with this number still holds it."""
         delivery = self.separate_by_id().get(msg_id)
-        if delivery is None or delivery.state != LEASED or delivery.lease is None or delivery.lease.fence != fence:
+        if (
+            delivery is None
+            or delivery.state != LEASED
+            or delivery.lease is None
+            or delivery.lease.fence != fence
+        ):
             return None
         return delivery
 
     def late(self, fence: int, msg_id: int) -> Delivery | None:
         """The delivery of the message, if the lease with this number has expired, and no other worker has the message."""
         delivery = self.separate_by_id().get(msg_id)
-        lease = delivery.lease if delivery is not None and delivery.state in (READY, DELAYED) else None
-        return delivery if lease is not None and msg_id in lease.late and lease.fence == fence else None
+        lease = (
+            delivery.lease if delivery is not None and delivery.state in (READY, DELAYED) else None
+        )
+        return (
+            delivery
+            if lease is not None and msg_id in lease.late and lease.fence == fence
+            else None
+        )
 
     def undelivered_tiers(self, msg_id: int) -> list[int]:
         """The tiers in which the group has neither reached nor acknowledged the id since it was loaded."""
         return [
-            tier for tier, cursor in enumerate(self.tiers) if cursor.last_delivered_id < msg_id and not cursor.acked_ahead(msg_id)
+            tier
+            for tier, cursor in enumerate(self.tiers)
+            if cursor.last_delivered_id < msg_id and not cursor.acked_ahead(msg_id)
         ]
 
     def ack(self, deliveries: list[Delivery]) -> AckChanges:
@@ -567,7 +625,11 @@ class Group:
             if high > self.tiers[tier].floor:
                 self._add_range(tier, low, high, changes)
         if changes.delete and changes.put:  # a later range can have replaced an earlier one
-            changes.put = [(tier, low, high) for tier, low, high in changes.put if low in self.tiers[tier].ranges]
+            changes.put = [
+                (tier, low, high)
+                for tier, low, high in changes.put
+                if low in self.tiers[tier].ranges
+            ]
 
     def _add_range(self, tier: int, low: int, high: int, changes: AckChanges) -> None:
         cursor = self.tiers[tier]
@@ -655,7 +717,11 @@ class Group:
     def has_reached(self, tier: int, msg_id: int) -> bool:
         """Whether the group has a delivery for a message, or has acknowledged it."""
         cursor = self.tiers[tier]
-        return msg_id <= cursor.last_delivered_id or msg_id in self._by_id or bool(cursor.acked_ahead(msg_id))
+        return (
+            msg_id <= cursor.last_delivered_id
+            or msg_id in self._by_id
+            or bool(cursor.acked_ahead(msg_id))
+        )
 
     def held_by(self, owner: int, window: bytes) -> int:
         """How many messages are leased to a window of this connection."""
@@ -673,7 +739,10 @@ class Group:
         if not self.claimed and not any(map(_maybe_delivered_id, self.tiers)):
             return ()
         highest = [max(cursor.claimed_to, cursor.last_maybe_delivered_id) for cursor in self.tiers]
-        return tuple(high if high > cursor.floor else 0 for high, cursor in zip(highest, self.tiers, strict=True))
+        return tuple(
+            high if high > cursor.floor else 0
+            for high, cursor in zip(highest, self.tiers, strict=True)
+        )
 
     @property
     def unacked_count(self) -> int:

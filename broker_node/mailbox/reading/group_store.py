@@ -13,7 +13,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.mailbox.model import GROUP_ROW_BYTES, ConnectionId, GroupRow, Mailbox, StorageBackend
+from broker_node.mailbox.model import (
+    GROUP_ROW_BYTES,
+    ConnectionId,
+    GroupRow,
+    Mailbox,
+    StorageBackend,
+)
 from broker_node.mailbox.reading.delivery import NO_RELEASE, Release
 from broker_node.mailbox.reading.group import AckChanges, Group
 from broker_node.mailbox.reading.reader import MessageReader
@@ -34,7 +40,12 @@ from broker_node.storage.layout import (
 from broker_node.storage.receipts import Range, Receipt
 from broker_node.storage.records import seal, unseal
 from mq9.errors import error
-from mq9.limits import FETCH_BYTES_MAX, GROUP_LAG_COUNT_MAX, GROUP_USE_STEP_S, GROUPS_PER_MAILBOX_MAX
+from mq9.limits import (
+    FETCH_BYTES_MAX,
+    GROUP_LAG_COUNT_MAX,
+    GROUP_USE_STEP_S,
+    GROUPS_PER_MAILBOX_MAX,
+)
 from mq9.protocol.message import Fetched
 from mq9.shares import has_room
 
@@ -122,7 +133,9 @@ class GroupStore:
         store = mailbox.backend.store
         prefix = len(mailbox_range(mailbox.id)[0])
         now_ms = self.reader.mailboxes.clock.wall_ms()
-        for row_key, row in store.scan(Table.GROUP, *mailbox_range(mailbox.id), GROUPS_PER_MAILBOX_MAX + 1):
+        for row_key, row in store.scan(
+            Table.GROUP, *mailbox_range(mailbox.id), GROUPS_PER_MAILBOX_MAX + 1
+        ):
             stored = _group_rows.decode(unseal(row_key, row))
             name = row_key[prefix:].decode()
             group = Group(name, stored.group_id, stored.floors, stored.claimed)
@@ -130,9 +143,15 @@ class GroupStore:
             group.paced_ms = stored.paced_ms
             group.account = stored.account
             group.saved_ms = stored.used_ms
-            group.used_ms = min(stored.used_ms + mailbox.group_upkeep.use_step_ms, now_ms) if stored.used_ms else now_ms
+            group.used_ms = (
+                min(stored.used_ms + mailbox.group_upkeep.use_step_ms, now_ms)
+                if stored.used_ms
+                else now_ms
+            )
             ranges: list[dict[int, int]] = [{} for _ in range(TIERS)]
-            for range_key, range_row in store.scan(Table.ACKED, *acked_range(mailbox.id, stored.group_id), 1 << 30):
+            for range_key, range_row in store.scan(
+                Table.ACKED, *acked_range(mailbox.id, stored.group_id), 1 << 30
+            ):
                 _, _, tier, low = unpack_acked_key(range_key)
                 ranges[tier][low] = unpack_u64(unseal(range_key, range_row))
             for tier, low, high in self.recovered_receipts.get((mailbox.id, stored.group_id), ()):
@@ -154,14 +173,22 @@ class GroupStore:
     def create_group(self, mailbox: Mailbox, old: Group | None, params: FetchParams) -> Group:
         """Create the group that `params` describes, or replace `old` by it. Raises LIMIT_EXCEEDED."""
         owners = (group.account for group in mailbox.groups.values())
-        if old is None and not has_room(params.account, GROUPS_PER_MAILBOX_MAX, len(mailbox.groups), owners):
-            share = "" if len(mailbox.groups) >= GROUPS_PER_MAILBOX_MAX else f", and {params.account} has its share of them"
+        if old is None and not has_room(
+            params.account, GROUPS_PER_MAILBOX_MAX, len(mailbox.groups), owners
+        ):
+            share = (
+                ""
+                if len(mailbox.groups) >= GROUPS_PER_MAILBOX_MAX
+                else f", and {params.account} has its share of them"
+            )
             reason = f"{GROUPS_PER_MAILBOX_MAX} groups in one mailbox{share}; remove unused groups (GROUP.REMOVE)"
             raise error("LIMIT_EXCEEDED", reason=reason)
         floor = self.start_of(mailbox, params, inclusive=old is None)
         if old is not None:
             self.remove(mailbox, old)
-        group = mailbox.groups[params.group] = Group(params.group, mailbox.group_upkeep.next_id, (floor,) * TIERS)
+        group = mailbox.groups[params.group] = Group(
+            params.group, mailbox.group_upkeep.next_id, (floor,) * TIERS
+        )
         group.account = params.account if old is None else old.account
         if old is not None:
             group.is_loaded, group.pace, group.paced_ms = old.is_loaded, old.pace, old.paced_ms
@@ -217,10 +244,14 @@ class GroupStore:
             elif self._unused_from_ms(group, keep_ms) <= now_ms:
                 self.remove(mailbox, group)
                 mailbox.after_ack_commit(ignore_result)
-        due_ms = min((self._unused_from_ms(group, keep_ms) for group in mailbox.groups.values()), default=0)
+        due_ms = min(
+            (self._unused_from_ms(group, keep_ms) for group in mailbox.groups.values()), default=0
+        )
         if due_ms:
             deadline_s = mailboxes.clock.monotonic_s() + max(due_ms - now_ms, 0) / 1000
-            mailbox.group_upkeep.timer = mailboxes.timers.at(deadline_s, self._remove_unused, mailbox)
+            mailbox.group_upkeep.timer = mailboxes.timers.at(
+                deadline_s, self._remove_unused, mailbox
+            )
 
     def _unused_from_ms(self, group: Group, keep_ms: int) -> int:
         """When the group can be removed. After an outage of the broker, its clients get time to come back."""
@@ -230,7 +261,9 @@ class GroupStore:
         """Acknowledge messages that an earlier process has pushed, but not acknowledged on disk."""
         floors: dict[tuple[int, int], tuple[int, ...]] = {}
         for mailbox_id in {receipt.mailbox for receipt in receipts}:
-            for row_key, row in backend.store.scan(Table.GROUP, *mailbox_range(mailbox_id), GROUPS_PER_MAILBOX_MAX + 1):
+            for row_key, row in backend.store.scan(
+                Table.GROUP, *mailbox_range(mailbox_id), GROUPS_PER_MAILBOX_MAX + 1
+            ):
                 stored = _group_rows.decode(unseal(row_key, row))
                 floors[mailbox_id, stored.group_id] = stored.floors
         for mailbox_id, group_id, tier, low, high in receipts:
@@ -287,7 +320,12 @@ class GroupStore:
             self.load(mailbox)
         unread = self._count_unread(mailbox)
         return [
-            GroupSummary(group.name, group.unacked_count + unread[group.name], group.unacked_count, group.used_ms // 1000)
+            GroupSummary(
+                group.name,
+                group.unacked_count + unread[group.name],
+                group.unacked_count,
+                group.used_ms // 1000,
+            )
             for group in mailbox.groups.values()
         ]
 
@@ -313,20 +351,26 @@ class GroupStore:
             for position, name in sorted(positions, reverse=True):
                 if position < until_id and count < GROUP_LAG_COUNT_MAX:
                     start, stop = tier_range(mailbox.id, tier, position, until_id)
-                    count += len(mailbox.store.keys(Table.MESSAGE, start, stop, GROUP_LAG_COUNT_MAX - count))
+                    count += len(
+                        mailbox.store.keys(Table.MESSAGE, start, stop, GROUP_LAG_COUNT_MAX - count)
+                    )
                     until_id = position
                 unread[name] = min(unread[name] + count, GROUP_LAG_COUNT_MAX)
         return unread
 
 
-def _count_between(mailbox: Mailbox, group: Group, tier: int, rows_max: int) -> tuple[int, int, int]:
+def _count_between(
+    mailbox: Mailbox, group: Group, tier: int, rows_max: int
+) -> tuple[int, int, int]:
     """Count the waiting messages between those that a group has reached ahead. Returns the id up to which they are counted,
     their number, and the work in rows."""
     cursor = group.tiers[tier]
     position, count, rows = cursor.last_delivered_id, 0, 0
     for low, high in chain(cursor.unread_ranges, [(cursor.ahead_id, cursor.ahead_id)]):
         if position < low:
-            keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, position, low), rows_max - rows)
+            keys = mailbox.store.keys(
+                Table.MESSAGE, *tier_range(mailbox.id, tier, position, low), rows_max - rows
+            )
             if len(keys) >= rows_max - rows:
                 break
             count += sum(not group.has_reached(tier, int.from_bytes(key[-8:])) for key in keys)

@@ -83,7 +83,11 @@ class HandOver:
 
     def stage_ahead(self, step_rows: int) -> Iterator[None]:
         """Stage the rows of the present leases, if they are more than one step. The caller waits for the commit of each step."""
-        found = [(mailbox, group, lease) for mailbox, group in self._groups() for lease in self._unstored(group)]
+        found = [
+            (mailbox, group, lease)
+            for mailbox, group in self._groups()
+            for lease in self._unstored(group)
+        ]
         if sum(lease.held for _, _, lease in found) <= step_rows:
             return
         self._leases.close()  # see `stage_deliveries`
@@ -94,7 +98,9 @@ class HandOver:
             self._stage_lease(mailbox, group, lease)
             mailbox.backend.commit.then(ignore_result)
             now_s = self._clock.monotonic_s()
-            self._stored[lease] = _Stored(lease.deadline_s, now_s + _FRESH_PART * (lease.deadline_s - now_s))
+            self._stored[lease] = _Stored(
+                lease.deadline_s, now_s + _FRESH_PART * (lease.deadline_s - now_s)
+            )
             rows += lease.held
             if rows >= step_rows:
                 rows = 0
@@ -108,7 +114,12 @@ class HandOver:
             for lease in self._unstored(group):
                 self._stage_lease(mailbox, group, lease)
             for delivery in _unsaved(group):
-                self._leases.store(mailbox, group, delivery, due_ms=delivery.due_ms if delivery.state == DELAYED else 0)
+                self._leases.store(
+                    mailbox,
+                    group,
+                    delivery,
+                    due_ms=delivery.due_ms if delivery.state == DELAYED else 0,
+                )
             mailbox.backend.commit.then(ignore_result)
 
     def _unstored(self, group: Group) -> list[Lease]:
@@ -117,7 +128,11 @@ class HandOver:
 
         def is_stored(lease: Lease) -> bool:
             stored = self._stored.get(lease)
-            return stored is not None and stored.deadline_s == lease.deadline_s and now_s < stored.fresh_until_s
+            return (
+                stored is not None
+                and stored.deadline_s == lease.deadline_s
+                and now_s < stored.fresh_until_s
+            )
 
         return [lease for lease in _leases_of(group) if not is_stored(lease)]
 
@@ -141,7 +156,12 @@ class HandOver:
 
     def _groups(self) -> list[tuple[Mailbox, Group]]:
         active = self._leases.mailboxes.active.values()
-        return [(mailbox, group) for mailbox in active for group in mailbox.groups.values() if group.unacked_count]
+        return [
+            (mailbox, group)
+            for mailbox in active
+            for group in mailbox.groups.values()
+            if group.unacked_count
+        ]
 
 
 def _leases_of(group: Group) -> Iterator[Lease]:
@@ -154,7 +174,9 @@ def _is_of_feed(lease: Lease) -> bool:
 
 
 def _has_only_short_fences(group: Group, now_s: float) -> bool:
-    return all(lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in _leases_of(group))
+    return all(
+        lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in _leases_of(group)
+    )
 
 
 def _unsaved(group: Group) -> list[Delivery]:

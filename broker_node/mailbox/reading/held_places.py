@@ -34,12 +34,16 @@ class HeldPlaces:
 
     def has(self, digest: bytes, task: bytes) -> bool:
         """Whether this task is one of them."""
-        return bool(task) and read_row(self._mailbox, Table.STEP, self._key(digest) + task) is not None
+        return (
+            bool(task) and read_row(self._mailbox, Table.STEP, self._key(digest) + task) is not None
+        )
 
     def any_task(self, digest: bytes) -> bytes:
         """One of them whose row is durable, or empty."""
         key = self._key(digest)
-        return b"".join(self._mailbox.backend.store.keys(Table.STEP, key + b"\0", key + b"\xff", 1)).removeprefix(key)
+        return b"".join(
+            self._mailbox.backend.store.keys(Table.STEP, key + b"\0", key + b"\xff", 1)
+        ).removeprefix(key)
 
     def change(self, digest: bytes, task: bytes, *, is_held: bool) -> None:
         """A task begins or ends to hold a place, in an atomic block."""

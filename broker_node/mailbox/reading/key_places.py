@@ -52,7 +52,11 @@ class KeyPlaces:
     def _count_delivered(self, mailbox: Mailbox) -> None:
         """Give places to the messages that workers have, even above a new limit, and then to those that they had."""
         stored = self._group.stored
-        delivered = [each for each in self._group.separate_by_id().values() if each.count or each.lease or each.msg_id in stored]
+        delivered = [
+            each
+            for each in self._group.separate_by_id().values()
+            if each.count or each.lease or each.msg_id in stored
+        ]
         delivered.sort(key=_position)
         for delivery in sorted(delivered, key=_is_at_worker, reverse=True):
             row = stored.get(delivery.msg_id)

@@ -17,7 +17,13 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import READY, Delivery
-from broker_node.mailbox.reading.fair_index import digest_of, digests_after, id_before, ids_after, ids_of_key
+from broker_node.mailbox.reading.fair_index import (
+    digest_of,
+    digests_after,
+    id_before,
+    ids_after,
+    ids_of_key,
+)
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
@@ -62,7 +68,10 @@ class Turns:
 
     def may_deliver(self, places: KeyPlaces | None) -> bool:
         """Whether a key with a free place has a message. If the index is long, False is not final: the next call reads on."""
-        reached_id, has_room = self._cursor.last_delivered_id, self._group.unacked_count < UNACKED_PER_GROUP_MAX
+        reached_id, has_room = (
+            self._cursor.last_delivered_id,
+            self._group.unacked_count < UNACKED_PER_GROUP_MAX,
+        )
         rows = 0
         while True:
             for digest, queue in self._queues.items():
@@ -116,13 +125,18 @@ class Turns:
         limit = 1
         while queue.after_id < queue.last_id and not batch.is_full:
             if digest:
-                found = [(msg_id, digest) for msg_id in ids_of_key(mailbox, tier, digest, queue.after_id, limit)]
+                found = [
+                    (msg_id, digest)
+                    for msg_id in ids_of_key(mailbox, tier, digest, queue.after_id, limit)
+                ]
             else:
                 found = digests_after(mailbox, tier, queue.after_id, limit)
             for msg_id, other in found:
                 if other == digest and not group.has_reached(tier, msg_id):
                     queue.after_id = msg_id
-                    return group.track_ahead(tier, id_before(mailbox, tier, reached_id, msg_id), msg_id)
+                    return group.track_ahead(
+                        tier, id_before(mailbox, tier, reached_id, msg_id), msg_id
+                    )
             queue.after_id = found[-1][0] if found else queue.last_id
             batch.rows_skipped += 1 + len(found) // _KEYS_PER_ROW
             limit = min(4 * limit, _CHUNK)
@@ -207,9 +221,13 @@ def reach_in_order(mailbox: Mailbox, group: Group, tier: int, count: int) -> int
     return rows
 
 
-def reach_stored(mailbox: Mailbox, group: Group, tier: int, msg_ids: Iterable[int]) -> Iterator[Delivery]:
+def reach_stored(
+    mailbox: Mailbox, group: Group, tier: int, msg_ids: Iterable[int]
+) -> Iterator[Delivery]:
     """A group is loaded: let it reach only the messages with a DELIVERY row, and not the backlog before them."""
     floor = group.tiers[tier].floor
     for msg_id in sorted(msg_ids):
-        if not group.has_reached(tier, msg_id) and ids_after(mailbox, tier, msg_id - 1, 1) == [msg_id]:
+        if not group.has_reached(tier, msg_id) and ids_after(mailbox, tier, msg_id - 1, 1) == [
+            msg_id
+        ]:
             yield group.track_ahead(tier, id_before(mailbox, tier, floor, msg_id), msg_id)

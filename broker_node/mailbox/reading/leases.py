@@ -62,7 +62,11 @@ from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
 from broker_node.mailbox.reading.key_turns import reach_stored
-from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, is_same_client, request_key
+from broker_node.mailbox.reading.repeated_fetches import (
+    RepeatedFetches,
+    is_same_client,
+    request_key,
+)
 from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
@@ -107,7 +111,9 @@ class _GroupsOf(set[tuple[Mailbox, Group]]):
 class LeaseEvents(Protocol):
     """What the leases report to their partition."""
 
-    def on_returned(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None) -> None:
+    def on_returned(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+    ) -> None:
         """No worker has these messages any more. All of them have a DELIVERY row. Without `reason`, it is that of the
         latest failed attempt."""
 
@@ -172,7 +178,9 @@ class Leases:
                 self._new.popleft()
             self._new.append((now_s, mailbox, group, lease))
 
-    def limit(self, mailbox: Mailbox, group: Group, lease: Lease, messages: list[Fetched]) -> list[Fetched]:
+    def limit(
+        self, mailbox: Mailbox, group: Group, lease: Lease, messages: list[Fetched]
+    ) -> list[Fetched]:
         """After `begin`: apply the limits of attempts. Returns the messages as the worker gets them."""
         if not (mailbox.definition.attempt_timeout_ms or may_have_limits(messages)):
             for item in messages if group.stored else ():
@@ -192,7 +200,9 @@ class Leases:
             self._set_timer(mailbox, group, lease)
         return limited
 
-    def _limit_one(self, mailbox: Mailbox, group: Group, lease: Lease, item: Fetched, limits: Attempts) -> None:
+    def _limit_one(
+        self, mailbox: Mailbox, group: Group, lease: Lease, item: Fetched, limits: Attempts
+    ) -> None:
         stored = group.stored.get(item.msg_id)
         if limits == NO_ATTEMPTS and (stored is None or stored.limits is None):
             return
@@ -200,7 +210,9 @@ class Leases:
         if stored is None:
             stored = group.stored[item.msg_id] = StoredDelivery(delivery.tier, delivery.count)
         stored.limits = limits
-        stored.ends_ms = self.mailboxes.clock.wall_ms() + limits.timeout_ms if limits.timeout_ms else 0
+        stored.ends_ms = (
+            self.mailboxes.clock.wall_ms() + limits.timeout_ms if limits.timeout_ms else 0
+        )
         _end_by(lease, stored.ends_ms)
         # the row of this attempt is staged, and durable before the reply
         if stored.task or stored.fence or stored.lease:
@@ -240,7 +252,9 @@ class Leases:
         while self._new:
             self._store_next()
 
-    def renew(self, mailbox: Mailbox, group: Group, lease: Lease, owner: ConnectionId, lease_ms: int) -> None:
+    def renew(
+        self, mailbox: Mailbox, group: Group, lease: Lease, owner: ConnectionId, lease_ms: int
+    ) -> None:
         """The worker still processes the messages of this lease, perhaps over another connection."""
         lease.is_deserted = False
         if lease.owner != owner:
@@ -331,7 +345,9 @@ class Leases:
         # the two clocks can differ by a millisecond
         due_ms, lease.ends_ms = max(lease.ends_ms, now_ms), 0
         overdue: list[Delivery] = []
-        for delivery in [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]:
+        for delivery in [
+            each for each in lease.deliveries if each.state == LEASED and each.lease is lease
+        ]:
             ends_ms = end_of_attempt_ms(group, delivery.msg_id)
             if 0 < ends_ms <= due_ms and len(overdue) < FAILURES_PER_TURN:
                 group.stored[delivery.msg_id].ends_ms = min(ends_ms, now_ms)
@@ -345,14 +361,26 @@ class Leases:
         self._events.on_overdue(mailbox, group, overdue)
         return len(lease.deliveries)
 
-    def withdraw(self, mailbox: Mailbox, group: Group, delivery: Delivery, failure: Mq9Error) -> None:
+    def withdraw(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, failure: Mq9Error
+    ) -> None:
         """Acknowledge a message whose task has ended, so that its places are free. Its worker gets `failure` when it reports."""
         lease = delivery.lease
-        if lease is not None and not lease.fence and delivery.state == LEASED and delivery.index and lease.held > 1:
+        if (
+            lease is not None
+            and not lease.fence
+            and delivery.state == LEASED
+            and delivery.index
+            and lease.held > 1
+        ):
             # it stays, because its ACK can stand for the messages before it
             group.on_ended([delivery.msg_id])
             return
-        if lease is not None and lease.fence and (delivery.state == LEASED or delivery.msg_id in lease.late):
+        if (
+            lease is not None
+            and lease.fence
+            and (delivery.state == LEASED or delivery.msg_id in lease.late)
+        ):
             key = lease.fence, delivery.msg_id
             self._withdrawn[key] = failure
             until_s = max(lease.deadline_s, self.mailboxes.clock.monotonic_s() + RECONNECT_S)
@@ -366,7 +394,11 @@ class Leases:
         """End the leases of all connections, before the group is replaced or removed."""
         group.end_all_leases()
         if group.stored:
-            self.on_returned(mailbox, group, [each for each in group.separate_by_id().values() if each.msg_id in group.stored])
+            self.on_returned(
+                mailbox,
+                group,
+                [each for each in group.separate_by_id().values() if each.msg_id in group.stored],
+            )
 
     def remove_group(self, mailbox: Mailbox, name: str, done: Done) -> None:
         """Remove a group with its position, and call `done` when that is durable. Raises GROUP_NOT_FOUND."""
@@ -386,7 +418,11 @@ class Leases:
     def end_lost(self, mailbox: Mailbox, group: Group, params: FetchParams) -> None:
         """End the lease of an earlier attempt of this FETCH, whose reply was lost."""
         lost = self._repeated.find(params.request)
-        if lost is not None and lost.owner != params.owner and lost in group.leases.get(lost.owner, ()):
+        if (
+            lost is not None
+            and lost.owner != params.owner
+            and lost in group.leases.get(lost.owner, ())
+        ):
             self.take_back(mailbox, group, lost)  # this FETCH may ask for fewer messages
         if params.keep_leases:
             return
@@ -405,7 +441,11 @@ class Leases:
     def take_back(self, mailbox: Mailbox, group: Group, lease: Lease, received: int = 0) -> None:
         """Return the messages of a lease that no worker has seen: all after the first `received` ones."""
         group.separate()
-        returned = [each for each in lease.deliveries[received:] if each.state == LEASED and each.lease is lease]
+        returned = [
+            each
+            for each in lease.deliveries[received:]
+            if each.state == LEASED and each.lease is lease
+        ]
         for delivery in returned:
             delivery.count -= 1
         group.nack(returned)
@@ -448,7 +488,9 @@ class Leases:
             if returned:
                 self._on_ended(mailbox, group, returned, DISCONNECTED)
 
-    def _on_ended(self, mailbox: Mailbox, group: Group, returned: list[Delivery], reason: str) -> None:
+    def _on_ended(
+        self, mailbox: Mailbox, group: Group, returned: list[Delivery], reason: str
+    ) -> None:
         """The messages of a lease are READY again, or wait for their `retry_delay`."""
         if group.stored:
             self._record_failure(mailbox, group, returned, reason)
@@ -458,10 +500,14 @@ class Leases:
                 pause_ms = definition.retry_ms(delivery.count)
                 self.delay(mailbox, group, [delivery], pause_ms / 1000)
                 if delivery.msg_id in group.stored:
-                    self.store(mailbox, group, delivery, due_ms=self.mailboxes.clock.wall_ms() + pause_ms)
+                    self.store(
+                        mailbox, group, delivery, due_ms=self.mailboxes.clock.wall_ms() + pause_ms
+                    )
         self._wake(mailbox)
 
-    def _record_failure(self, mailbox: Mailbox, group: Group, returned: list[Delivery], reason: str) -> None:
+    def _record_failure(
+        self, mailbox: Mailbox, group: Group, returned: list[Delivery], reason: str
+    ) -> None:
         """Update the rows of those messages that have one: no worker has them any more."""
         stored = [delivery for delivery in returned if delivery.msg_id in group.stored]
         for delivery in stored:
@@ -470,13 +516,19 @@ class Leases:
             self.on_returned(mailbox, group, stored)
             mailbox.backend.commit.then(ignore_result)
 
-    def on_returned(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None) -> None:
+    def on_returned(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+    ) -> None:
         """No worker has these messages any more: see `LeaseEvents`."""
-        self._events.on_returned(mailbox, group, end_replaced(mailbox, self._groups, group, deliveries), reason)
+        self._events.on_returned(
+            mailbox, group, end_replaced(mailbox, self._groups, group, deliveries), reason
+        )
 
     # --- Returning messages for later -----------------------------------------------------------------------------
 
-    def delay(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], delay_s: float) -> None:
+    def delay(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], delay_s: float
+    ) -> None:
         """Deliver the messages to no client before `delay_s` has passed."""
         group.delay(deliveries)
         group.pauses += delay_s > 0
@@ -489,7 +541,12 @@ class Leases:
     def shorten_pause(self, mailbox: Mailbox, group: Group, msg_id: int) -> None:
         """Another message waits behind this one. In a crowded group, it must not wait for a long pause of the sender."""
         stored = group.stored.get(msg_id)
-        if stored is None or stored.limits is None or not stored.limits.retry_delay_ms or not is_crowded(group):
+        if (
+            stored is None
+            or stored.limits is None
+            or not stored.limits.retry_delay_ms
+            or not is_crowded(group)
+        ):
             return
         delivery = group.separate_by_id()[msg_id]
         pause_ms = mailbox.definition.retry_ms(delivery.count)
@@ -502,7 +559,9 @@ class Leases:
         # After an expired lease has continued, its worker may have returned the message for a later time.
         now_ms, stored = self.mailboxes.clock.wall_ms(), group.stored
         for delivery in deliveries:
-            left_s = (stored[delivery.msg_id].due_ms - now_ms) / 1000 if delivery.msg_id in stored else 0
+            left_s = (
+                (stored[delivery.msg_id].due_ms - now_ms) / 1000 if delivery.msg_id in stored else 0
+            )
             if delivery.state == DELAYED and left_s > _SAME_TIME_S:
                 self.delay(mailbox, group, [delivery], left_s)
             else:
@@ -527,9 +586,14 @@ class Leases:
             stored = group.stored[delivery.msg_id] = StoredDelivery(delivery.tier, delivery.count)
         stored.count, stored.fence, stored.due_ms, stored.dead = delivery.count, fence, due_ms, ""
         lease = delivery.lease
-        stored.request, stored.lease = (lease.request, lease.lasting) if fence and lease is not None else (b"", None)
+        stored.request, stored.lease = (
+            (lease.request, lease.lasting) if fence and lease is not None else (b"", None)
+        )
         if reason:
-            stored.attempts = [*stored.attempts[1 - ATTEMPTS_KEPT :], (self.mailboxes.clock.wall_ms(), reason)]
+            stored.attempts = [
+                *stored.attempts[1 - ATTEMPTS_KEPT :],
+                (self.mailboxes.clock.wall_ms(), reason),
+            ]
         _put(mailbox, group, delivery.msg_id, stored)
         return stored
 
@@ -561,7 +625,9 @@ class Leases:
             if group.group_id in by_group:
                 self._restore_group(mailbox, group, by_group[group.group_id])
 
-    def _restore_group(self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]) -> None:
+    def _restore_group(
+        self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]
+    ) -> None:
         """Let the group reach its messages again, up to the last one with a row."""
         now_ms = self.mailboxes.clock.wall_ms()
         leased: dict[int | StoredLease, list[Delivery]] = {}
@@ -585,16 +651,22 @@ class Leases:
                 returned.append(delivery)
         # these messages were deleted while the group was not in memory
         for msg_id in rows.keys() - group.stored.keys():
-            mailbox.backend.commit.batch.delete(Table.DELIVERY, delivery_key(mailbox.id, group.group_id, msg_id))
+            mailbox.backend.commit.batch.delete(
+                Table.DELIVERY, delivery_key(mailbox.id, group.group_id, msg_id)
+            )
         for deliveries in leased.values():
-            self._restore_lease(mailbox, group, sorted(deliveries, key=lambda each: rows[each.msg_id].index))
+            self._restore_lease(
+                mailbox, group, sorted(deliveries, key=lambda each: rows[each.msg_id].index)
+            )
         if returned:
             self.on_returned(mailbox, group, returned)
 
     def _restore_lease(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
         stored = group.stored[deliveries[-1].msg_id]
         lease = Lease(NO_CONNECTION, stored.fence, request=stored.request, lasting=stored.lease)
-        lease.ends_ms = min(filter(None, [group.stored[each.msg_id].ends_ms for each in deliveries]), default=0)
+        lease.ends_ms = min(
+            filter(None, [group.stored[each.msg_id].ends_ms for each in deliveries]), default=0
+        )
         group.restore_lease(lease, deliveries)
         self._repeated.add(lease.request, lease)
         # this is set if the former leader has handed over
@@ -602,19 +674,32 @@ class Leases:
         left_s = (until_ms - self.mailboxes.clock.wall_ms()) / 1000
         self._start_timer(mailbox, group, lease, left_s if left_s > 0 else RECONNECT_S)
 
-    def _reach(self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]) -> Iterable[Delivery]:
+    def _reach(
+        self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]
+    ) -> Iterable[Delivery]:
         for tier in range(TIERS):
             cursor = group.tiers[tier]
-            last_id = max([msg_id for msg_id, stored in rows.items() if stored.tier == tier], default=0)
+            last_id = max(
+                [msg_id for msg_id, stored in rows.items() if stored.tier == tier], default=0
+            )
             if last_id <= cursor.floor:
                 continue
-            if has_keys_after(mailbox, tier, cursor.floor) or any(stored.is_ahead for stored in rows.values()):
-                yield from reach_stored(mailbox, group, tier, [msg_id for msg_id, stored in rows.items() if stored.tier == tier])
+            if has_keys_after(mailbox, tier, cursor.floor) or any(
+                stored.is_ahead for stored in rows.values()
+            ):
+                yield from reach_stored(
+                    mailbox,
+                    group,
+                    tier,
+                    [msg_id for msg_id, stored in rows.items() if stored.tier == tier],
+                )
                 continue
             start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
             keys = mailbox.store.keys(Table.MESSAGE, start, stop, 2 * UNACKED_PER_GROUP_MAX)
             msg_ids = [int.from_bytes(key[-8:]) for key in keys]
-            for acked_until, run in groupby(msg_ids, cursor.acked_until if cursor.unread_ranges else lambda _: 0):
+            for acked_until, run in groupby(
+                msg_ids, cursor.acked_until if cursor.unread_ranges else lambda _: 0
+            ):
                 if acked_until:
                     cursor.last_delivered_id = acked_until
                 else:
@@ -627,7 +712,9 @@ class Leases:
 def _put(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery) -> None:
     if not mailbox.is_removed:
         key = delivery_key(mailbox.id, group.group_id, msg_id)
-        mailbox.backend.commit.batch.put(Table.DELIVERY, key, seal(key, msgspec.msgpack.encode(stored)))
+        mailbox.backend.commit.batch.put(
+            Table.DELIVERY, key, seal(key, msgspec.msgpack.encode(stored))
+        )
 
 
 def _has_stored_end(group: Group, lease: Lease) -> bool:

@@ -30,7 +30,9 @@ class Pace:
 
     def next_s(self, rate: float) -> float:
         """When the next delivery is due."""
-        return max(self.last_s + 1 / rate, self.opened_s + min(1 / rate, UNSTORED_S) + RATE_TOLERANCE_S)
+        return max(
+            self.last_s + 1 / rate, self.opened_s + min(1 / rate, UNSTORED_S) + RATE_TOLERANCE_S
+        )
 
     def allowed(self, rate: float, now_s: float) -> int:
         """How many messages the group may get now."""

@@ -38,7 +38,9 @@ class MessageReader:
     def __init__(self, mailboxes: Mailboxes) -> None:
         self.mailboxes = mailboxes
 
-    def live(self, mailbox: Mailbox, row_key: bytes, row: bytes, now_ms: int) -> StoredMessage | None:
+    def live(
+        self, mailbox: Mailbox, row_key: bytes, row: bytes, now_ms: int
+    ) -> StoredMessage | None:
         """The message in a row, or None if it has expired or is damaged. Damage is reported.
 
         Raises DATA_DAMAGED if another broker has the record intact. Otherwise a client or a group would
@@ -96,19 +98,27 @@ class MessageReader:
                 continue
             for row_key, row in rows:
                 message = self.live(mailbox, row_key, row, now_ms)
-                after_id = self.id_after(row_key, row, after_id) if message is None else int.from_bytes(row_key[-8:], "big")
+                after_id = (
+                    self.id_after(row_key, row, after_id)
+                    if message is None
+                    else int.from_bytes(row_key[-8:], "big")
+                )
                 yield after_id, tier, message, len(row)
             if not rows:
                 return
 
-    def stateless(self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]) -> Scan:
+    def stateless(
+        self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]
+    ) -> Scan:
         """A scan that adds the messages after `after_id` to `messages`, in tier order, for a reader without a group."""
         budget = FETCH_BYTES_MAX
         rows = 0
         for tier in range(TIERS):
             if not params.tiers >> tier & 1:
                 continue
-            for msg_id, _, message, size in self.tier(mailbox, tier, max(after_id, params.after[tier])):
+            for msg_id, _, message, size in self.tier(
+                mailbox, tier, max(after_id, params.after[tier])
+            ):
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
                     yield message
@@ -160,14 +170,19 @@ class MessageReader:
     def newest_id(self, mailbox: Mailbox) -> int:
         """The highest id of a live message, or 0. It ignores tiers that end with SCAN_ROWS expired messages."""
         now_ms = self.mailboxes.clock.wall_ms()
-        newest = mailbox.archive.last_id(mailbox.id, mailbox.visible_id) if mailbox.archive is not None else 0
+        newest = (
+            mailbox.archive.last_id(mailbox.id, mailbox.visible_id)
+            if mailbox.archive is not None
+            else 0
+        )
         for tier in range(TIERS):
             until_id = mailbox.visible_id
             for _ in range(SCAN_ROWS if mailbox.counts[tier] else 0):
                 if until_id <= newest:
                     break
                 row = mailbox.backend.store.last(
-                    Table.MESSAGE, *tier_range(mailbox.id, tier, max(newest, mailbox.purged_id), until_id)
+                    Table.MESSAGE,
+                    *tier_range(mailbox.id, tier, max(newest, mailbox.purged_id), until_id),
                 )
                 if row is None:
                     break
@@ -183,8 +198,15 @@ class MessageReader:
         if mailbox.archive is not None:
             archived = (self._first(mailbox, tier, 0, mailbox.visible_id) for tier in range(TIERS))
             return min((create_ms for _, create_ms in filter(None, archived)), default=0)
-        firsts = (message for tier in range(TIERS) for _, _, message, _ in islice(self.tier(mailbox, tier, 0), _CHUNK))
-        return min((message.create_ms for message in firsts if isinstance(message, StoredMessage)), default=0)
+        firsts = (
+            message
+            for tier in range(TIERS)
+            for _, _, message, _ in islice(self.tier(mailbox, tier, 0), _CHUNK)
+        )
+        return min(
+            (message.create_ms for message in firsts if isinstance(message, StoredMessage)),
+            default=0,
+        )
 
     def first_id_at(self, mailbox: Mailbox, time_ms: int) -> int:
         """The first id of a message that was created at or after `time_ms`; by default the next new id.
@@ -210,7 +232,9 @@ class MessageReader:
         return first
 
     @staticmethod
-    def _first(mailbox: Mailbox, tier: int, after_id: int, until_id: int, compared_ms: int = 0) -> tuple[int, int] | None:
+    def _first(
+        mailbox: Mailbox, tier: int, after_id: int, until_id: int, compared_ms: int = 0
+    ) -> tuple[int, int] | None:
         """The id and the create time of the first message with after_id < msg_id <= until_id, or None. The time of an archived
         message is only on the same side of `compared_ms`, see `ArchiveReader.created_ms`."""
         between = tier_range(mailbox.id, tier, after_id, until_id)

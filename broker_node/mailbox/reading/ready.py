@@ -16,8 +16,17 @@ from mq9.limits import UNACKED_PER_GROUP_MAX
 
 def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
     """Whether messages have returned to the group, or it has not reached some, and `key_limit` permits one of them."""
-    places = fair.fairness_of(mailbox, group).places if mailbox.definition.key_limit or group.fair is not None else None
-    for each in (delivery for cursor in group.tiers for _, delivery in cursor.ready if delivery.state == READY):
+    places = (
+        fair.fairness_of(mailbox, group).places
+        if mailbox.definition.key_limit or group.fair is not None
+        else None
+    )
+    for each in (
+        delivery
+        for cursor in group.tiers
+        for _, delivery in cursor.ready
+        if delivery.state == READY
+    ):
         if places is None or each.msg_id in places.holders:
             return True
         digest = digest_of(mailbox, each.tier, each.msg_id)
@@ -25,7 +34,9 @@ def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
         if not places.is_full(digest) or places.held.count(digest):
             return True
     try:
-        return any(count and _has_unread(mailbox, group, tier) for tier, count in enumerate(mailbox.counts))
+        return any(
+            count and _has_unread(mailbox, group, tier) for tier, count in enumerate(mailbox.counts)
+        )
     except NotLoaded:
         return True  # a block of the archive follows the position of the group
 
@@ -33,7 +44,11 @@ def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
 def _has_unread(mailbox: Mailbox, group: Group, tier: int) -> bool:
     """After a restart, ranges of acknowledged messages can follow the position of the group."""
     cursor, fair = group.tiers[tier], group.fair
-    if fair is not None and tier not in fair.turns and has_keys_after(mailbox, tier, cursor.last_delivered_id):
+    if (
+        fair is not None
+        and tier not in fair.turns
+        and has_keys_after(mailbox, tier, cursor.last_delivered_id)
+    ):
         fair.turns[tier] = Turns(mailbox, group, tier)
     if fair is not None and tier in fair.turns:
         return fair.turns[tier].may_deliver(fair.places)
@@ -41,7 +56,9 @@ def _has_unread(mailbox: Mailbox, group: Group, tier: int) -> bool:
         return False
     after_id = cursor.last_delivered_id
     for low, high in (*cursor.unread_ranges, (mailbox.visible_id, mailbox.visible_id)):
-        if after_id < low and mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, low), 1):
+        if after_id < low and mailbox.store.keys(
+            Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, low), 1
+        ):
             return True
         after_id = max(after_id, high)
     return False

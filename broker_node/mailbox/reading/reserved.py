@@ -20,7 +20,11 @@ class Terms(NamedTuple):
     worker: str = ""  # the name of the only worker; empty: any
 
     def admit(self, worker: str, release: Release) -> bool:
-        return release.journal >= self.journal and release.version not in self.refused and self.worker in ("", worker)
+        return (
+            release.journal >= self.journal
+            and release.version not in self.refused
+            and self.worker in ("", worker)
+        )
 
 
 class Reserved(dict[int, Terms]):

@@ -39,11 +39,18 @@ class FetchEvents(LeaseEvents, Protocol):
     def on_messages(self, mailbox: Mailbox) -> None:
         """A mailbox with subscribers may have messages for them."""
 
-    def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
+    def on_dead_letter(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str
+    ) -> None:
         """The group must not get `item` again: it was delivered as often as the mailbox allows, or a worker says so."""
 
     def on_task_reached(
-        self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        message: StoredMessage,
+        lease: Lease,
     ) -> StoredMessage | None:
         """A FETCH has reached the message of a task. If the group gets it now, add it to the lease, and return it."""
 
@@ -54,16 +61,26 @@ class FetchEvents(LeaseEvents, Protocol):
 class Taker:
     """Fills the batches of one partition."""
 
-    def __init__(self, groups: GroupStore, leases: Leases, wake: Callable[[Mailbox], None], events: FetchEvents) -> None:
+    def __init__(
+        self,
+        groups: GroupStore,
+        leases: Leases,
+        wake: Callable[[Mailbox], None],
+        events: FetchEvents,
+    ) -> None:
         self.groups = groups
         self.reader = groups.reader
         self.mailboxes = groups.reader.mailboxes
         self.counters = self.mailboxes.counters
         self.leases = leases
         self.events = events
-        self.fair = FairTaker(groups, leases, FetcherSteps(self._take_tier, self._take_reached, self._offer, wake))
+        self.fair = FairTaker(
+            groups, leases, FetcherSteps(self._take_tier, self._take_reached, self._offer, wake)
+        )
 
-    def take(self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None) -> FetchBatch:
+    def take(
+        self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None
+    ) -> FetchBatch:
         """By tier, returned messages and continued tasks before new ones, by id. `examined`: see `LongPoll`."""
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
         lease.length_ms, lease.release = params.lease_ms, params.release
@@ -77,7 +94,11 @@ class Taker:
             group.unreserve(list(islice(wanted, batch.limit)))
         if mailbox.hints.continued_id != 0 and not params.tags:
             reach_continued(mailbox, group, batch)
-        if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
+        if (
+            mailbox.definition.rate_limit
+            or mailbox.definition.overtake_limit
+            or last_fair_ids(mailbox)
+        ):
             self.fair.take(mailbox, group, batch, examined)
             return batch
         has_read_all = self._take_tiers(mailbox, group, batch, examined)
@@ -88,10 +109,16 @@ class Taker:
 
     def _is_wanted(self, mailbox: Mailbox, delivery: Delivery, batch: FetchBatch) -> bool:
         """False if the message lacks a tag of the request."""
-        message = self.reader.read(mailbox, delivery.tier, delivery.msg_id, batch.now_ms) if batch.params.tags else None
+        message = (
+            self.reader.read(mailbox, delivery.tier, delivery.msg_id, batch.now_ms)
+            if batch.params.tags
+            else None
+        )
         return message is None or has_tags(message, batch.params.tags)
 
-    def _take_tiers(self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: list[int] | None) -> bool:
+    def _take_tiers(
+        self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: list[int] | None
+    ) -> bool:
         """Returns whether it has reached the end of the last tier."""
         wanted = batch.params.tiers
         for tier in range(TIERS):
@@ -114,7 +141,14 @@ class Taker:
                 return False
         return True
 
-    def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
+    def _take_tier(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        tier: int,
+        batch: FetchBatch,
+        examined: list[int] | None,
+    ) -> None:
         if examined is not None or group.tiers[tier].ready:
             self._take_reached(mailbox, group, tier, batch, examined)
         if mailbox.counts[tier] and not batch.is_full:
@@ -124,7 +158,14 @@ class Taker:
         if group.tiers[tier].ahead_id > group.tiers[tier].last_delivered_id:
             reach_in_order(mailbox, group, tier, 0)
 
-    def _take_reached(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
+    def _take_reached(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        tier: int,
+        batch: FetchBatch,
+        examined: list[int] | None,
+    ) -> None:
         """Lease messages that the group has reached before, and that are READY."""
         if examined is not None and batch.params.tags:
             self._take_matching(mailbox, group, tier, batch, examined)
@@ -139,7 +180,9 @@ class Taker:
                 group.skip(delivery)  # so that `pop_ready` returns it again
                 raise
 
-    def _take_matching(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int]) -> None:
+    def _take_matching(
+        self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int]
+    ) -> None:
         """The same for a request with tags. It examines only messages after `examined`, and updates it."""
         while not batch.is_full:
             deliveries, last_id = group.ready_after(tier, examined[tier], _CHUNK)
@@ -172,18 +215,35 @@ class Taker:
             batch.rows_skipped += 1 + len(message.payload) // SCAN_ROW_BYTES
         elif max_deliver and delivery.count >= max_deliver:
             batch.rows_skipped += _DEAD_LETTER_ROWS
-            self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
+            self.events.on_dead_letter(
+                mailbox,
+                group,
+                delivery,
+                Fetched(tier, msg_id, message, delivery.count),
+                MAX_DELIVER,
+            )
         else:
             self.counters.redeliveries += delivery.count > 0
             self.lease(mailbox, group, delivery, message, batch)
         return batch.is_full
 
-    def lease(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
+    def lease(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        message: StoredMessage,
+        batch: FetchBatch,
+    ) -> None:
         """Add the message to the batch, unless it belongs to a task and the group does not get it now."""
         if mailbox.rules is not None and mailbox.rules.withholds(group, delivery, message):
             batch.rows_skipped += 1
             return
-        if batch.params.lease_ms and message.header.startswith(TASK_START) and mailbox.stream is None:
+        if (
+            batch.params.lease_ms
+            and message.header.startswith(TASK_START)
+            and mailbox.stream is None
+        ):
             found = self.events.on_task_reached(mailbox, group, delivery, message, batch.lease)
             if found is None:
                 batch.rows_skipped += 1
@@ -195,20 +255,29 @@ class Taker:
             batch.needs_commit = True
         else:
             group.lease(batch.lease, delivery)
-        batch.add(Fetched(delivery.tier, delivery.msg_id, message, delivery.count), len(message.header) + len(message.payload))
+        batch.add(
+            Fetched(delivery.tier, delivery.msg_id, message, delivery.count),
+            len(message.header) + len(message.payload),
+        )
 
     def _take_new(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
         """Lease messages that the group reaches for the first time."""
         cursor = group.tiers[tier]
         visible_id = mailbox.visible_id
         tags, rules = batch.params.tags, mailbox.rules
-        while not batch.is_full and cursor.last_delivered_id < visible_id and group.unacked_count < UNACKED_PER_GROUP_MAX:
+        while (
+            not batch.is_full
+            and cursor.last_delivered_id < visible_id
+            and group.unacked_count < UNACKED_PER_GROUP_MAX
+        ):
             start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, visible_id)
             rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
             if not rows:
                 cursor.last_delivered_id = visible_id
                 return
-            are_all_new = max(cursor.last_maybe_delivered_id, cursor.ahead_id) <= cursor.last_delivered_id
+            are_all_new = (
+                max(cursor.last_maybe_delivered_id, cursor.ahead_id) <= cursor.last_delivered_id
+            )
             if are_all_new and not (tags or rules or cursor.unread_ranges):
                 messages, size = read_messages(rows, batch.now_ms)
                 if messages:
@@ -227,28 +296,45 @@ class Taker:
                     continue
                 message = self.reader.live(mailbox, row_key, row, batch.now_ms)
                 if message is None:
-                    cursor.last_delivered_id = self.reader.id_after(row_key, row, cursor.last_delivered_id)
+                    cursor.last_delivered_id = self.reader.id_after(
+                        row_key, row, cursor.last_delivered_id
+                    )
                     continue
                 self._offer_new(mailbox, group, group.track(tier, msg_id), message, batch)
             batch.rows_skipped += len(rows) + found - len(batch.messages)
             if tags:
                 batch.rows_skipped += sum(len(row) for _, row in rows) // SCAN_ROW_BYTES
 
-    def _offer_new(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
+    def _offer_new(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        message: StoredMessage,
+        batch: FetchBatch,
+    ) -> None:
         """`_offer` for a message that the group has just reached."""
         tier, msg_id, tags = delivery.tier, delivery.msg_id, batch.params.tags
         if tags and not has_tags(message, tags):
             group.skip(delivery)
         elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:
             # perhaps pushed before a crash
-            self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
+            self.events.on_dead_letter(
+                mailbox,
+                group,
+                delivery,
+                Fetched(tier, msg_id, message, delivery.count),
+                MAX_DELIVER,
+            )
         elif message.header or mailbox.rules:
             self.lease(mailbox, group, delivery, message, batch)
         else:
             group.lease(batch.lease, delivery)
             batch.add(Fetched(tier, msg_id, message, delivery.count), message_size(message))
 
-    def _pass_ahead(self, mailbox: Mailbox, group: Group, delivery: Delivery, batch: FetchBatch) -> None:
+    def _pass_ahead(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, batch: FetchBatch
+    ) -> None:
         """The next message is one that the group has reached ahead. Only a request with tags has not seen it yet."""
         group.catch_up(delivery)
         if delivery.state == READY:

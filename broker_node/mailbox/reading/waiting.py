@@ -18,7 +18,14 @@ _EXAMINED_MAX: Final = 1000
 
 def returned_to(group: Group) -> list[Delivery]:
     """The deliveries that the group has reached, and that wait."""
-    return list({msg_id: each for cursor in group.tiers for msg_id, each in cursor.ready if each.state == READY}.values())
+    return list(
+        {
+            msg_id: each
+            for cursor in group.tiers
+            for msg_id, each in cursor.ready
+            if each.state == READY
+        }.values()
+    )
 
 
 def count_waiting(groups: GroupStore, mailbox: Mailbox, name: str) -> int:
@@ -30,7 +37,9 @@ def count_waiting(groups: GroupStore, mailbox: Mailbox, name: str) -> int:
         returned = len(returned_to(group))
     keeps_acked = mailbox.definition.retention != UNTIL_ACKED or len(mailbox.groups) > 1
     if keeps_acked and mailbox.messages > GROUP_LAG_COUNT_MAX:
-        return returned + next(each.lag - each.unacked for each in groups.summaries(mailbox) if each.name == name)
+        return returned + next(
+            each.lag - each.unacked for each in groups.summaries(mailbox) if each.name == name
+        )
     reached = group.unacked_count
     if keeps_acked or reached <= _EXAMINED_MAX:
         reached = _count_reached(mailbox, group)
@@ -42,10 +51,19 @@ def _count_reached(mailbox: Mailbox, group: Group) -> int:
     reached, staged = 0, mailbox.staged.deletions
     for tier, cursor in enumerate(group.tiers):
         position = cursor.last_delivered_id
-        for low, high in [(0, position), *((max(low, position), high) for low, high in cursor.unread_ranges)]:
+        for low, high in [
+            (0, position),
+            *((max(low, position), high) for low, high in cursor.unread_ranges),
+        ]:
             if low < high and mailbox.counts[tier]:
-                keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, low, high), mailbox.last_id)
-                reached += sum(int.from_bytes(key[-8:]) not in staged for key in keys) if staged else len(keys)
+                keys = mailbox.store.keys(
+                    Table.MESSAGE, *tier_range(mailbox.id, tier, low, high), mailbox.last_id
+                )
+                reached += (
+                    sum(int.from_bytes(key[-8:]) not in staged for key in keys)
+                    if staged
+                    else len(keys)
+                )
     return reached
 
 
@@ -58,12 +76,18 @@ def share_of_one(mailbox: Mailbox, group: Group, readers: int) -> int:
     return max(1, -(-waiting // readers))
 
 
-def first_waiting(groups: GroupStore, mailbox: Mailbox, name: str, tier: int) -> tuple[Group, Delivery] | None:
+def first_waiting(
+    groups: GroupStore, mailbox: Mailbox, name: str, tier: int
+) -> tuple[Group, Delivery] | None:
     """The next delivery of a tier. It stays READY."""
     group = groups.find(mailbox, name) or groups.create_group(mailbox, None, FetchParams(0, name))
     cursor, delivery = group.tiers[tier], group.pop_ready(tier)
     while delivery is None and cursor.last_delivered_id < mailbox.visible_id:
-        keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, cursor.last_delivered_id, mailbox.visible_id), 1)
+        keys = mailbox.store.keys(
+            Table.MESSAGE,
+            *tier_range(mailbox.id, tier, cursor.last_delivered_id, mailbox.visible_id),
+            1,
+        )
         if not keys:
             break
         if acked_id := cursor.acked_until(msg_id := int.from_bytes(keys[0][-8:])):

@@ -44,10 +44,20 @@ class Waits:
     def begin_fetch(self, mailbox: Mailbox, params: FetchParams) -> None:
         """`begin` for a FETCH, which also needs a place in its mailbox."""
         feeds, account = self._feeds_of[mailbox], params.account
-        owners = (each.params.account for each in mailbox.waiters.long_polls if bool(each.params.feed) == bool(params.feed))
-        if not params.feed and has_room(account, WAITERS_PER_MAILBOX_MAX, len(mailbox.waiters.long_polls) - feeds, owners):
+        owners = (
+            each.params.account
+            for each in mailbox.waiters.long_polls
+            if bool(each.params.feed) == bool(params.feed)
+        )
+        if not params.feed and has_room(
+            account, WAITERS_PER_MAILBOX_MAX, len(mailbox.waiters.long_polls) - feeds, owners
+        ):
             self.begin(params.owner, account)
-        elif params.feed and has_room(account, FEEDS_PER_MAILBOX_MAX, feeds, owners) and self._feeds.has_room(account):
+        elif (
+            params.feed
+            and has_room(account, FEEDS_PER_MAILBOX_MAX, feeds, owners)
+            and self._feeds.has_room(account)
+        ):
             self._feeds.add(account)
             self._feeds_of[mailbox] += 1
         else:
@@ -66,7 +76,10 @@ class Waits:
     def begin_watch(self, account: str) -> None:
         """A request begins to wait for a task or a task group. Raises LIMIT_EXCEEDED."""
         if not self._watches.has_room(account):
-            raise error("LIMIT_EXCEEDED", reason=f"{self._watches.used} requests wait for tasks on this broker")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{self._watches.used} requests wait for tasks on this broker",
+            )
         self._watches.add(account)
 
     def end_watch(self, account: str) -> None:
@@ -75,7 +88,9 @@ class Waits:
 
     def begin(self, owner: ConnectionId, account: str) -> None:
         """A request begins to wait. Raises LIMIT_EXCEEDED."""
-        if self._of_connection[owner] >= WAITERS_PER_CONNECTION_MAX or not self._shares.has_room(account):
+        if self._of_connection[owner] >= WAITERS_PER_CONNECTION_MAX or not self._shares.has_room(
+            account
+        ):
             raise too_many_waits()
         self._of_connection[owner] += 1
         self._shares.add(account)

@@ -17,7 +17,11 @@ def has_backlog(fetcher: Fetcher, mailbox: Mailbox, task: Task) -> bool:
     """Whether a free worker of the group of the task would get a message now."""
     group = None if task.head.group is None else fetcher.groups.find(mailbox, task.head.group)
     fair = fetcher.taker.fair
-    return group is not None and has_ready(mailbox, group, fair) and fair.paused_until_s(mailbox, group) is None
+    return (
+        group is not None
+        and has_ready(mailbox, group, fair)
+        and fair.paused_until_s(mailbox, group) is None
+    )
 
 
 def is_blocked(mailbox: Mailbox, task: Task) -> bool:

@@ -60,7 +60,13 @@ def _awaited_addresses(mailbox: Mailbox, task: bytes, before_ms: int) -> list[by
     if head is None or head.family is None or not head.family.open_children:
         return []
     nodes = read_nodes(mailbox, task, 0, _NODES_MAX)
-    return sorted({each.address for each in nodes if each.state is TaskState.SUBMITTED and each.updated_ms <= before_ms})
+    return sorted(
+        {
+            each.address
+            for each in nodes
+            if each.state is TaskState.SUBMITTED and each.updated_ms <= before_ms
+        }
+    )
 
 
 def find_deadlocks(holdings: Mapping[int, Holding]) -> list[list[int]]:
@@ -71,7 +77,8 @@ def find_deadlocks(holdings: Mapping[int, Holding]) -> list[list[int]]:
         rest = {
             address: each
             for address, each in blocked.items()
-            if address in awaited and not any(blocked.keys().isdisjoint(parent) for parent in each.parents)
+            if address in awaited
+            and not any(blocked.keys().isdisjoint(parent) for parent in each.parents)
         }
         if len(rest) == len(blocked):
             break

@@ -17,7 +17,9 @@ _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as th
 _KEYS_PER_ROW: Final = 10  # a key is read this much faster than a message
 
 
-def describe(mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: bool) -> dict[str, Any]:
+def describe(
+    mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: bool
+) -> dict[str, Any]:
     """All fields of a mailbox, as INFO, LS and the monitor show them. Only the owner may see private addresses."""
     definition = mailbox.definition
     return {
@@ -52,7 +54,11 @@ def describe(mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: b
 
 def describing_rows(mailbox: Mailbox) -> int:
     """About how many rows `describe` reads, for a scan that calls it."""
-    return _MAILBOX_ROWS + len(mailbox.groups) * TIERS + min(mailbox.messages, GROUP_LAG_COUNT_MAX) // _KEYS_PER_ROW
+    return (
+        _MAILBOX_ROWS
+        + len(mailbox.groups) * TIERS
+        + min(mailbox.messages, GROUP_LAG_COUNT_MAX) // _KEYS_PER_ROW
+    )
 
 
 def summarize(mailbox: Mailbox) -> dict[str, Any]:

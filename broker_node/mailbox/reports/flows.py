@@ -57,8 +57,13 @@ def total_flows(reports: Iterable[FlowReport]) -> FlowReport:
         for flow in report.flows:
             key = flow.parent, flow.user, flow.mailbox
             if (known := sums.setdefault(key, flow)) is not flow:
-                counts = {state: known.counts.get(state, 0) + flow.counts.get(state, 0) for state in STATES}
-                sums[key] = msgspec.structs.replace(flow, since_ms=min(known.since_ms, flow.since_ms), counts=counts)
+                counts = {
+                    state: known.counts.get(state, 0) + flow.counts.get(state, 0)
+                    for state in STATES
+                }
+                sums[key] = msgspec.structs.replace(
+                    flow, since_ms=min(known.since_ms, flow.since_ms), counts=counts
+                )
     busiest = nlargest(FLOWS_MAX, sums.values(), key=lambda flow: sum(flow.counts.values()))
     return FlowReport(busiest, is_partial or len(sums) > FLOWS_MAX)
 
@@ -96,20 +101,30 @@ class Flows:
                 counts[state] += 1
 
     def _begin(self, number: int) -> None:
-        self._intervals = {each: report for each, report in self._intervals.items() if each > number - _INTERVALS}
+        self._intervals = {
+            each: report for each, report in self._intervals.items() if each > number - _INTERVALS
+        }
         self._intervals[number] = FlowReport()
         self._number, self._flows, self._by_account = number, {}, Counter()
 
     def _open(self, key: _Key, mailbox: Mailbox, now_ms: int) -> bool:
         """Add a flow, if the account of the mailbox has room for it."""
         report, account = self._intervals[self._number], mailbox.definition.account
-        if self._by_account[account] >= share_of_one(FLOWS_MAX, len(self._flows) - self._by_account[account]):
+        if self._by_account[account] >= share_of_one(
+            FLOWS_MAX, len(self._flows) - self._by_account[account]
+        ):
             report.is_partial = True
             return False
         self._by_account[account] += 1
-        self._flows[key] = Flow(*key, mailbox.address, mailbox.definition.agent, now_ms, dict.fromkeys(STATES, 0))
+        self._flows[key] = Flow(
+            *key, mailbox.address, mailbox.definition.agent, now_ms, dict.fromkeys(STATES, 0)
+        )
         report.flows.append(self._flows[key])
         return True
 
     def report(self, now_ms: int) -> FlowReport:
-        return total_flows(each for number, each in self._intervals.items() if number > now_ms // _INTERVAL_MS - _INTERVALS)
+        return total_flows(
+            each
+            for number, each in self._intervals.items()
+            if number > now_ms // _INTERVAL_MS - _INTERVALS
+        )

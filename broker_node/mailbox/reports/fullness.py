@@ -87,21 +87,36 @@ class Fullness:
         for partition in partitions:
             yield from self._find_mailboxes(partition, found)
         self.mailboxes = found
-        quotas = list(partitions[0].mailboxes.quotas.used_above(ALERT_PERCENT / 100)) if partitions else []
+        quotas = (
+            list(partitions[0].mailboxes.quotas.used_above(ALERT_PERCENT / 100))
+            if partitions
+            else []
+        )
         needed = Counter({account: 0 for quota in quotas for account in quota.accounts})
         for partition in partitions if needed else ():
             yield from _count_needed(partition, needed)
-        self.quotas = {each.owner: QuotaNeed(sum(needed[name] for name in each.accounts), each.limit_bytes) for each in quotas}
+        self.quotas = {
+            each.owner: QuotaNeed(sum(needed[name] for name in each.accounts), each.limit_bytes)
+            for each in quotas
+        }
 
     def _find_mailboxes(self, partition: Partition, found: dict[int, int]) -> Iterator[int]:
         """Only a mailbox in memory can grow, and its backend knows the large ones. One that was found stays in the report."""
         mailboxes, shard = partition.mailboxes, partition.mailboxes.durable.shard
-        known = {number for number in self.mailboxes if shard is None or number >> SEQUENCE_BITS in shard}
+        known = {
+            number for number in self.mailboxes if shard is None or number >> SEQUENCE_BITS in shard
+        }
         for number in known.union(mailboxes.durable.large, mailboxes.memory.large):
-            mailbox = mailboxes.by_mailbox_id(mailboxes.durable, number) if number in known else mailboxes.by_id.get(number)
+            mailbox = (
+                mailboxes.by_mailbox_id(mailboxes.durable, number)
+                if number in known
+                else mailboxes.by_id.get(number)
+            )
             if mailbox is not None:
                 mailbox.backend.note_size(mailbox)  # it may have become small
-                if len(found) < MAILBOXES_MAX and (percent := _alarming_percent(partition, mailbox)):
+                if len(found) < MAILBOXES_MAX and (
+                    percent := _alarming_percent(partition, mailbox)
+                ):
                     found[number] = percent
             yield 1
 
@@ -131,6 +146,8 @@ def _count_needed(partition: Partition, needed: Counter[str]) -> Iterator[int]:
         for key, row in rows:
             with suppress(StorageError):  # one damaged mailbox must not hide the others
                 definition = _definition(unseal(key, row))
-                if definition.account in needed and (mailbox := partition.mailboxes.by_mailbox_id(backend, definition.mailbox)):
+                if definition.account in needed and (
+                    mailbox := partition.mailboxes.by_mailbox_id(backend, definition.mailbox)
+                ):
                     needed[definition.account] += partition.retention.needed_bytes(mailbox)
                     yield _MAILBOX_ROWS

@@ -190,7 +190,9 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
 
 def largest_counts(counts: Mapping[int, int]) -> list[tuple[int, int]]:
     """(mailbox id, count) of the mailboxes that a list shows, the largest count first."""
-    return heapq.nlargest(LISTED_MAILBOXES_MAX, filter(itemgetter(1), counts.items()), key=itemgetter(1, 0))
+    return heapq.nlargest(
+        LISTED_MAILBOXES_MAX, filter(itemgetter(1), counts.items()), key=itemgetter(1, 0)
+    )
 
 
 class _Lag(NamedTuple):
@@ -207,7 +209,9 @@ class _Lag(NamedTuple):
 class LagReporter:
     """Reads a part of the rows in each `step`; `worst` returns the result of the last complete round."""
 
-    def __init__(self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Partition]] = tuple) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Partition]] = tuple
+    ) -> None:
         """`partitions`: for their leases and waiting tasks."""
         self.changed = ChangedRows()  # since the beginning of the round. The owner adds each commit
         # the sums of the rows, and what they depend on besides commits
@@ -242,9 +246,14 @@ class LagReporter:
         now_ms = self._clock.wall_ms()
         return [
             GroupLag(
-                each.mailbox, shown, each.group, each.lag, max(0, now_ms - each.oldest_ms) if each.oldest_ms else 0
+                each.mailbox,
+                shown,
+                each.group,
+                each.lag,
+                max(0, now_ms - each.oldest_ms) if each.oldest_ms else 0,
             )
-            for each, shown in self._worst if each.mailbox >> SEQUENCE_BITS in self._served
+            for each, shown in self._worst
+            if each.mailbox >> SEQUENCE_BITS in self._served
         ]
 
     def report(self) -> Backlog:
@@ -291,7 +300,13 @@ class LagReporter:
             self._stored = source, self._sums
         stored = self._stored[1]
         self._sums = msgspec.structs.replace(
-            stored, dead_letters=dict(stored.dead_letters), held={}, public={}, stuck={}, causes={}, holdings={}
+            stored,
+            dead_letters=dict(stored.dead_letters),
+            held={},
+            public={},
+            stuck={},
+            causes={},
+            holdings={},
         )
         yield from self._count_found_letters()
         yield from self._find_stuck()
@@ -341,14 +356,28 @@ class LagReporter:
         self._watchlist.add((row[0][:8],))
         self._sums.tasks += state not in ENDED
         self._sums.questions += state in ASKING
-        counts = self._sums.asking if state in ASKING else self._sums.failed if state == TaskState.FAILED else None
+        counts = (
+            self._sums.asking
+            if state in ASKING
+            else self._sums.failed
+            if state == TaskState.FAILED
+            else None
+        )
         mailbox = unpack_u64(row[0][:8])
         if counts is not None and (len(counts) < MAILBOXES_MAX or mailbox in counts):
             counts[mailbox] = counts.get(mailbox, 0) + 1
-        samples = self._asking if state in ASKING else self._submitted if state == TaskState.SUBMITTED else None
+        samples = (
+            self._asking
+            if state in ASKING
+            else self._submitted
+            if state == TaskState.SUBMITTED
+            else None
+        )
         if samples is not None and (len(samples) < MAILBOXES_MAX or mailbox in samples):
             samples.setdefault(mailbox, Sample()).add(row[0])
-        is_examined = state == TaskState.FAILED and 0 < self._sums.failed.get(mailbox, 0) <= _FAILED_MAX
+        is_examined = (
+            state == TaskState.FAILED and 0 < self._sums.failed.get(mailbox, 0) <= _FAILED_MAX
+        )
         return self._count_letter(mailbox, unpack_task_order_key(row[0])[1]) if is_examined else ()
 
     def _count_letter(self, mailbox: int, task: bytes) -> Iterator[int]:
@@ -377,7 +406,11 @@ class LagReporter:
     def _count_leased(self) -> Iterator[int]:
         """Count the messages that clients process now, and those of paused tasks. Only the groups in memory know them."""
         partitions = self._partitions() if self._lagging else ()
-        by_slot = {slot: each.mailboxes for each in partitions for slot in each.mailboxes.durable.shard or range(SLOTS)}
+        by_slot = {
+            slot: each.mailboxes
+            for each in partitions
+            for slot in each.mailboxes.durable.shard or range(SLOTS)
+        }
         for number in self._lagging:
             mailboxes = by_slot.get(number >> SEQUENCE_BITS)
             mailbox = None if mailboxes is None else mailboxes.by_id.get(number)
@@ -399,7 +432,9 @@ class LagReporter:
             if state is None or state.address.startswith(HIDDEN_PREFIX):
                 return
             if key[8:] != REDRIVE_GROUP:
-                yield from self._count(unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state)
+                yield from self._count(
+                    unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state
+                )
                 yield from self._find_dead_letter(key[:8], state.address)
             elif any(state.counts):  # it has no lag, but its leases count
                 self._watch_lagging(unpack_u64(key[:8]))
@@ -422,7 +457,11 @@ class LagReporter:
         for mailbox, is_held in self._unread.letters.items():
             yield SEEK_ROWS
             with suppress(StorageError):  # as above
-                row = self._store.get(Table.STATE, pack_u64(mailbox)) if mailbox >> SEQUENCE_BITS in self._served else None
+                row = (
+                    self._store.get(Table.STATE, pack_u64(mailbox))
+                    if mailbox >> SEQUENCE_BITS in self._served
+                    else None
+                )
                 if row is not None:
                     counts = self._sums.held if is_held else self._sums.dead_letters
                     counts[mailbox] = sum(unpack_state(pack_u64(mailbox), row).counts)
@@ -430,7 +469,15 @@ class LagReporter:
     def _find_public(self) -> Iterator[int]:
         """Read the addresses for the lists. The broker that shows them may not store these mailboxes."""
         sums = self._sums
-        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck, sums.almost_full)
+        lists = (
+            sums.asking,
+            sums.dead_letters,
+            sums.held,
+            sums.unread,
+            sums.failed,
+            sums.stuck,
+            sums.almost_full,
+        )
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
         for mailbox in sorted(listed.union(sums.holdings, (each.mailbox for each in self._lags))):
             yield 2 * SEEK_ROWS
@@ -460,17 +507,23 @@ class LagReporter:
         self._new_damage.append((int.from_bytes(key[:2]), failure))
         self._watchlist.add((key[:8],))
 
-    def _count(self, mailbox: int, name: str, group: GroupRow, state: MailboxState) -> Iterator[int]:
+    def _count(
+        self, mailbox: int, name: str, group: GroupRow, state: MailboxState
+    ) -> Iterator[int]:
         lag = 0
         oldest: list[bytes] = []  # by tier, the key of the oldest message that is not acknowledged
         acked = self._acked(mailbox, group.group_id)
         yield SEEK_ROWS + sum(map(len, acked))
-        purged_id = read_purged(self._store, mailbox)[0] if state.address.startswith(STREAM_PREFIX) else 0
+        purged_id = (
+            read_purged(self._store, mailbox)[0] if state.address.startswith(STREAM_PREFIX) else 0
+        )
         for tier, floor in enumerate(group.floors):
             start, stop = tier_range(mailbox, tier, max(floor, purged_id), state.last_id)
             first = b""
             while state.counts[tier] and start and lag < GROUP_LAG_COUNT_MAX:
-                keys = self._messages.keys(Table.MESSAGE, start, stop, min(_CHUNK, GROUP_LAG_COUNT_MAX - lag))
+                keys = self._messages.keys(
+                    Table.MESSAGE, start, stop, min(_CHUNK, GROUP_LAG_COUNT_MAX - lag)
+                )
                 yield SEEK_ROWS + len(keys)
                 unacked = _outside(keys, acked[tier])
                 lag += len(unacked)

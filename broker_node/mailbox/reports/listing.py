@@ -67,6 +67,8 @@ class PublicIndex:
         addresses = self.addresses.get(slot)
         if not addresses:
             return None
-        position = addresses.bisect_right(after) if after >= prefix else addresses.bisect_left(prefix)
+        position = (
+            addresses.bisect_right(after) if after >= prefix else addresses.bisect_left(prefix)
+        )
         address: bytes | None = addresses[position] if position < len(addresses) else None
         return address if address is not None and address.startswith(prefix) else None

@@ -22,7 +22,9 @@ def questions_mark(head: TaskHead) -> str:
     return f"{max(numbers)}.{len(numbers)}" if numbers else ""
 
 
-def oldest_questions(mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock) -> list[msgspec.Raw]:
+def oldest_questions(
+    mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock
+) -> list[msgspec.Raw]:
     """As clients get them, for a durable head."""
     questions, size_bytes = [], 0
     for node_id in islice(open_questions(head), _QUESTIONS_MAX):

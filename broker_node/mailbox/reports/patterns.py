@@ -25,7 +25,11 @@ _definitions: Final = msgspec.msgpack.Decoder(Definition)
 
 
 def find_matches(
-    mailboxes: Mailboxes, check_open: Callable[[], None], page: Page, search: Search, found: list[tuple[bytes, dict[str, Any]]]
+    mailboxes: Mailboxes,
+    check_open: Callable[[], None],
+    page: Page,
+    search: Search,
+    found: list[tuple[bytes, dict[str, Any]]],
 ) -> Generator[int, None, bytes]:
     """As `find_mailboxes`, but there is only one page. A result that is not empty says that it is not complete."""
     pattern = tuple(search.pattern.split(b"."))
@@ -36,7 +40,10 @@ def find_matches(
                 if not matches_tokens(pattern, address.split(b".")) or address in mailboxes.retired:
                     continue
                 definition = _definitions.decode(unseal(key, row))
-                if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():
+                if (
+                    _is_listed(definition, address, search)
+                    and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms()
+                ):
                     found.append((key, {"mail_address": address.decode()}))
             search.rows_left -= len(rows)
             if len(found) >= page.limit or search.rows_left <= 0:
@@ -51,7 +58,9 @@ def _chunks(store: Store, page: Page) -> Iterator[list[Row]]:
     start, stop = slot_range(page.slot)
     while keys := store.keys(Table.MAILBOX, start, stop, 1):
         slot = keys[0][:_SLOT_BYTES]
-        rows = store.scan(Table.MAILBOX, max(start, slot + page.prefix), slot + page.prefix + b"\xff", _CHUNK)
+        rows = store.scan(
+            Table.MAILBOX, max(start, slot + page.prefix), slot + page.prefix + b"\xff", _CHUNK
+        )
         yield rows
         start = rows[-1][0] + b"\0" if len(rows) == _CHUNK else slot_range(int.from_bytes(slot))[1]
 
@@ -62,4 +71,6 @@ def _is_listed(definition: Definition, address: bytes, search: Search) -> bool:
     # a consumer would get its failures again
     if definition.is_for_dead_letters and search.pattern.endswith((b"*", b">")):
         return False
-    return definition.public or (search.is_of_all and bool(definition.agent or not definition.owner_hash))
+    return definition.public or (
+        search.is_of_all and bool(definition.agent or not definition.owner_hash)
+    )

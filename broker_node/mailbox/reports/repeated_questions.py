@@ -46,4 +46,6 @@ def _has_step_after(mailbox: Mailbox, task: Task, time_ms: int) -> bool:
     if log is None:
         return False
     rows, _ = read_steps(mailbox, task.id, log, max(0, log.last - REPEATS - 1), REPEATS + 1)
-    return any(step.kind != "answer" and step.time_ms > time_ms for step in map(_steps.decode, rows))
+    return any(
+        step.kind != "answer" and step.time_ms > time_ms for step in map(_steps.decode, rows)
+    )

@@ -36,7 +36,9 @@ class Partition(Protocol):
     mailboxes: Mailboxes
     groups: GroupStore
 
-    def search_hidden(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]: ...
+    def search_hidden(
+        self, address: bytes, has_text: Callable[[bytes], bool]
+    ) -> dict[str, Any]: ...
 
     def listed(self, having: str, mailbox: Mailbox) -> object: ...
 
@@ -52,13 +54,17 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
     """
     search = page.search
     if search is not None and search.pattern:
-        return (yield from find_matches(partition.mailboxes, partition.check_open, page, search, found))
+        return (
+            yield from find_matches(partition.mailboxes, partition.check_open, page, search, found)
+        )
     if search is None or not search.is_of_all:
         return (yield from partition.find_public(page, found))
     return (yield from _find_among_all(partition, page, search, found))
 
 
-def _find_among_all(partition: Partition, page: Page, search: Search, found: Found) -> Generator[int, None, bytes]:
+def _find_among_all(
+    partition: Partition, page: Page, search: Search, found: Found
+) -> Generator[int, None, bytes]:
     mailboxes = partition.mailboxes
     is_of_hidden = page.prefix == HIDDEN_PREFIX and not search.task_states
     table = Table.TASK_ORDER if search.task_states else Table.STATE
@@ -71,7 +77,11 @@ def _find_among_all(partition: Partition, page: Page, search: Search, found: Fou
                 if row[0] <= after:
                     continue  # another task of the last mailbox
                 after = row[0]
-                session = partition.search_hidden(unpack_state(*row).address, search.has_text) if is_of_hidden else {}
+                session = (
+                    partition.search_hidden(unpack_state(*row).address, search.has_text)
+                    if is_of_hidden
+                    else {}
+                )
                 is_candidate = bool(session) if is_of_hidden else _is_match(row, search)
                 if not is_candidate:
                     continue
@@ -79,10 +89,14 @@ def _find_among_all(partition: Partition, page: Page, search: Search, found: Fou
                 if search.having and not (yield from _has(partition, backend, row, search)):
                     continue
                 mailbox = _live_mailbox(mailboxes, backend, unpack_u64(row[0][:_ID_BYTES]))
-                if mailbox is None or not _is_listed(mailbox, page, search, is_of_hidden=is_of_hidden):
+                if mailbox is None or not _is_listed(
+                    mailbox, page, search, is_of_hidden=is_of_hidden
+                ):
                     continue
                 fields = _describe(partition, mailbox, search.having)
-                found.append((bytes((number,)) + after, {"id": str(mailbox.id), **fields, **session}))
+                found.append(
+                    (bytes((number,)) + after, {"id": str(mailbox.id), **fields, **session})
+                )
                 if len(found) >= page.limit:
                     return found[-1][0]
                 yield describing_rows(mailbox)
@@ -99,10 +113,14 @@ def _is_listed(mailbox: Mailbox, page: Page, search: Search, *, is_of_hidden: bo
     """What only the loaded mailbox decides. The rows of a task do not contain its address."""
     if mailbox.definition.is_hidden != is_of_hidden or mailbox.address.startswith(INTERNAL_PREFIX):
         return False
-    return is_of_hidden or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))
+    return is_of_hidden or (
+        mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address)
+    )
 
 
-def _has(partition: Partition, backend: StorageBackend, row: Row, search: Search) -> Generator[int, None, bool]:
+def _has(
+    partition: Partition, backend: StorageBackend, row: Row, search: Search
+) -> Generator[int, None, bool]:
     has, work = look_for(search.having, backend.store, unpack_u64(row[0][:_ID_BYTES]))
     search.rows_left -= work
     yield work
@@ -113,7 +131,9 @@ def _has(partition: Partition, backend: StorageBackend, row: Row, search: Search
 def _describe(partition: Partition, mailbox: Mailbox, having: str) -> dict[str, Any]:
     fields = describe(mailbox, partition.groups, partition.mailboxes.clock, for_owner=True)
     if having:
-        fields[having] = mailbox.messages if having == DEAD_LETTERS else partition.listed(having, mailbox)
+        fields[having] = (
+            mailbox.messages if having == DEAD_LETTERS else partition.listed(having, mailbox)
+        )
     return fields
 
 

@@ -54,7 +54,11 @@ class Examination:
     """Why the tasks of a sample wait, within one turn of the event loop. All methods raise DATA_DAMAGED."""
 
     def __init__(self, partition: Partition, mailbox: Mailbox, sample: Sample) -> None:
-        self._mailbox, self._sample, self._now_ms = mailbox, sample, partition.mailboxes.clock.wall_ms()
+        self._mailbox, self._sample, self._now_ms = (
+            mailbox,
+            sample,
+            partition.mailboxes.clock.wall_ms(),
+        )
         self._reasons = Reasons(partition, mailbox, is_receiver=False)
         self._found = list(self._examine())
 
@@ -66,11 +70,15 @@ class Examination:
 
     def stuck(self) -> Stuck | None:
         """The most important cause."""
-        codes = [reason["code"] for head, reason in self._found if self._is_stuck(head, reason["code"])]
+        codes = [
+            reason["code"] for head, reason in self._found if self._is_stuck(head, reason["code"])
+        ]
         if codes:
             code = min(codes, key=CODES.index)
             return self._sample.stuck(codes.count(code), code)
-        return self._sample.stuck(sum("repeated" in reason for _, reason in self._found), REPEATED_QUESTION)
+        return self._sample.stuck(
+            sum("repeated" in reason for _, reason in self._found), REPEATED_QUESTION
+        )
 
     def _is_stuck(self, head: TaskHead, code: str) -> bool:
         is_old = self._now_ms - head.updated_ms >= STUCK_AFTER_MS
@@ -80,7 +88,9 @@ class Examination:
 
     def holding(self) -> Holding | None:
         """What the workers wait for, if tasks wait for them."""
-        busy = next((head for head, reason in self._found if reason["code"] == "workers_busy"), None)
+        busy = next(
+            (head for head, reason in self._found if reason["code"] == "workers_busy"), None
+        )
         group = None if busy is None else self._reasons.group_of(busy)
         return None if group is None else find_holding(self._mailbox, group, self._now_ms)
 
@@ -88,6 +98,12 @@ class Examination:
 def examine(partitions: Iterable[Partition], mailbox_id: int, sample: Sample) -> Examination | None:
     """None if the mailbox is not here any more. Raises DATA_DAMAGED."""
     slot = mailbox_id >> SEQUENCE_BITS
-    partition = next((each for each in partitions if slot in (each.mailboxes.durable.shard or (slot,))), None)
-    mailbox = None if partition is None else partition.mailboxes.by_mailbox_id(partition.mailboxes.durable, mailbox_id)
+    partition = next(
+        (each for each in partitions if slot in (each.mailboxes.durable.shard or (slot,))), None
+    )
+    mailbox = (
+        None
+        if partition is None
+        else partition.mailboxes.by_mailbox_id(partition.mailboxes.durable, mailbox_id)
+    )
     return None if partition is None or mailbox is None else Examination(partition, mailbox, sample)

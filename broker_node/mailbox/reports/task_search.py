@@ -19,7 +19,13 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import CODES, Partition, Reasons, key_of
-from broker_node.mailbox.tasks.labels import TAG_TIME_BYTES, bare, identity_prefix, read_identity, tag_prefix
+from broker_node.mailbox.tasks.labels import (
+    TAG_TIME_BYTES,
+    bare,
+    identity_prefix,
+    read_identity,
+    tag_prefix,
+)
 from broker_node.mailbox.tasks.task_store import Labels, Task, task_ids
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
@@ -66,7 +72,9 @@ def error_group(reason: str) -> str:
         stays = word[1] or word[0].endswith(("Error", "Exception")) or not _is_variable(word[0])
         return word[0] if stays else "*"
 
-    return _WORDS.sub(masked, reason.strip().partition("\n")[0])[:_GROUP_CHARS].strip() or _NO_REASON
+    return (
+        _WORDS.sub(masked, reason.strip().partition("\n")[0])[:_GROUP_CHARS].strip() or _NO_REASON
+    )
 
 
 def check_times(wanted: TaskFilter) -> None:
@@ -74,7 +82,11 @@ def check_times(wanted: TaskFilter) -> None:
     for name, moment in (("since", wanted.since), ("until", wanted.until)):
         if moment and milliseconds_since(moment) < _TIME_MIN_MS:
             raise error("INVALID_REQUEST", reason=f"{name} must be a Unix time, not a duration")
-    if wanted.since and wanted.until and milliseconds_since(wanted.since) > milliseconds_since(wanted.until):
+    if (
+        wanted.since
+        and wanted.until
+        and milliseconds_since(wanted.since) > milliseconds_since(wanted.until)
+    ):
         raise error("INVALID_REQUEST", reason="since is later than until")
 
 
@@ -89,7 +101,9 @@ def _parse_tags(tags: list[str] | str | None) -> frozenset[bytes]:
 class TaskSearch:
     """One walk. A later request continues at `position`."""
 
-    def __init__(self, partition: Partition, mailbox: Mailbox, wanted: TaskFilter, position: bytes) -> None:
+    def __init__(
+        self, partition: Partition, mailbox: Mailbox, wanted: TaskFilter, position: bytes
+    ) -> None:
         """Raises INVALID_REQUEST, and UNAVAILABLE while the index is not complete."""
         self.position = position[:_POSITION_BYTES_MAX]
         self.has_ended = False
@@ -101,7 +115,10 @@ class TaskSearch:
         self._msg_id = None if wanted.msg_id is None else bare(wanted.msg_id.strip().encode())
         self._tags = _parse_tags(wanted.tags)
         self._error = (wanted.error or "").strip().casefold()
-        self._since_ms, self._until_ms = self._time(wanted.since, 0), self._time(wanted.until, 1 << 62)
+        self._since_ms, self._until_ms = (
+            self._time(wanted.since, 0),
+            self._time(wanted.until, 1 << 62),
+        )
         if wanted.waiting:
             if wanted.waiting not in CODES:
                 raise error("INVALID_REQUEST", reason=f"waiting must be one of {', '.join(CODES)}")
@@ -109,20 +126,31 @@ class TaskSearch:
         self._check_index(mailbox)
 
     def _time(self, moment: float | None, default: int) -> int:
-        return default if moment is None else max(0, stored_ms(self._partition.mailboxes.clock, milliseconds_since(moment)))
+        return (
+            default
+            if moment is None
+            else max(0, stored_ms(self._partition.mailboxes.clock, milliseconds_since(moment)))
+        )
 
     def _check_index(self, mailbox: Mailbox) -> None:
         if self._partition.mailboxes.owner.feature_level >= TASK_LABELS:
             if self._id or self._msg_id or self._tags:
                 self._partition.tasks.backfill.require(mailbox)
         elif self._msg_id or self._tags:
-            raise error("UNAVAILABLE", reason="searches by msg_id and tags need the newest release on all brokers")
+            raise error(
+                "UNAVAILABLE",
+                reason="searches by msg_id and tags need the newest release on all brokers",
+            )
 
     def next_tasks(self, mailbox: Mailbox) -> Iterator[Task]:
         """The durable tasks that match among the next rows. The caller can stop after each one."""
         limit = _CHUNK_WITH_INPUTS if self._wanted.key or self._wanted.waiting else _CHUNK
         rows = [] if mailbox.is_removed or not self.states else self._rows(mailbox, limit)
-        reasons = Reasons(self._partition, mailbox, is_receiver=True) if self._wanted.waiting and rows else None
+        reasons = (
+            Reasons(self._partition, mailbox, is_receiver=True)
+            if self._wanted.waiting and rows
+            else None
+        )
         for position, task_id in rows:
             self.position = position
             head = self._partition.tasks.store.read_head(mailbox, task_id) if task_id else None
@@ -154,7 +182,9 @@ class TaskSearch:
             return False
         if not self._id or (not self.needs_whole_id and task.id.startswith(self._id)):
             return True
-        return self._id == task.id or (bool(labels.msg_id) and bare(self._id) == bare(labels.msg_id))
+        return self._id == task.id or (
+            bool(labels.msg_id) and bare(self._id) == bare(labels.msg_id)
+        )
 
     def _has_error(self, reason: str) -> bool:
         group = self._wanted.error_group
@@ -169,16 +199,25 @@ class TaskSearch:
             return self._by_msg_id(mailbox, self._id, limit)
         if self._tags and not self._id:
             prefixes = [tag_prefix(mailbox, tag) for tag in self._tags]
-            return [(end, end[TAG_TIME_BYTES:]) for end in self._of_rarest(mailbox, prefixes, limit)]
+            return [
+                (end, end[TAG_TIME_BYTES:]) for end in self._of_rarest(mailbox, prefixes, limit)
+            ]
         if self._id or (self.is_exhaustive and not self.states <= ENDED):
-            ids = task_ids(mailbox, after=self.position, limit=limit, prefix=self._id[:_POSITION_BYTES_MAX])
+            ids = task_ids(
+                mailbox, after=self.position, limit=limit, prefix=self._id[:_POSITION_BYTES_MAX]
+            )
             return list(zip(ids, ids, strict=True))
         return self._by_change(mailbox, limit)
 
     def _by_msg_id(self, mailbox: Mailbox, msg_id: bytes, limit: int) -> list[Row]:
         prefix = identity_prefix(mailbox, msg_id)
-        found = {end: read_identity(mailbox, prefix + end) for end in _keys(mailbox, prefix, self.position, limit)}
-        return [(end, b"" if identity is None else identity.task) for end, identity in found.items()]
+        found = {
+            end: read_identity(mailbox, prefix + end)
+            for end in _keys(mailbox, prefix, self.position, limit)
+        }
+        return [
+            (end, b"" if identity is None else identity.task) for end, identity in found.items()
+        ]
 
     def _of_rarest(self, mailbox: Mailbox, prefixes: list[bytes], limit: int) -> list[bytes]:
         """All tags have the same order, so each chunk can come from the one that gets furthest."""
@@ -189,12 +228,24 @@ class TaskSearch:
         prefix = pack_u64(mailbox.id)
         start = max(prefix + self.position + b"\0", task_order_key(mailbox.id, self._until_ms, b""))
         stop = task_order_key(mailbox.id, self._since_ms, _LAST)
-        rows = mailbox.backend.store.scan(Table.TASK_ORDER, start, stop, limit) if start < stop else []
+        rows = (
+            mailbox.backend.store.scan(Table.TASK_ORDER, start, stop, limit) if start < stop else []
+        )
         states = {state.encode() for state in self.states}
-        return [(key[len(prefix) :], unpack_task_order_key(key)[1] if unseal(key, row) in states else b"") for key, row in rows]
+        return [
+            (
+                key[len(prefix) :],
+                unpack_task_order_key(key)[1] if unseal(key, row) in states else b"",
+            )
+            for key, row in rows
+        ]
 
 
 def _keys(mailbox: Mailbox, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
     """The ends of the next keys of the index."""
-    keys = mailbox.backend.store.keys(Table.STEP, prefix + after + b"\0", prefix + _LAST, limit) if after < _LAST else []
+    keys = (
+        mailbox.backend.store.keys(Table.STEP, prefix + after + b"\0", prefix + _LAST, limit)
+        if after < _LAST
+        else []
+    )
     return [key[len(prefix) :] for key in keys]

@@ -41,7 +41,9 @@ def dead_letter_reason(header: bytes) -> bytes:
 class UnreadMailboxes:
     """Reads a part of the rows in each `step`. `found` is the result of the last complete round."""
 
-    def __init__(self, store: Store, clock: Clock, has_archive: Callable[[int, bytes], bool]) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, has_archive: Callable[[int, bytes], bool]
+    ) -> None:
         """`has_archive(id, address)`: whether a mailbox keeps its messages for years."""
         self.found: dict[int, int] = {}  # by mailbox id: its messages
         # by id, the mailboxes with dead letters: whether these wait for a review
@@ -87,11 +89,15 @@ class UnreadMailboxes:
             self._examine(unpack_u64(row[0]), unpack_state(*row), found, letters)
         yield SEEK_ROWS
 
-    def _examine(self, mailbox: int, state: MailboxState, found: dict[int, int], letters: dict[int, bool]) -> None:
+    def _examine(
+        self, mailbox: int, state: MailboxState, found: dict[int, int], letters: dict[int, bool]
+    ) -> None:
         if state.address.startswith((STREAM_PREFIX, HIDDEN_PREFIX, INTERNAL_PREFIX)):
             return
         rows = mailbox_range(mailbox)
-        if not any(state.counts) or any(key[8:] != REDRIVE_GROUP for key in self._store.keys(Table.GROUP, *rows, 2)):
+        if not any(state.counts) or any(
+            key[8:] != REDRIVE_GROUP for key in self._store.keys(Table.GROUP, *rows, 2)
+        ):
             return
         self.watchlist.add((rows[0],))
         for key, row in self._store.scan(Table.MESSAGE, *rows, 1):
@@ -99,6 +105,12 @@ class UnreadMailboxes:
             reason = dead_letter_reason(head.header)
             if reason and len(letters) < MAILBOXES_MAX:
                 letters[mailbox] = reason == b"policy"
-            is_reported = head.create_ms < self._clock.wall_ms() - UNREAD_MS and len(found) < MAILBOXES_MAX
-            if is_reported and not has(head.header, *_OF_COPIES) and not self._has_archive(mailbox, state.address):
+            is_reported = (
+                head.create_ms < self._clock.wall_ms() - UNREAD_MS and len(found) < MAILBOXES_MAX
+            )
+            if (
+                is_reported
+                and not has(head.header, *_OF_COPIES)
+                and not self._has_archive(mailbox, state.address)
+            ):
                 found[mailbox] = sum(state.counts)

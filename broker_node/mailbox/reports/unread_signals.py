@@ -41,7 +41,13 @@ def unread_signals(
     while len(unread) < _SHOWN_MAX and (signals := read_signals(mailbox, log(), after)):
         for number, signal in signals:
             if number not in taken:
-                unread.append({"number": number, "name": signal.name, "time_ms": shown_ms(clock, signal.time_ms)})
+                unread.append(
+                    {
+                        "number": number,
+                        "name": signal.name,
+                        "time_ms": shown_ms(clock, signal.time_ms),
+                    }
+                )
         after = signals[-1][0]
         yield len(signals) + sum(len(signal.value) for _, signal in signals) // SCAN_ROW_BYTES
     return unread[:_SHOWN_MAX]

@@ -25,8 +25,22 @@ from mq9.clock import shown_ms
 from mq9.protocol.task_states import ASKING, TaskState
 
 CODES: Final = (
-    "answer", CHILDREN, SIGNAL, SLEEP, PAUSED, "delayed", "retry", "moving", "key_in_use", "rate_limit", "queued", "workers_busy",
-    "no_worker", "old_worker", "missing_grant", "webhook_failing",
+    "answer",
+    CHILDREN,
+    SIGNAL,
+    SLEEP,
+    PAUSED,
+    "delayed",
+    "retry",
+    "moving",
+    "key_in_use",
+    "rate_limit",
+    "queued",
+    "workers_busy",
+    "no_worker",
+    "old_worker",
+    "missing_grant",
+    "webhook_failing",
 )
 _GROUPS_MAX: Final = 100  # among which the group of a new task is searched
 
@@ -62,7 +76,11 @@ class _Workers(NamedTuple):
 
 def key_of(partition: Partition, mailbox: Mailbox, task: Task) -> str:
     """The fair key of a task; empty if it has none, or its input is gone."""
-    return partition.tasks.inputs.options_of(mailbox, task).get(b"fair-key", b"").decode("utf-8", "replace")
+    return (
+        partition.tasks.inputs.options_of(mailbox, task)
+        .get(b"fair-key", b"")
+        .decode("utf-8", "replace")
+    )
 
 
 def _reason(code: str, text: str, **fields: object) -> Reason:
@@ -72,7 +90,11 @@ def _reason(code: str, text: str, **fields: object) -> Reason:
 def _for_children(head: TaskHead, count: int) -> Reason:
     if head.family is not None and head.family.asked:
         return _reason("answer", "a subtask waits for an answer")
-    return _reason(CHILDREN, "waits for a subtask" if count == 1 else f"waits for {count} subtasks", children=count)
+    return _reason(
+        CHILDREN,
+        "waits for a subtask" if count == 1 else f"waits for {count} subtasks",
+        children=count,
+    )
 
 
 class Reasons:
@@ -88,8 +110,14 @@ class Reasons:
         if not mailbox.groups_loaded:
             partition.fetcher.groups.load(mailbox)
         self._asking = {poll.params.group for poll in responding_polls(mailbox)}
-        readers = [each for each in islice(mailbox.groups.values(), _GROUPS_MAX) if each.name.encode() != REDRIVE_GROUP]
-        self._likely = max(readers, key=lambda each: (self._workers_of(each), each.used_ms), default=None)
+        readers = [
+            each
+            for each in islice(mailbox.groups.values(), _GROUPS_MAX)
+            if each.name.encode() != REDRIVE_GROUP
+        ]
+        self._likely = max(
+            readers, key=lambda each: (self._workers_of(each), each.used_ms), default=None
+        )
 
     def fields(self, task: Task) -> dict[str, Any]:
         """What `why` adds to a task in a reply."""
@@ -108,7 +136,9 @@ class Reasons:
         if head.wait is not None:
             return self._for_wait(head, head.wait)
         if head.not_before_ms > self._clock.wall_ms():
-            return self._until("delayed", "the worker of the ended task can stop until", head.not_before_ms)
+            return self._until(
+                "delayed", "the worker of the ended task can stop until", head.not_before_ms
+            )
         if head.delayed_ms:
             return self._until("delayed", "delayed until", head.delayed_ms)
         if head.is_rejected:
@@ -130,16 +160,34 @@ class Reasons:
         reason = _reason(PAUSED, f"paused until another worker version connects: {pause.reason}")
         if not self._is_receiver:
             return reason
-        return reason | {"version": head.attempts[-1].version, "expected": pause.expected, "actual": pause.actual}
+        return reason | {
+            "version": head.attempts[-1].version,
+            "expected": pause.expected,
+            "actual": pause.actual,
+        }
 
     def _for_wait(self, head: TaskHead, wait: Wait) -> Reason:
         """For a task that has no worker because it needs none."""
         if wait.code == SLEEP:
             name = {"name": wait.name} if wait.name else {}
-            return self._until(SLEEP, f"sleeps ({wait.name}) until" if wait.name else "sleeps until", wait.until_ms) | name
+            return (
+                self._until(
+                    SLEEP,
+                    f"sleeps ({wait.name}) until" if wait.name else "sleeps until",
+                    wait.until_ms,
+                )
+                | name
+            )
         if wait.code == SIGNAL:
-            text, fields = f"waits for the signal {' or '.join(wait.signals)}", {"signals": wait.signals}
-            reason = self._until(SIGNAL, f"{text} until", wait.until_ms) if wait.until_ms else _reason(SIGNAL, text)
+            text, fields = (
+                f"waits for the signal {' or '.join(wait.signals)}",
+                {"signals": wait.signals},
+            )
+            reason = (
+                self._until(SIGNAL, f"{text} until", wait.until_ms)
+                if wait.until_ms
+                else _reason(SIGNAL, text)
+            )
             return reason | fields
         return _for_children(head, len(wait.children))
 
@@ -156,15 +204,27 @@ class Reasons:
                 return self._blocked(Obstacle("missing_grant", f"{text} lacks a grant", refusal))
             return _reason("moving", f"{text} is not stored yet")
         if task.head.state is TaskState.WORKING:
-            if delivery is not None and delivery.lease is not None and delivery.lease.owner == NO_CONNECTION:
-                return _reason("no_worker", "its worker has disconnected, and may return until its lease ends")
+            if (
+                delivery is not None
+                and delivery.lease is not None
+                and delivery.lease.owner == NO_CONNECTION
+            ):
+                return _reason(
+                    "no_worker", "its worker has disconnected, and may return until its lease ends"
+                )
             count = task.head.family.open_children if task.head.family is not None else 0
             return _for_children(task.head, count) if count else None
-        if delivery is not None and delivery.state == DELAYED and delivery.due_ms > self._clock.wall_ms():
+        if (
+            delivery is not None
+            and delivery.state == DELAYED
+            and delivery.due_ms > self._clock.wall_ms()
+        ):
             # its worker has postponed it
             if task.head.attempts and task.head.attempts[-1].outcome is TaskState.WORKING:
                 return self._until(
-                    SLEEP, f"waits ({task.head.reason}) until" if task.head.reason else "waits until", delivery.due_ms
+                    SLEEP,
+                    f"waits ({task.head.reason}) until" if task.head.reason else "waits until",
+                    delivery.due_ms,
                 )
             failed = (
                 f"attempt {task.head.failed_attempts or task.head.attempt} has failed ({task.head.reason}); "
@@ -177,7 +237,12 @@ class Reasons:
     def _key_in_use(self, task: Task, group: Group) -> Reason | None:
         places = self._partition.fetcher.taker.fair.fairness_of(self._mailbox, group).places
         digest = digest_of(self._mailbox, *task.head.messages[0])
-        if places is None or task.current in places.holders or task.head.held_key or not places.is_full(digest):
+        if (
+            places is None
+            or task.current in places.holders
+            or task.head.held_key
+            or not places.is_full(digest)
+        ):
             return None
         if group not in self._holders:
             self._holders[group] = dict(zip(places.holders.values(), places.holders, strict=True))
@@ -190,7 +255,9 @@ class Reasons:
             other = stored.task.decode() if stored is not None else ""
         key = key_of(self._partition, self._mailbox, task)
         if self._is_receiver and other:
-            return _reason("key_in_use", f"its key {key} is in use by task {other}", key=key, task=other)
+            return _reason(
+                "key_in_use", f"its key {key} is in use by task {other}", key=key, task=other
+            )
         return _reason("key_in_use", f"its key {key} is in use by other work", key=key)
 
     def _in_line(self, head: TaskHead, group: Group) -> Reason | None:
@@ -202,16 +269,33 @@ class Reasons:
         if head.log is not None and head.log.journal > workers.journal:
             return _reason("old_worker", "its journal needs a worker with a newer mq9 client")
         if self._partition.fetcher.taker.fair.paused_until_s(self._mailbox, group) is not None:
-            return _reason("rate_limit", f"the mailbox has a rate limit of {rate:g} per second", rate_limit=rate)
+            return _reason(
+                "rate_limit",
+                f"the mailbox has a rate limit of {rate:g} per second",
+                rate_limit=rate,
+            )
         if workers.working:
-            return _reason("workers_busy", f"all workers are busy ({workers.working} in process)", working=workers.working)
+            return _reason(
+                "workers_busy",
+                f"all workers are busy ({workers.working} in process)",
+                working=workers.working,
+            )
         return _reason("queued", "a worker is connected, and has not asked for it yet")
 
     def _workers_of(self, group: Group) -> _Workers:
         if group not in self._workers:
-            working = sum([lease.held for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases])
+            working = sum(
+                [
+                    lease.held
+                    for owner, leases in group.leases.items()
+                    if owner != NO_CONNECTION
+                    for lease in leases
+                ]
+            )
             self._workers[group] = _Workers(
-                bool(working) or group.name in self._asking or self._mailbox.waiters.has_subscribers,
+                bool(working)
+                or group.name in self._asking
+                or self._mailbox.waiters.has_subscribers,
                 working,
                 max((release.journal for release in releases_of(self._mailbox, group)), default=0),
             )
@@ -219,11 +303,22 @@ class Reasons:
 
     def _no_worker(self) -> Reason:
         obstacle = self._partition.obstacle_of(self._mailbox)
-        return _reason("no_worker", "no worker asks for work") if obstacle is None else self._blocked(obstacle)
+        return (
+            _reason("no_worker", "no worker asks for work")
+            if obstacle is None
+            else self._blocked(obstacle)
+        )
 
     def _blocked(self, obstacle: Obstacle) -> Reason:
-        return _reason(obstacle.code, f"{obstacle.text}: {obstacle.detail}" if self._is_receiver else obstacle.text)
+        return _reason(
+            obstacle.code,
+            f"{obstacle.text}: {obstacle.detail}" if self._is_receiver else obstacle.text,
+        )
 
     def _until(self, code: str, text: str, due_ms: int) -> Reason:
         at_ms = shown_ms(self._clock, due_ms)
-        return _reason(code, f"{text} {datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC", at_ms=at_ms)
+        return _reason(
+            code,
+            f"{text} {datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC",
+            at_ms=at_ms,
+        )

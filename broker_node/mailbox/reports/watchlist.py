@@ -95,7 +95,9 @@ class Watchlist:
         keys: list[bytes] = []
         for start, stop in _ranges(tuple(self._slots)):
             if self._passed < stop and len(keys) < count:
-                keys += self._store.keys(Table.STATE, max(start, self._passed), stop, count - len(keys))
+                keys += self._store.keys(
+                    Table.STATE, max(start, self._passed), stop, count - len(keys)
+                )
         self._passed = keys[-1] + b"\0" if len(keys) == count else b""
         self.add(map(_mailbox_of, keys))
 

@@ -31,7 +31,9 @@ async def still_fit(find: FindFit, routing: Routing, required: Requirement) -> s
     fit: Fit = await wait(lambda done: find(query, lambda failure, found: done(failure or found)))
 
     def is_usable(agent: Candidate) -> bool:
-        is_as_fit = agent.name in before and agent.confidence >= before[agent.name] - _CONFIDENCE_LOSS_MAX
+        is_as_fit = (
+            agent.name in before and agent.confidence >= before[agent.name] - _CONFIDENCE_LOSS_MAX
+        )
         return is_as_fit and (agent.is_available or required.may_be_offline)
 
     return {each.mailbox.encode() for each in fit.fitting if is_usable(each)}

@@ -48,14 +48,18 @@ def on_load_query(writer: MessageWriter, body: bytes, done: ReplyDone) -> None:
     done(None, msgspec.msgpack.encode(load_of(writer, _queries.decode(body))))
 
 
-def ask_load(writer: MessageWriter, address: bytes, done: Callable[[Load], None], idempotency_id: bytes = b"") -> None:
+def ask_load(
+    writer: MessageWriter, address: bytes, done: Callable[[Load], None], idempotency_id: bytes = b""
+) -> None:
     """From a partition, for any mailbox."""
     mailboxes, query = writer.mailboxes, LoadQuery(address, idempotency_id)
     slot = mailboxes.durable.slot_of(address)
     if slot is None:
         done(load_of(writer, query))
     else:
-        mailboxes.owner.request_slot(slot, READ_LOAD, msgspec.msgpack.encode(query), lambda *reply: done(load_in(*reply)))
+        mailboxes.owner.request_slot(
+            slot, READ_LOAD, msgspec.msgpack.encode(query), lambda *reply: done(load_in(*reply))
+        )
 
 
 def load_in(failure: Mq9Error | None, reply: bytes) -> Load:
@@ -78,22 +82,34 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
     served.update(group.name for group in mailbox.groups.values() if _is_working(group))
     # An abandoned group must not count, and an observer that keeps up must not hide the backlog of the workers.
     backlogs = [each.lag for each in summaries if each.name in served]
-    backlog = max(backlogs) if backlogs else min((each.lag for each in summaries), default=mailbox.messages)
+    backlog = (
+        max(backlogs)
+        if backlogs
+        else min((each.lag for each in summaries), default=mailbox.messages)
+    )
     identity = identity_of(mailbox, query.idempotency_id)
-    held_ms = 0 if identity is None else held_for_ms(mailbox, identity, writer.mailboxes.clock.wall_ms())
+    held_ms = (
+        0 if identity is None else held_for_ms(mailbox, identity, writer.mailboxes.clock.wall_ms())
+    )
     return Load(
         exists=True,
         backlog=backlog,
         has_workers=bool(backlogs) or mailbox.waiters.has_subscribers,
         newest=(mailbox.last_ms, mailbox.last_id),
-        has_id=bool(query.idempotency_id) and bool(held_ms or writer.ids.find(mailbox, query.idempotency_id)),
+        has_id=bool(query.idempotency_id)
+        and bool(held_ms or writer.ids.find(mailbox, query.idempotency_id)),
         refusal=_refusal(writer, mailbox),
         held_ms=held_ms,
     )
 
 
 def _is_working(group: Group) -> bool:
-    return any(lease.held for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases)
+    return any(
+        lease.held
+        for owner, leases in group.leases.items()
+        if owner != NO_CONNECTION
+        for lease in leases
+    )
 
 
 def _refusal(writer: MessageWriter, mailbox: Mailbox) -> tuple[str, str] | None:

@@ -19,7 +19,9 @@ def should_leave(choice: Choice, here: Load, other: Load) -> bool:
     if other.refusal is not None:
         return False
     if here.has_workers:
-        return other.has_workers and not choice.conversation and 2 * other.backlog + 1 < here.backlog
+        return (
+            other.has_workers and not choice.conversation and 2 * other.backlog + 1 < here.backlog
+        )
     is_patient = bool(choice.conversation) or choice.routing.reason == Reason.WAIT_FOR_OFFLINE
     # an agent that polls is invisible between its requests
     return other.has_workers or not is_patient
@@ -32,8 +34,17 @@ def moved(choice: Choice, mailbox: str, *, is_rejected: bool) -> Choice:
     unknown = RoutingCandidate("", mailbox, confidence=0.0, verdict=Verdict.CHOSEN)
     new = next((each for each in routing.candidates if each.mail_address == mailbox), unknown)
     old, *others = [each for each in routing.candidates if each is not new] or [new]
-    candidates = (replace(new, verdict=Verdict.CHOSEN), replace(old, verdict=Verdict(reason)), *others)
+    candidates = (
+        replace(new, verdict=Verdict.CHOSEN),
+        replace(old, verdict=Verdict(reason)),
+        *others,
+    )
     routing = replace(
-        routing, agent=new.agent, mail_address=mailbox, confidence=new.confidence, reason=reason, candidates=candidates
+        routing,
+        agent=new.agent,
+        mail_address=mailbox,
+        confidence=new.confidence,
+        reason=reason,
+        candidates=candidates,
     )
     return replace(choice, routing=routing)

@@ -92,8 +92,8 @@ class Follow(PinRequest, frozen=True):
 
 _NO_PIN: Final = Pin()
 _pins: Final = msgspec.msgpack.Decoder(Pin)
-_requests: Final[msgspec.msgpack.Decoder[Claim | Withdraw | Stay | Follow]] = msgspec.msgpack.Decoder(
-    Claim | Withdraw | Stay | Follow
+_requests: Final[msgspec.msgpack.Decoder[Claim | Withdraw | Stay | Follow]] = (
+    msgspec.msgpack.Decoder(Claim | Withdraw | Stay | Follow)
 )
 
 
@@ -146,7 +146,10 @@ class Pins:
             elif isinstance(request, Stay):
                 reply = self._stay(key, pin, request)
             else:
-                agents = [(need, request.new if mailbox == request.old else mailbox) for need, mailbox in pin.agents]
+                agents = [
+                    (need, request.new if mailbox == request.old else mailbox)
+                    for need, mailbox in pin.agents
+                ]
                 self._stage(key, replace(pin, agents=tuple(agents)))
             self._backend.commit.then(done, msgspec.msgpack.encode(reply))
 
@@ -160,7 +163,11 @@ class Pins:
             holder = claim.holder if len(pin.holders) < _HOLDERS_MAX else PERMANENT
             pin = replace(pin, holders=pin.holders | {holder})
         if identity := pin.identity or claim.identity:
-            pin = replace(pin, identity=identity, until_ms=max(pin.until_ms, self._clock.wall_ms() + _ARRIVAL_MS))
+            pin = replace(
+                pin,
+                identity=identity,
+                until_ms=max(pin.until_ms, self._clock.wall_ms() + _ARRIVAL_MS),
+            )
         self._stage(key, pin)
         return pin.choice
 
@@ -184,7 +191,10 @@ class Pins:
         return kept
 
     def _check_storage(self) -> None:
-        if not (self._backend.is_writable or self._mailboxes.room.has_storage_overdraft(self._backend, "", 0)):
+        if not (
+            self._backend.is_writable
+            or self._mailboxes.room.has_storage_overdraft(self._backend, "", 0)
+        ):
             raise error("STORAGE_FULL")
 
     # --- Rows -----------------------------------------------------------------------------------------------------
@@ -199,14 +209,24 @@ class Pins:
             return
         checked = replace(pin, until_ms=now_ms + _RECHECK_MS)
         self._stage(key, checked)
-        ask_load(self._writer, pin.choice.routing.mail_address.encode(), partial(self._on_checked, key, checked), pin.identity)
+        ask_load(
+            self._writer,
+            pin.choice.routing.mail_address.encode(),
+            partial(self._on_checked, key, checked),
+            pin.identity,
+        )
 
     def _on_checked(self, key: bytes, pin: Pin, load: Load) -> None:
         is_unknown = load.refusal is not None and not load.exists
         if is_unknown or self._transfers.is_closed or self._read(key) != pin:
             return
         with self._backend.commit.atomic():
-            self._stage(key, replace(pin, until_ms=self._clock.wall_ms() + load.held_ms) if load.held_ms else Pin())
+            self._stage(
+                key,
+                replace(pin, until_ms=self._clock.wall_ms() + load.held_ms)
+                if load.held_ms
+                else Pin(),
+            )
 
     def keys_of(self, tenant: str, slot: int) -> Iterator[bytes]:
         """Those of the stored pins."""

@@ -19,7 +19,14 @@ from mq9.protocol.headers import is_sealed
 
 ANSWER: Final = b"$mq9.IN.TASK.ANSWER"  # the subject of a request to the leader of another slot
 # The handler has applied the content policy.
-_CHECKED: Final = Origin(name="an answer", permits=("open task",), grant="send", policy=None, is_clean=True, is_counted=True)
+_CHECKED: Final = Origin(
+    name="an answer",
+    permits=("open task",),
+    grant="send",
+    policy=None,
+    is_clean=True,
+    is_counted=True,
+)
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -45,7 +52,10 @@ class Answers:
         if source.backend.has_address(answer.address):
             self._store(answer, done)
         else:
-            slot, body = slot_of(answer.address, self._mailboxes.slots), msgspec.msgpack.encode(answer)
+            slot, body = (
+                slot_of(answer.address, self._mailboxes.slots),
+                msgspec.msgpack.encode(answer),
+            )
             self._mailboxes.owner.request_slot(slot, ANSWER, body, lambda failure, _: done(failure))
 
     def on_request(self, body: bytes, done: ReplyDone) -> None:
@@ -59,9 +69,15 @@ class Answers:
             raise error("TASK_NOT_FOUND", task=answer.task.decode())
         first = self._tasks.inputs.find(mailbox, task)
         if first is not None and is_sealed(first.message.header):
-            raise error("INVALID_REQUEST", reason="the task is sealed, so only the client that has submitted it can answer")
+            raise error(
+                "INVALID_REQUEST",
+                reason="the task is sealed, so only the client that has submitted it can answer",
+            )
         author = task.head.opening.author if answer.is_for_descendant else None
         message = admit(
-            self._mailboxes, Offer(_CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author)
+            self._mailboxes,
+            Offer(
+                _CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author
+            ),
         )
         self._sends.send(mailbox, message, lambda failure, _: done(failure))

@@ -30,22 +30,39 @@ def short_traceback(text: str) -> str:
 def put_traceback(mailbox: Mailbox, task: Task, text: str) -> None:
     """Stage that of the current attempt, in an atomic block that then stages the task. It replaces the oldest one."""
     attempt = task.head.attempt
-    put_row(mailbox, task, TaskRow.TRACEBACK, attempt % TASK_ATTEMPTS_KEPT, msgspec.msgpack.encode((attempt, text)))
+    put_row(
+        mailbox,
+        task,
+        TaskRow.TRACEBACK,
+        attempt % TASK_ATTEMPTS_KEPT,
+        msgspec.msgpack.encode((attempt, text)),
+    )
 
 
-def attempts_of(mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock, *, is_receiver: bool) -> list[dict[str, object]]:
+def attempts_of(
+    mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock, *, is_receiver: bool
+) -> list[dict[str, object]]:
     """As clients get them. Only a client that may receive from the mailbox gets workers and tracebacks."""
     attempts: list[dict[str, object]] = []
     for each in head.attempts:
-        fields: dict[str, object] = {"attempt": each.number, "started_ms": shown_ms(clock, each.started_ms)}
+        fields: dict[str, object] = {
+            "attempt": each.number,
+            "started_ms": shown_ms(clock, each.started_ms),
+        }
         fields["failed_attempts"] = each.failed_before
         if each.outcome is not None:
             outcome = PAUSED if each.is_paused else _OUTCOMES.get(each.outcome, each.outcome)
             event = TaskStore.read_event(mailbox, task, each.generation)
-            fields.update(ended_ms=shown_ms(clock, each.ended_ms), outcome=outcome, reason=event and event.reason)
+            fields.update(
+                ended_ms=shown_ms(clock, each.ended_ms),
+                outcome=outcome,
+                reason=event and event.reason,
+            )
         if is_receiver:
             row = latest_row(mailbox, task, TaskRow.TRACEBACK, each.number % TASK_ATTEMPTS_KEPT)
             number, text = _tracebacks.decode(row) if row else (0, "")
-            fields.update(worker=each.worker, version=each.version, traceback=number == each.number and text)
+            fields.update(
+                worker=each.worker, version=each.version, traceback=number == each.number and text
+            )
         attempts.append({name: value for name, value in fields.items() if value})
     return attempts

@@ -21,7 +21,9 @@ _STEP_TASKS: Final = 100  # so many changes delay other requests for some millis
 class Backfill:
     """For one partition."""
 
-    def __init__(self, mailboxes: Mailboxes, store: TaskStore, inputs: Inputs, delays: DelayQueue) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, store: TaskStore, inputs: Inputs, delays: DelayQueue
+    ) -> None:
         self._mailboxes = mailboxes
         self._store = store
         self._inputs = inputs
@@ -36,7 +38,10 @@ class Backfill:
             else:
                 self._step(mailbox, b"")
         if not mailbox.definition.has_task_index:
-            raise error("UNAVAILABLE", reason="the broker is indexing the tasks that an earlier release has stored; retry")
+            raise error(
+                "UNAVAILABLE",
+                reason="the broker is indexing the tasks that an earlier release has stored; retry",
+            )
 
     def _step(self, mailbox: Mailbox, after: bytes) -> None:
         mailbox.hints.is_indexing = False
@@ -59,7 +64,9 @@ class Backfill:
 
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes) -> None:
         if failure is None:
-            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._step, mailbox, after)
+            self._mailboxes.timers.at(
+                self._mailboxes.clock.monotonic_s(), self._step, mailbox, after
+            )
         else:
             mailbox.hints.is_indexing = False
 

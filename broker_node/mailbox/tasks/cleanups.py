@@ -58,7 +58,9 @@ class Cleanups:
         task_id, now_ms, old = new_secret(), self._clock.wall_ms(), first.message
         header = with_task(with_lines(old.header, b"mq9-cleanup: %b\r\n" % ended.id), task_id)
         options = SendOptions(first.tier, tags=old.tags)
-        offer = Offer(BROKER, mailbox, mailbox.address, header, old.reply, old.payload, options=options)
+        offer = Offer(
+            BROKER, mailbox, mailbox.address, header, old.reply, old.payload, options=options
+        )
         self._writer.accept(mailbox, admit(self._mailboxes, offer))
         msg_id = mailbox.last_id
         head = TaskHead(
@@ -77,10 +79,17 @@ class Cleanups:
         if ended.head.labels is not None:
             add_labels(mailbox, task, idempotency_id=b"", tags=old.tags, first_id=msg_id)
         if (link := self._inputs.link_of(mailbox, ended, first)) is not None:
-            self._objects.attach(mailbox, message_link_key(mailbox.id, msg_id), self._objects.hold(mailbox, link))
-        files = [self._objects.hold(mailbox, each) for each in self._store.files(mailbox, ended, ObjectRow.FILE)]
+            self._objects.attach(
+                mailbox, message_link_key(mailbox.id, msg_id), self._objects.hold(mailbox, link)
+            )
+        files = [
+            self._objects.hold(mailbox, each)
+            for each in self._store.files(mailbox, ended, ObjectRow.FILE)
+        ]
         self._store.set_files(mailbox, task, ObjectRow.FILE, files)
-        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=first.tier, msg_id=msg_id))
+        self._store.stage(
+            mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=first.tier, msg_id=msg_id)
+        )
         self._mailboxes.counters.cleanup_tasks += 1
         return task_id
 
@@ -89,17 +98,26 @@ class Cleanups:
         cleanup = self._store.find(mailbox, ended.head.cleanup) if ended.head.cleanup else None
         if cleanup is None or cleanup.head.attempt or ended.head.attempts[-1].fence != fence:
             return
-        cleanup.head.not_before_ms = self._clock.wall_ms() + ended.head.attempts[-1].lease_ms if is_stopping else 0
+        cleanup.head.not_before_ms = (
+            self._clock.wall_ms() + ended.head.attempts[-1].lease_ms if is_stopping else 0
+        )
         self._store.stage(mailbox, cleanup, None)
         group = mailbox.groups.get(cleanup.head.group or "")
-        if not is_stopping and group is not None and (delivery := group.separate_by_id().get(cleanup.current)) is not None:
+        if (
+            not is_stopping
+            and group is not None
+            and (delivery := group.separate_by_id().get(cleanup.current)) is not None
+        ):
             group.end_delay([delivery])
             self._writer.fetcher.wake(mailbox)
 
     def check_ended(self, mailbox: Mailbox, task: Task) -> None:
         """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
         if self._store.has_open_cleanup(mailbox, task):
-            raise error("UNAVAILABLE", reason=f"compensation task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
+            raise error(
+                "UNAVAILABLE",
+                reason=f"compensation task {task.head.cleanup.decode()} has not ended; wait, or cancel it",
+            )
 
     def check_retry(self, mailbox: Mailbox, task: Task, *, has_chosen_step: bool) -> None:
         """Raise an error if a retry would repeat work that is not undone, or undo the work of a later run."""
@@ -109,7 +127,10 @@ class Cleanups:
         if task.head.cleanup_of:
             ended = self._store.find(mailbox, task.head.cleanup_of)
             if ended is not None and ended.head.cleanup != task.id:
-                raise error("INVALID_REQUEST", reason="the task that this compensation should undo has run again")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason="the task that this compensation should undo has run again",
+                )
 
     def stop_if_failed(self, mailbox: Mailbox, task: Task) -> None:
         """A worker is about to get a subtask that its parent has started again. It fails if its clean-up has."""

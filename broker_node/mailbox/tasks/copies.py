@@ -46,7 +46,12 @@ _decode: Final = msgspec.msgpack.Decoder(CopySweep).decode
 def begin_sweep(mailbox: Mailbox, order: DropCopies, now_ms: int) -> None:
     """Call this in an atomic block."""
     if not mailbox.definition.stream:
-        _plan(mailbox, step_key(mailbox.id, StepRow.SWEEP, 0, secrets.randbits(63)), CopySweep(order, mailbox.last_id), now_ms)
+        _plan(
+            mailbox,
+            step_key(mailbox.id, StepRow.SWEEP, 0, secrets.randbits(63)),
+            CopySweep(order, mailbox.last_id),
+            now_ms,
+        )
         mailbox.after_ack_commit(ignore_result)
 
 
@@ -55,7 +60,9 @@ def _plan(mailbox: Mailbox, key: bytes, sweep: CopySweep, now_ms: int) -> None:
     mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.SWEEP, key)
 
 
-def continue_sweep(writer: MessageWriter, mailbox: Mailbox, key: bytes, erase: Callable[[Mailbox, Erase], None]) -> int:
+def continue_sweep(
+    writer: MessageWriter, mailbox: Mailbox, key: bytes, erase: Callable[[Mailbox, Erase], None]
+) -> int:
     """Returns the work for the reclaimer, in rows."""
     row = mailbox.backend.store.get(Table.STEP, key)
     if row is None:
@@ -65,7 +72,9 @@ def continue_sweep(writer: MessageWriter, mailbox: Mailbox, key: bytes, erase: C
         try:
             while sweep.tier < TIERS and work < RECLAIM_PER_TICK:
                 work += (
-                    _sweep_subtasks(mailbox, sweep, erase) if sweep.order.are_subtasks else _sweep_tier(writer, mailbox, sweep)
+                    _sweep_subtasks(mailbox, sweep, erase)
+                    if sweep.order.are_subtasks
+                    else _sweep_tier(writer, mailbox, sweep)
                 )
         except NotLoaded as missing:
             missing.load(ignore_result, mailbox.definition.account)
@@ -76,9 +85,13 @@ def continue_sweep(writer: MessageWriter, mailbox: Mailbox, key: bytes, erase: C
     return work
 
 
-def _sweep_subtasks(mailbox: Mailbox, sweep: CopySweep, erase: Callable[[Mailbox, Erase], None]) -> int:
+def _sweep_subtasks(
+    mailbox: Mailbox, sweep: CopySweep, erase: Callable[[Mailbox, Erase], None]
+) -> int:
     prefix = tag_prefix(mailbox, freed_tag(sweep.order.task))
-    keys = mailbox.backend.store.keys(Table.STEP, prefix + sweep.position + b"\0", prefix + b"\xff" * (TAG_TIME_BYTES + 1), 1)
+    keys = mailbox.backend.store.keys(
+        Table.STEP, prefix + sweep.position + b"\0", prefix + b"\xff" * (TAG_TIME_BYTES + 1), 1
+    )
     if keys:
         sweep.position = keys[0].removeprefix(prefix)
         erase(mailbox, Erase(sweep.position[TAG_TIME_BYTES:]))
@@ -90,11 +103,15 @@ def _sweep_subtasks(mailbox: Mailbox, sweep: CopySweep, erase: Callable[[Mailbox
 def _sweep_tier(writer: MessageWriter, mailbox: Mailbox, sweep: CopySweep) -> int:
     reader, order, work = writer.fetcher.reader, sweep.order, 0
     if sweep.after_id is None:
-        sweep.after_id = reader.first_id_at(mailbox, order.since_ms) - 1 if mailbox.counts[sweep.tier] else 0
+        sweep.after_id = (
+            reader.first_id_at(mailbox, order.since_ms) - 1 if mailbox.counts[sweep.tier] else 0
+        )
     for msg_id, _, message, size in reader.tier(mailbox, sweep.tier, sweep.after_id):
         if isinstance(message, NotLoaded):
             raise message
-        if msg_id > sweep.last_id or (message is not None and 0 < order.until_ms < message.create_ms):
+        if msg_id > sweep.last_id or (
+            message is not None and 0 < order.until_ms < message.create_ms
+        ):
             break
         if message is not None and _belongs(message, order):
             with suppress(NotFound):  # its removal is staged
@@ -121,4 +138,7 @@ def _belongs(message: StoredMessage, order: DropCopies) -> bool:
         return original.isdigit() and int(original) in order.original_ids
     if order.msg_id and value(message.header, "mq9-msg-id") == order.msg_id:
         return True
-    return message.payload.startswith(b'{"mail_address":') and b',"task":"%b","generation":' % order.task in message.payload
+    return (
+        message.payload.startswith(b'{"mail_address":')
+        and b',"task":"%b","generation":' % order.task in message.payload
+    )

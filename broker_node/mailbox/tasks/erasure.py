@@ -51,17 +51,27 @@ class Erasure:
             task.head.is_released = True
             self._plan(mailbox, task, 1)
         elif note.until_ms:  # it has expired before its messages
-            sweep = DropCopies(note.task, since_ms=note.since_ms - _MARGIN_MS, until_ms=note.until_ms + _MARGIN_MS)
+            sweep = DropCopies(
+                note.task, since_ms=note.since_ms - _MARGIN_MS, until_ms=note.until_ms + _MARGIN_MS
+            )
             begin_sweep(mailbox, sweep, self._clock.wall_ms())
             if address := mailbox.definition.dead_letter.encode():
-                self._send(mailbox, address, DropCopies(note.task, since_ms=sweep.since_ms, until_ms=note.until_ms + _SKEW_MS))
+                self._send(
+                    mailbox,
+                    address,
+                    DropCopies(
+                        note.task, since_ms=sweep.since_ms, until_ms=note.until_ms + _SKEW_MS
+                    ),
+                )
 
     def step(self, mailbox: Mailbox, task: Task) -> bool:
         """Begin or continue. Returns whether another step can follow at once."""
         head = task.head
         with mailbox.backend.commit.atomic():
             if not head.has_ended:
-                self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason="its parent was deleted"))
+                self._store.stage(
+                    mailbox, task, TaskEvent(TaskState.CANCELED, reason="its parent was deleted")
+                )
             if self._store.has_open_cleanup(mailbox, task):
                 self._plan(mailbox, task, _CLEANUP_POLL_MS)
             elif not self._store.has_durable_events(mailbox, task):
@@ -81,9 +91,17 @@ class Erasure:
     def _tell_descendants(self, mailbox: Mailbox, task: Task) -> bool:
         """Returns whether there were more. Only the root asks for a sweep, which each ancestor would repeat."""
         head = task.head
-        nodes = read_nodes(mailbox, task.id, head.erase_after or 0, _STEP_NODES) if head.family is not None else []
+        nodes = (
+            read_nodes(mailbox, task.id, head.erase_after or 0, _STEP_NODES)
+            if head.family is not None
+            else []
+        )
         for node in nodes:
-            note = Erase(node.task) if head.is_released else Erase(node.task, node.created_ms, node.updated_ms)
+            note = (
+                Erase(node.task)
+                if head.is_released
+                else Erase(node.task, node.created_ms, node.updated_ms)
+            )
             self._send(mailbox, node.address, note)
             head.erase_after = node.id
         return bool(nodes)
@@ -104,14 +122,24 @@ class Erasure:
         if head.opening.moved_from:
             self._send(mailbox, head.opening.moved_from, Erase(task.id))
         msg_id = b"" if head.labels is None else head.labels.msg_id
-        note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids, msg_id=msg_id)
+        note = DropCopies(
+            task.id,
+            since_ms=copies.since_ms,
+            source=mailbox.address,
+            original_ids=msg_ids,
+            msg_id=msg_id,
+        )
         for session in filter(None, sorted({head.opening.session, *sessions})):
             self._send(mailbox, session, note)
 
-    def _delete_messages(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> tuple[tuple[int, ...], set[bytes]]:
+    def _delete_messages(
+        self, mailbox: Mailbox, task: Task, copies: DropCopies
+    ) -> tuple[tuple[int, ...], set[bytes]]:
         """Returns their ids, and their sessions: a later message can have another one than its task."""
         head, writer = task.head, self._writer
-        events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX)
+        events = self._store.read_events(
+            mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX
+        )
         if head.has_spare_input or len(events) < head.generation - head.opening.generation:
             begin_sweep(mailbox, copies, self._clock.wall_ms())
         places = {(event.tier, event.msg_id) for _, event in events if event.msg_id}
@@ -132,7 +160,9 @@ class Erasure:
             self._send(mailbox, head.letter.address, DropLetter(task.id, head.letter))
         if not mailbox.groups_loaded:
             self._writer.fetcher.groups.load(mailbox)
-        has_just_failed = head.state is TaskState.FAILED and self._clock.wall_ms() < head.updated_ms + _SKEW_MS
+        has_just_failed = (
+            head.state is TaskState.FAILED and self._clock.wall_ms() < head.updated_ms + _SKEW_MS
+        )
         if address and (len(mailbox.groups) > 1 or (has_just_failed and head.letter is None)):
             self._send(mailbox, address, copies)
 

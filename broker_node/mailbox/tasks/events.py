@@ -21,7 +21,11 @@ _EVENT_TAG: Final = b"task"
 
 def event_fields(generation: int, event: TaskEvent, clock: Clock) -> dict[str, object]:
     """An event as clients get it."""
-    fields: dict[str, object] = {"generation": generation, "time_ms": shown_ms(clock, event.time_ms), "state": event.state}
+    fields: dict[str, object] = {
+        "generation": generation,
+        "time_ms": shown_ms(clock, event.time_ms),
+        "state": event.state,
+    }
     if event.reason:
         fields["reason"] = event.reason
     if event.event:
@@ -44,7 +48,9 @@ class SessionCopies:
 
     def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the session of the task gets its events and messages now."""
-        return may_pass_on(self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session)
+        return may_pass_on(
+            self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session
+        )
 
     def copy_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
         """If the result is too large for the session, or may not enter it, the copy contains only its size."""
@@ -52,13 +58,26 @@ class SessionCopies:
             return
         opening = task.head.opening
         header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
-        is_inside = self._access.tenant_at(opening.session.decode()) == self._access.tenant_at(mailbox.name)
+        is_inside = self._access.tenant_at(opening.session.decode()) == self._access.tenant_at(
+            mailbox.name
+        )
         address = self._access.shown_address(mailbox.name) if is_inside else mailbox.name
-        fields = {"mail_address": address, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
+        fields = {"mail_address": address, "task": task.id.decode()} | event_fields(
+            task.head.generation, event, self._clock
+        )
 
         def stage(**more: object) -> bool:
             payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)
-            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, author=opening.author, options=options)
+            copy = Offer(
+                TASK_SESSION,
+                mailbox,
+                opening.session,
+                header,
+                b"",
+                payload,
+                author=opening.author,
+                options=options,
+            )
             return self._transfers.stage_later(copy)
 
         if not result:

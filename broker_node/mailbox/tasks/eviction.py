@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.ledger import Rank, find_ledger, ledger_of, oldest_first, set_tombstone, update_ledger
+from broker_node.mailbox.tasks.ledger import (
+    Rank,
+    find_ledger,
+    ledger_of,
+    oldest_first,
+    set_tombstone,
+    update_ledger,
+)
 from broker_node.mailbox.tasks.step_log import trim_log
 from broker_node.mailbox.tasks.task_store import Task, keep_ms
 from broker_node.mailbox.tasks.tasks import Tasks
@@ -53,7 +60,9 @@ class Eviction:
             if mailbox.keeps_tasks or is_scan_fruitful or mailbox.size_bytes <= target:
                 return work
             ranks = [rank for rank in (Rank.READ, Rank.UNREAD) if rank <= goal.last]
-            steps = chain(self._trim_all(mailbox), *(self._evict_all(mailbox, rank, goal) for rank in ranks))
+            steps = chain(
+                self._trim_all(mailbox), *(self._evict_all(mailbox, rank, goal) for rank in ranks)
+            )
             work += _run(steps, mailbox, target)
             return work + _run(self._drop_tombstones(mailbox, goal), mailbox, -1) // _TASK_ROWS
 
@@ -81,7 +90,9 @@ class Eviction:
         start = mailbox_range(mailbox.id)[0]
         while (position := ledger_of(mailbox).position) is not None:
             row = mailbox.backend.store.last(Table.TASK_ORDER, start, start + position)
-            task = self._find(mailbox, unpack_task_order_key(row[0])[1]) if row is not None else None
+            task = (
+                self._find(mailbox, unpack_task_order_key(row[0])[1]) if row is not None else None
+            )
             if task is not None:
                 self._enter(mailbox, task)
                 yield from () if mailbox.keeps_tasks else self._trim(mailbox, task)
@@ -99,7 +110,11 @@ class Eviction:
             yield from self._trim(mailbox, task)
 
     def _trim(self, mailbox: Mailbox, task: Task) -> Iterator[int]:
-        while task.head.entry is not None and task.head.entry.rank is Rank.STEPS and self._is_settled(mailbox, task):
+        while (
+            task.head.entry is not None
+            and task.head.entry.rank is Rank.STEPS
+            and self._is_settled(mailbox, task)
+        ):
             self._mailboxes.counters.tasks_trimmed += not task.head.is_trimmed
             rows = self._trim_next(mailbox, task)
             self._store.stage(mailbox, task, None)
@@ -110,7 +125,11 @@ class Eviction:
         head = task.head
         if head.output_size and not head.has_parent:
             self._store.evict_output(mailbox, task)
-        return trim_log(self._mailboxes, mailbox, head.log) if head.log is not None and head.log.has_rows else 0
+        return (
+            trim_log(self._mailboxes, mailbox, head.log)
+            if head.log is not None and head.log.has_rows
+            else 0
+        )
 
     def _oldest_first(self, mailbox: Mailbox, rank: Rank) -> Iterator[Task]:
         for task_id in oldest_first(mailbox, rank) if ledger_of(mailbox).tasks[rank] else ():
@@ -158,7 +177,9 @@ class Eviction:
     @staticmethod
     def _drop_tombstones(mailbox: Mailbox, goal: Goal) -> Iterator[int]:
         tasks = oldest_first(mailbox, Rank.TOMBSTONE)
-        while ledger_of(mailbox).sizes[Rank.TOMBSTONE] > goal.limit_bytes // _SMALL_SHARE and (task := next(tasks, None)):
+        while ledger_of(mailbox).sizes[Rank.TOMBSTONE] > goal.limit_bytes // _SMALL_SHARE and (
+            task := next(tasks, None)
+        ):
             if not ledger_of(mailbox).has_lost_tombstones:
                 update_ledger(mailbox, has_lost_tombstones=True)
             set_tombstone(mailbox, task, 0)

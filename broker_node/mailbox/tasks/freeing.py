@@ -23,7 +23,12 @@ def parse_free(body: FreeRequest) -> Freed:
     """Raises INVALID_REQUEST."""
     steps, signals = body.steps or [], body.signals or []
     if len(steps) > FREED_RANGES_MAX or not all(0 < first <= last for first, last in steps):
-        raise error("INVALID_REQUEST", reason=f"steps in free has up to {FREED_RANGES_MAX} ranges [first, last] of step numbers")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"steps in free has up to {FREED_RANGES_MAX} ranges [first, last] of step numbers",
+        )
     if len(signals) > TASK_SIGNALS_MAX or not all(0 < number <= NUMBER_MAX for number in signals):
-        raise error("INVALID_REQUEST", reason=f"signals in free has up to {TASK_SIGNALS_MAX} signal numbers")
+        raise error(
+            "INVALID_REQUEST", reason=f"signals in free has up to {TASK_SIGNALS_MAX} signal numbers"
+        )
     return Freed(sorted(steps), signals, parse_nodes(body.children or [], "children in free"))

@@ -34,7 +34,9 @@ class Inputs:
         self._objects = writer.mailboxes.large_objects
         self._store = store
 
-    def find(self, mailbox: Mailbox, task: Task, *, may_have_expired: bool = False) -> Fetched | None:
+    def find(
+        self, mailbox: Mailbox, task: Task, *, may_have_expired: bool = False
+    ) -> Fetched | None:
         """None if the task has no input, or a client has deleted it."""
         now_ms = 0 if may_have_expired else self._mailboxes.clock.wall_ms()
         return self._read(mailbox, task, now_ms) or kept_input(mailbox, task.id)
@@ -43,7 +45,9 @@ class Inputs:
         head = task.head
         first = head.first_message
         if first is None and head.processed:  # an earlier release has written the head
-            events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX)
+            events = self._store.read_events(
+                mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX
+            )
             first = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)
         try:
             message = None if first is None else self._reader.read(mailbox, *first, now_ms)
@@ -68,8 +72,16 @@ class Inputs:
         link = self._objects.of_message(mailbox, msg_id)
         for group in mailbox.groups.values() if link is None else ():
             stored = group.stored.get(msg_id)
-            task = self._store.find(mailbox, stored.task) if stored is not None and stored.task else None
-            if stored is not None and task is not None and task.head.is_continued_by(stored.tier, msg_id):
+            task = (
+                self._store.find(mailbox, stored.task)
+                if stored is not None and stored.task
+                else None
+            )
+            if (
+                stored is not None
+                and task is not None
+                and task.head.is_continued_by(stored.tier, msg_id)
+            ):
                 return self._objects.of_message(mailbox, task.head.kept_id)
         return link
 
@@ -79,9 +91,17 @@ class Inputs:
             first = self._read(mailbox, task, 0)  # at the deadline, it has just expired
             if first is None:
                 return
-            put_row(mailbox, task, TaskRow.INPUT, 0, msgspec.msgpack.encode((first.tier, first.msg_id, first.message)))
+            put_row(
+                mailbox,
+                task,
+                TaskRow.INPUT,
+                0,
+                msgspec.msgpack.encode((first.tier, first.msg_id, first.message)),
+            )
             if (link := self._objects.of_message(mailbox, first.msg_id)) is not None:
-                self._store.set_files(mailbox, task, ObjectRow.INPUT, [self._objects.hold(mailbox, link)])
+                self._store.set_files(
+                    mailbox, task, ObjectRow.INPUT, [self._objects.hold(mailbox, link)]
+                )
         except StorageError as failure:
             self._mailboxes.report_damage(mailbox, failure)
 

@@ -107,7 +107,9 @@ class JoinedParts:
 
     def data(self, parts: range) -> bytes:
         start = self._positions[0]
-        return bytes(self._data[self._positions[parts.start] - start : self._positions[parts.stop] - start])
+        return bytes(
+            self._data[self._positions[parts.start] - start : self._positions[parts.stop] - start]
+        )
 
     def runs(self, parts: range) -> Iterator[tuple[Label, range]]:
         """Consecutive parts with the same label."""
@@ -124,13 +126,17 @@ class JoinedParts:
         return range(max(len(self.numbers) - count, 0), len(self.numbers))
 
     def stored(self) -> StoredParts:
-        indexes = {label: index for index, label in enumerate(self._shared)} if self.has_labels else {}
+        indexes = (
+            {label: index for index, label in enumerate(self._shared)} if self.has_labels else {}
+        )
         return StoredParts(
             data=bytes(self._data),
             steps=list(map(sub, self.numbers, (0, *self.numbers))),
             lengths=list(map(sub, self._positions[1:], self._positions)),
             labels=list(indexes),
-            runs=[(indexes[label], len(list(same))) for label, same in groupby(self._labels)] if indexes else [],
+            runs=[(indexes[label], len(list(same))) for label, same in groupby(self._labels)]
+            if indexes
+            else [],
         )
 
     def load(self, stored: StoredParts) -> None:

@@ -20,7 +20,9 @@ def begin_keep_change(mailbox: Mailbox, now_ms: int) -> None:
 
 def continue_keep_change(tasks: Tasks, mailbox: Mailbox, start: bytes, now_ms: int) -> int:
     """Reschedule the tasks from this TASK_ORDER key on. Returns the work for the reclaimer, in rows."""
-    keys = mailbox.backend.store.keys(Table.TASK_ORDER, start, mailbox_range(mailbox.id)[1], _STEP_TASKS + 1)
+    keys = mailbox.backend.store.keys(
+        Table.TASK_ORDER, start, mailbox_range(mailbox.id)[1], _STEP_TASKS + 1
+    )
     with mailbox.backend.commit.atomic():
         for key in keys[_STEP_TASKS:]:
             mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.KEEP_CHANGE, key)

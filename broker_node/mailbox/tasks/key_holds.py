@@ -17,14 +17,18 @@ _REPLY_MS: Final = 60_000
 
 def note_backoffs(task: Task, steps: list[Step]) -> None:
     """A failure with a time is followed by another try."""
-    task.head.backoff_ms = max([task.head.backoff_ms, *(step.due_ms for step in steps if step.kind == "failure")])
+    task.head.backoff_ms = max(
+        [task.head.backoff_ms, *(step.due_ms for step in steps if step.kind == "failure")]
+    )
 
 
 def hold_place(mailbox: Mailbox, task: Task, wait: Wait | None) -> None:
     """The task begins to wait, or asks. Its message is not acknowledged yet, which gives its place to the next task."""
     head, definition = task.head, mailbox.definition
     has_backoff = bool(head.attempts) and head.backoff_ms > head.attempts[-1].started_ms
-    is_backoff = has_backoff and wait is not None and 0 < wait.until_ms <= head.backoff_ms + _REPLY_MS
+    is_backoff = (
+        has_backoff and wait is not None and 0 < wait.until_ms <= head.backoff_ms + _REPLY_MS
+    )
     if not (definition.key_limit and (is_backoff or definition.hold_key)):
         return
     digest = digest_of(mailbox, *head.messages[0])

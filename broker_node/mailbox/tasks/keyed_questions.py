@@ -29,7 +29,10 @@ class KeyedQuestions:
             self.close(mailbox, task, group)
             if update.question_key:
                 head.keyed_question = KeyedQuestion(
-                    key=update.question_key, first=head.generation + 1, last=head.generation + 1, ask=update.ask
+                    key=update.question_key,
+                    first=head.generation + 1,
+                    last=head.generation + 1,
+                    ask=update.ask,
                 )
         elif question.answer_id:  # the next run gets the answer at once
             head.keyed_question = update.wait = update.ask = None

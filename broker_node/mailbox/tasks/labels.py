@@ -111,7 +111,11 @@ def read_identity(mailbox: Mailbox, key: bytes) -> Identity | None:
 
 def identity_of(mailbox: Mailbox, idempotency_id: bytes) -> Identity | None:
     """The latest task of one user with this id."""
-    return read_identity(mailbox, _identity_key(mailbox.id, idempotency_id)) if idempotency_id else None
+    return (
+        read_identity(mailbox, _identity_key(mailbox.id, idempotency_id))
+        if idempotency_id
+        else None
+    )
 
 
 def holder_of(mailbox: Mailbox, idempotency_id: bytes, now_ms: int) -> Identity | None:
@@ -133,8 +137,13 @@ def tasks_of_all_users(mailbox: Mailbox, msg_id: bytes, limit: int) -> list[byte
     """The latest task of each user with this id, among so many rows."""
     prefix = identity_prefix(mailbox, msg_id)
     keys = mailbox.backend.store.keys(_STEP, prefix, prefix + b"\xff", limit)
-    staged = [key for table, key in mailbox.staged.rows if table is _STEP and key.startswith(prefix)]
-    found = [read_identity(mailbox, key) for key in {key[: len(prefix) + _USER_BYTES] for key in (*keys, *staged)}]
+    staged = [
+        key for table, key in mailbox.staged.rows if table is _STEP and key.startswith(prefix)
+    ]
+    found = [
+        read_identity(mailbox, key)
+        for key in {key[: len(prefix) + _USER_BYTES] for key in (*keys, *staged)}
+    ]
     return [each.task for each in found if each is not None and not each.until_ms]
 
 
@@ -148,7 +157,9 @@ def _head_of(mailbox: Mailbox, identity: Identity | None) -> TaskHead | None:
 # --- Changing ---------------------------------------------------------------------------------------------------------
 
 
-def add_labels(mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: bytes, first_id: int) -> None:
+def add_labels(
+    mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: bytes, first_id: int
+) -> None:
     """Index a task without labels. The caller then stages it."""
     head = task.head
     has_identity = is_chosen(idempotency_id) and not (head.task_group or head.cleanup_of)
@@ -159,7 +170,9 @@ def add_labels(mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: byt
     for key in keys:
         mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
     if has_identity:
-        _claim(mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), head)
+        _claim(
+            mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), head
+        )
     size = len(labels.idempotency_id) + len(tags) + _ROW_BYTES * (len(keys) + has_identity)
     head.extra_size += size
     mailbox.resize(size)
@@ -168,7 +181,9 @@ def add_labels(mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: byt
 def label_as_freed(mailbox: Mailbox, task: Task) -> None:
     """Let the deletion of its parent find a subtask without a node. The caller then stages it."""
     head = task.head
-    head.labels = msgspec.structs.replace(head.labels or Labels(), freed_by=head.opening.ancestors[-1][1])
+    head.labels = msgspec.structs.replace(
+        head.labels or Labels(), freed_by=head.opening.ancestors[-1][1]
+    )
     key = _tag_keys(mailbox, task, head.labels)[-1]
     mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
 
@@ -190,7 +205,11 @@ def _put(mailbox: Mailbox, key: bytes, identity: Identity | None) -> None:
 def check_rerun(mailbox: Mailbox, task: Task) -> None:
     """Raise INVALID_REQUEST if a retry would open a second task with the same id."""
     labels = task.head.labels
-    latest = _head_of(mailbox, identity_of(mailbox, labels.idempotency_id)) if labels is not None else None
+    latest = (
+        _head_of(mailbox, identity_of(mailbox, labels.idempotency_id))
+        if labels is not None
+        else None
+    )
     if latest is not None and not latest.has_ended:
         raise error("INVALID_REQUEST", reason="another task with the same msg_id is open")
 
@@ -211,7 +230,10 @@ def remove_labels(mailbox: Mailbox, task: Task, labels: Labels, now_ms: int) -> 
         mailbox.backend.commit.batch.delete(_STEP, key)
     if not labels.idempotency_id:
         return
-    key, until_ms = _identity_key(mailbox.id, labels.idempotency_id), task.head.updated_ms + _WINDOW_MS
+    key, until_ms = (
+        _identity_key(mailbox.id, labels.idempotency_id),
+        task.head.updated_ms + _WINDOW_MS,
+    )
     latest = read_identity(mailbox, key)
     if latest is None or latest.task != task.id:
         _put(mailbox, key + task.id, None)

@@ -111,7 +111,9 @@ def replace_entry(mailbox: Mailbox, task: bytes, old: Entry | None, new: Entry |
         ledger.tasks[entry.rank] += sign
         ledger.sizes[entry.rank] += sign * entry.size_bytes
         if entry.rank is not Rank.NEEDED:
-            key = _key(mailbox, StepRow.RANKED, bytes((entry.rank,)) + pack_u64(entry.time_ms) + task)
+            key = _key(
+                mailbox, StepRow.RANKED, bytes((entry.rank,)) + pack_u64(entry.time_ms) + task
+            )
             rows |= _row(key, b"" if sign > 0 else None)
     value = msgspec.msgpack.encode(ledger) if any(ledger.tasks) else None
     stage_rows(mailbox, rows | _row(_key(mailbox, StepRow.LEDGER), value))
@@ -124,7 +126,9 @@ def oldest_first(mailbox: Mailbox, rank: Rank) -> Iterator[bytes]:
     while start != stop:
         stored = mailbox.backend.store.keys(Table.STEP, start, stop, _PAGE)
         end = stored[-1] + b"\0" if len(stored) == _PAGE else stop
-        staged = [key for table, key in mailbox.staged.rows if start <= key < end and table is Table.STEP]
+        staged = [
+            key for table, key in mailbox.staged.rows if start <= key < end and table is Table.STEP
+        ]
         for key in sorted({*stored, *staged}):
             if read_row(mailbox, Table.STEP, key) is not None:
                 yield key[len(prefix) + 8 :]
@@ -137,7 +141,11 @@ def oldest_first(mailbox: Mailbox, rank: Rank) -> Iterator[bytes]:
 def _turn_key(mailbox: Mailbox, opening: TaskOpening) -> bytes:
     """Each user has its own, because it cannot continue the sealed history of another one."""
     user = opening.author.name if opening.author is not None else ""
-    return _key(mailbox, StepRow.LATEST_TURN, blake2b(opening.session + b" " + user.encode(), digest_size=16).digest())
+    return _key(
+        mailbox,
+        StepRow.LATEST_TURN,
+        blake2b(opening.session + b" " + user.encode(), digest_size=16).digest(),
+    )
 
 
 def latest_turn(mailbox: Mailbox, opening: TaskOpening) -> bytes:
@@ -155,7 +163,11 @@ def set_latest_turn(mailbox: Mailbox, opening: TaskOpening, task: bytes | None) 
 
 def tombstone_end_ms(mailbox: Mailbox, task: bytes) -> int:
     """When the tombstone of a task expires; 0: it has none."""
-    row = _read(mailbox, _key(mailbox, StepRow.TOMBSTONE, task)) if find_ledger(mailbox) is not None else b""
+    row = (
+        _read(mailbox, _key(mailbox, StepRow.TOMBSTONE, task))
+        if find_ledger(mailbox) is not None
+        else b""
+    )
     return unpack_u64(row) if row else 0
 
 
@@ -168,9 +180,13 @@ def set_tombstone(mailbox: Mailbox, task: bytes, end_ms: int) -> None:
     if end_ms:
         mailbox.backend.put_expiry(end_ms, ExpiryKind.TOMBSTONE, target)
         mailbox.resize(TOMBSTONE_BYTES)
-    old, new = (Entry(Rank.TOMBSTONE, each, TOMBSTONE_BYTES) if each else None for each in (old_ms, end_ms))
+    old, new = (
+        Entry(Rank.TOMBSTONE, each, TOMBSTONE_BYTES) if each else None for each in (old_ms, end_ms)
+    )
     replace_entry(mailbox, task, old, new)
-    stage_rows(mailbox, _row(_key(mailbox, StepRow.TOMBSTONE, task), pack_u64(end_ms) if end_ms else None))
+    stage_rows(
+        mailbox, _row(_key(mailbox, StepRow.TOMBSTONE, task), pack_u64(end_ms) if end_ms else None)
+    )
 
 
 def evicted(task: bytes, what: str) -> Mq9Error:

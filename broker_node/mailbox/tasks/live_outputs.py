@@ -58,12 +58,23 @@ class LiveOutputs:
         entry = self._find(mailbox, task)
         return entry.output if entry is not None and entry.output.attempt == attempt else None
 
-    def add(self, mailbox: Mailbox, task: bytes, attempt: int, account: str, parts: Sequence[Part], *, first: int) -> None:
+    def add(
+        self,
+        mailbox: Mailbox,
+        task: bytes,
+        attempt: int,
+        account: str,
+        parts: Sequence[Part],
+        *,
+        first: int,
+    ) -> None:
         """Append new parts of the current attempt. Those before `first` are void."""
         entry = self._find(mailbox, task)
         if entry is None or entry.output.attempt != attempt:
             self.drop(mailbox, task)
-            entry = self._entries.setdefault(_key(mailbox), {})[task] = _Entry(_key(mailbox), task, account, Output(attempt))
+            entry = self._entries.setdefault(_key(mailbox), {})[task] = _Entry(
+                _key(mailbox), task, account, Output(attempt)
+            )
             self._order.setdefault(account, OrderedDict())[entry] = None
         if first > entry.output.first:
             entry.output.withdraw(first)

@@ -108,5 +108,14 @@ class DropCopies(Note, frozen=True, tag=21):
 
 
 decode_note: Final = msgspec.msgpack.Decoder(
-    Report | Cancel | Dismiss | LetterStored | DropLetter | Probe | Lost | MovedSignal | Erase | DropCopies
+    Report
+    | Cancel
+    | Dismiss
+    | LetterStored
+    | DropLetter
+    | Probe
+    | Lost
+    | MovedSignal
+    | Erase
+    | DropCopies
 ).decode

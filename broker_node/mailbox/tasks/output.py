@@ -78,7 +78,16 @@ _rows: Final = msgspec.msgpack.Decoder(_Row)
 class Output:
     """Numbers rise, and can have gaps: the worker has dropped parts, or has sent them to another leader."""
 
-    __slots__ = ("_parts", "_parts_bytes", "_text", "_typed", "attempt", "first", "last", "last_plain")
+    __slots__ = (
+        "_parts",
+        "_parts_bytes",
+        "_text",
+        "_typed",
+        "attempt",
+        "first",
+        "last",
+        "last_plain",
+    )
 
     def __init__(self, attempt: int, last: int = 0, first: int = 1) -> None:
         self.attempt = attempt
@@ -170,7 +179,10 @@ class Output:
         kept = self._text.between(after, until)
         if not self._text.has_labels:
             omitted = until - after - len(kept)
-            yield Item(SUMMARY, self._text.data(kept).decode(), until, self.attempt, omitted), NO_LABEL
+            yield (
+                Item(SUMMARY, self._text.data(kept).decode(), until, self.attempt, omitted),
+                NO_LABEL,
+            )
             return
         counted = after  # this many numbers are in an item, or are not for this reader
         for joined, label, run in self._runs(kept, typed):
@@ -219,7 +231,15 @@ class Output:
         row = _rows.decode(value)
         output = cls(row.attempt, row.last, row.first)
         text = output._text
-        text.load(StoredParts(data=row.text, steps=row.steps, lengths=row.lengths, labels=row.labels, runs=row.runs))
+        text.load(
+            StoredParts(
+                data=row.text,
+                steps=row.steps,
+                lengths=row.lengths,
+                labels=row.labels,
+                runs=row.runs,
+            )
+        )
         if row.typed is not None:
             output._typed.load(row.typed)
         if row.runs and row.labels[row.runs[-1][0]] == _TYPED and text.numbers[-1] == row.last:

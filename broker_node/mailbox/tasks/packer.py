@@ -60,7 +60,9 @@ class Packer:
         head, log = task.head, task.head.ensure_log()
         after = head.pack_after or 0
         result = self._store.dictionary(mailbox, task.id)
-        output = b"" if after else bytes(self._store.read_json(mailbox, task.id, TaskRow.OUTPUT) or b"")
+        output = (
+            b"" if after else bytes(self._store.read_json(mailbox, task.id, TaskRow.OUTPUT) or b"")
+        )
         first, steps = _next_steps(mailbox, task, after)
         if not after:
             _replace(mailbox, task, TaskRow.RESULT, result, dictionary=b"")
@@ -84,7 +86,9 @@ def _next_steps(mailbox: Mailbox, task: Task, after: int) -> tuple[int, list[byt
     return first, steps[: len(without_object) + 1]  # the link to an object has the key of its step
 
 
-def _replace(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes, *, dictionary: bytes) -> int:
+def _replace(
+    mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes, *, dictionary: bytes
+) -> int:
     """Pack the result or the output. Returns the bytes that this saves."""
     packed = pack(value, dictionary) if 0 < len(value) <= PACK_BYTES_MAX else value
     saved = max(len(value) - len(packed), 0)
@@ -96,11 +100,18 @@ def _replace(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes, *, dicti
     return saved
 
 
-def _replace_steps(mailbox: Mailbox, log: StepLog, first: int, steps: list[bytes], dictionary: bytes) -> None:
-    keys = [step_key(mailbox.id, StepRow.STEP, log.id, number) for number in range(first, first + len(steps))]
+def _replace_steps(
+    mailbox: Mailbox, log: StepLog, first: int, steps: list[bytes], dictionary: bytes
+) -> None:
+    keys = [
+        step_key(mailbox.id, StepRow.STEP, log.id, number)
+        for number in range(first, first + len(steps))
+    ]
     row = seal(keys[-1], pack_steps(steps, dictionary))
     saved = sum(len(seal(key, step)) for key, step in zip(keys, steps, strict=True)) - len(row)
     if saved > 0:
-        mailbox.backend.commit.batch.update({Table.STEP: dict.fromkeys(keys[:-1]) | {keys[-1]: row}})
+        mailbox.backend.commit.batch.update(
+            {Table.STEP: dict.fromkeys(keys[:-1]) | {keys[-1]: row}}
+        )
         log.size_bytes = log.size_bytes and max(log.size_bytes - saved, 1)
         mailbox.resize(-saved)

@@ -33,7 +33,9 @@ def unpack(packed: bytes, dictionary: bytes = b"") -> bytes:
     try:
         return zlib.decompressobj(zdict=dictionary).decompress(packed)
     except zlib.error:
-        raise error("DATA_DAMAGED", reason="a packed row of a task does not match its result") from None
+        raise error(
+            "DATA_DAMAGED", reason="a packed row of a task does not match its result"
+        ) from None
 
 
 def pack_steps(steps: list[bytes], dictionary: bytes) -> bytes:

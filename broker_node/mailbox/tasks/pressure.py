@@ -25,7 +25,13 @@ from broker_node.storage.layout import mailbox_range, shard_range, unpack_task_o
 from mq9.access.principal import Principal
 from mq9.errors import Mq9Error
 from mq9.features import EVICTED_TASKS
-from mq9.limits import BALLAST_BYTES, EVICT_FRACTION, RECLAIM_PER_TICK, TRIM_FRACTION, UNREAD_FRACTION
+from mq9.limits import (
+    BALLAST_BYTES,
+    EVICT_FRACTION,
+    RECLAIM_PER_TICK,
+    TRIM_FRACTION,
+    UNREAD_FRACTION,
+)
 
 _WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
 # a round frees a sixteenth of each mailbox on a full disk, and keeps as much of a quota free
@@ -84,8 +90,13 @@ class Pressure:
             return False
         unread_min = int(fill.limit_bytes * UNREAD_FRACTION)
         of_others = max(fill.unread_bytes - ledger_of(mailbox).sizes[Rank.UNREAD], 0)
-        unread_min = max(unread_min - of_others, int(min(mailbox.size_bytes, fill.limit_bytes) * UNREAD_FRACTION))
-        work = self._free(mailbox, Goal(size + fill.limit_bytes // _AHEAD, fill.limit_bytes, Rank.UNREAD, unread_min))
+        unread_min = max(
+            unread_min - of_others, int(min(mailbox.size_bytes, fill.limit_bytes) * UNREAD_FRACTION)
+        )
+        work = self._free(
+            mailbox,
+            Goal(size + fill.limit_bytes // _AHEAD, fill.limit_bytes, Rank.UNREAD, unread_min),
+        )
         return work >= RECLAIM_PER_TICK and not mailbox.keeps_tasks
 
     def evictable_bytes(self, mailbox: Mailbox) -> int | None:
@@ -101,7 +112,9 @@ class Pressure:
         ledger = ledger_of(mailbox)
         size = sum(ledger.sizes[: Rank.TOMBSTONE])
         is_partial = ledger.position is not None
-        if not size or (size <= mailbox.size_bytes // 2 and not (is_partial and mailbox.keeps_tasks)):
+        if not size or (
+            size <= mailbox.size_bytes // 2 and not (is_partial and mailbox.keeps_tasks)
+        ):
             return ""
         use = f"{'At least ' if is_partial else ''}{sum(ledger.tasks[: Rank.TOMBSTONE])} finished tasks use about {size} bytes"
         purge = "remove them with `mq9 mailbox purge --what tasks`"
@@ -120,12 +133,17 @@ class Pressure:
 
     def on_finished(self, mailbox: Mailbox) -> None:
         """A busy agent can fill a small quota between two rounds. Then the other mailboxes of its account would refuse work."""
-        if mailbox.definition.account in self._mailboxes.quotas.crowded and mailbox not in self._planned:
+        if (
+            mailbox.definition.account in self._mailboxes.quotas.crowded
+            and mailbox not in self._planned
+        ):
             self._planned.add(mailbox)
             mailbox.backend.commit.then(self._on_committed, mailbox)
 
     def _on_committed(self, _: Mq9Error | None, mailbox: Mailbox) -> None:
-        self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._relieve_planned, mailbox)
+        self._mailboxes.timers.at(
+            self._mailboxes.clock.monotonic_s(), self._relieve_planned, mailbox
+        )
 
     def _relieve_planned(self, mailbox: Mailbox) -> None:
         self._planned.remove(mailbox)
@@ -146,7 +164,11 @@ class Pressure:
             if self._has_tasks(mailbox):
                 yield self._relieve(mailbox)
         is_short = self.has_work or not backend.is_writable or self._mailboxes.full_accounts
-        if is_short and not backend.is_memory and self._mailboxes.clock.monotonic_s() >= self._next_round_s:
+        if (
+            is_short
+            and not backend.is_memory
+            and self._mailboxes.clock.monotonic_s() >= self._next_round_s
+        ):
             yield from self._continue_round(backend)
 
     def _relieve(self, mailbox: Mailbox) -> int:
@@ -190,10 +212,15 @@ class Pressure:
             if not mailbox.keeps_tasks:
                 work += self._relieve_unread(mailbox)
                 self._unread[account] += ledger_of(mailbox).sizes[Rank.UNREAD]
-        is_disk_full = not mailbox.backend.is_writable or self._mailboxes.full_accounts.get(account) == "STORAGE_FULL"
+        is_disk_full = (
+            not mailbox.backend.is_writable
+            or self._mailboxes.full_accounts.get(account) == "STORAGE_FULL"
+        )
         # the ledger needs space first
         if is_disk_full and mailbox.backend.store.stat().disk_free_bytes > BALLAST_BYTES:
-            work += self._shrink(mailbox, Goal(mailbox.size_bytes // _SPARE, mailbox.size_bytes, Rank.READ))
+            work += self._shrink(
+                mailbox, Goal(mailbox.size_bytes // _SPARE, mailbox.size_bytes, Rank.READ)
+            )
         return work
 
     def _relieve_unread(self, mailbox: Mailbox) -> int:
@@ -204,12 +231,18 @@ class Pressure:
             return 0
         part = fill.above(1 - 1 / _SPARE) * own // max(fill.unread_bytes, own)
         is_less_than_a_task = part * ledger.tasks[Rank.UNREAD] < own // 2
-        return 0 if is_less_than_a_task else self._shrink(mailbox, Goal(part, fill.limit_bytes, Rank.UNREAD))
+        return (
+            0
+            if is_less_than_a_task
+            else self._shrink(mailbox, Goal(part, fill.limit_bytes, Rank.UNREAD))
+        )
 
     def _end_round(self) -> None:
         for account in self._unread.keys() | self._reported.keys():
             if change := self._unread[account] - self._reported[account]:
                 self._mailboxes.quotas.add(Principal(account), Use(unread_bytes=change))
         self._reported, self._unread = +self._unread, Counter()
-        self._next_round_s = self._mailboxes.clock.monotonic_s() + (0 if self._has_more else _ROUND_S)
+        self._next_round_s = self._mailboxes.clock.monotonic_s() + (
+            0 if self._has_more else _ROUND_S
+        )
         self._position, self._has_more = b"", False

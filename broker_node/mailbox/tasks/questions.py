@@ -23,7 +23,9 @@ _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "array": (list,),
 }
 # JSON has one type of numbers, so 2.0 is the choice 2.
-_values: Final = msgspec.json.Decoder(float_hook=lambda text: int(number) if (number := float(text)).is_integer() else number)
+_values: Final = msgspec.json.Decoder(
+    float_hook=lambda text: int(number) if (number := float(text)).is_integer() else number
+)
 
 
 class Ask(msgspec.Struct, array_like=True, frozen=True):
@@ -56,7 +58,12 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
             return
         answer = _json_of(header, payload)
         if self.choices and not (answer and _comparable(answer) in map(_comparable, self.choices)):
-            raise error("INVALID_REQUEST", reason=short_reason(f"the answer must be one of {b', '.join(self.choices).decode()}"))
+            raise error(
+                "INVALID_REQUEST",
+                reason=short_reason(
+                    f"the answer must be one of {b', '.join(self.choices).decode()}"
+                ),
+            )
         if self.type and not (answer and type(msgspec.json.decode(answer)) in _TYPES[self.type]):
             raise error("INVALID_REQUEST", reason=f"the answer must be of the type {self.type}")
 
@@ -80,15 +87,24 @@ def parse_ask(body: AskRequest, now_ms: int) -> Ask:
     choices, timeout_ms = body.choices or [], body.timeout_ms
     deadline_ms = now_ms + timeout_ms if timeout_ms else 0
     default = b"" if body.default is msgspec.UNSET else msgspec.json.encode(body.default)
-    ask = Ask(tuple(map(msgspec.json.encode, choices[:QUESTION_CHOICES_MAX])), body.type or "", deadline_ms, default)
+    ask = Ask(
+        tuple(map(msgspec.json.encode, choices[:QUESTION_CHOICES_MAX])),
+        body.type or "",
+        deadline_ms,
+        default,
+    )
     types = _TYPES.get(ask.type)
     problems = {
-        f"choices needs 1 to {QUESTION_CHOICES_MAX} values": body.choices == [] or len(choices) > QUESTION_CHOICES_MAX,
+        f"choices needs 1 to {QUESTION_CHOICES_MAX} values": body.choices == []
+        or len(choices) > QUESTION_CHOICES_MAX,
         f"type must be one of {', '.join(_TYPES)}": ask.type and not types,
-        "each choice must be of the type": types and any(type(each) not in types for each in choices[:QUESTION_CHOICES_MAX]),
-        f"timeout_ms must be 1 to {TTL_S_MAX * 1000}": timeout_ms is not None and not 0 < timeout_ms <= TTL_S_MAX * 1000,
+        "each choice must be of the type": types
+        and any(type(each) not in types for each in choices[:QUESTION_CHOICES_MAX]),
+        f"timeout_ms must be 1 to {TTL_S_MAX * 1000}": timeout_ms is not None
+        and not 0 < timeout_ms <= TTL_S_MAX * 1000,
         "default needs timeout_ms": default and timeout_ms is None,
-        f"choices and default may have {QUESTION_FORM_BYTES_MAX} bytes": len(ask.content) > QUESTION_FORM_BYTES_MAX,
+        f"choices and default may have {QUESTION_FORM_BYTES_MAX} bytes": len(ask.content)
+        > QUESTION_FORM_BYTES_MAX,
     }
     for text, is_wrong in problems.items():
         if is_wrong:
@@ -111,7 +127,11 @@ def as_json(kind: str, payload: bytes) -> bytes:
 
 def _json_of(header: bytes, payload: bytes) -> bytes:
     """The value that a worker gets. Empty: bytes or a file."""
-    kinds = {value for name, value in header_dict(header).items() if name.lower() in ("mq9-type", "mq9-object")}
+    kinds = {
+        value
+        for name, value in header_dict(header).items()
+        if name.lower() in ("mq9-type", "mq9-object")
+    }
     return as_json("".join(kinds), payload) if kinds in (set(), {"json"}, {"text"}) else b""
 
 

@@ -6,7 +6,14 @@ from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.ledger import Entry, Rank, find_ledger, latest_turn, replace_entry, set_latest_turn
+from broker_node.mailbox.tasks.ledger import (
+    Entry,
+    Rank,
+    find_ledger,
+    latest_turn,
+    replace_entry,
+    set_latest_turn,
+)
 from broker_node.mailbox.tasks.step_log import estimate_older_log
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
 from mq9.limits import SUBTASK_CHECK_S
@@ -45,7 +52,12 @@ class Ranking:
         """Whether other work can still depend on this finished task."""
         head = task.head
         is_canceling = head.cancel_after is not None
-        return head.has_parent or is_canceling or bool(head.moved_to) or self._store.has_open_cleanup(mailbox, task)
+        return (
+            head.has_parent
+            or is_canceling
+            or bool(head.moved_to)
+            or self._store.has_open_cleanup(mailbox, task)
+        )
 
     def rank(self, mailbox: Mailbox, task: Task) -> Rank:
         """That of a finished task."""
@@ -78,11 +90,17 @@ class Ranking:
             return max(now_ms + 1, head.updated_ms + _CHECK_MS_MIN)
         if entry.time_ms > now_ms:
             return entry.time_ms
-        return now_ms + min(max((now_ms - head.updated_ms) // 2, _CHECK_MS_MIN), SUBTASK_CHECK_S * 1000)
+        return now_ms + min(
+            max((now_ms - head.updated_ms) // 2, _CHECK_MS_MIN), SUBTASK_CHECK_S * 1000
+        )
 
     def _size_bytes(self, mailbox: Mailbox, task: Task) -> int:
         head = task.head
-        files = sum(link.size for kind in head.files or () for link in self._store.files(mailbox, task, kind))
+        files = sum(
+            link.size
+            for kind in head.files or ()
+            for link in self._store.files(mailbox, task, kind)
+        )
         steps = head.log.size_bytes if head.log is not None and head.log.has_rows else 0
         return head.size + head.extra_size + (head.object_bytes or 0) + files + steps
 

@@ -43,7 +43,9 @@ class Reruns:
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=tier, msg_id=msg_id))
         on_rerun(mailbox, task)
         if letter is not None:
-            self._transfers.send_note(mailbox.backend, mailbox.address, letter.address, DropLetter(task.id, letter))
+            self._transfers.send_note(
+                mailbox.backend, mailbox.address, letter.address, DropLetter(task.id, letter)
+            )
 
     # --- Dead letters ---------------------------------------------------------------------------------------------
 
@@ -56,7 +58,12 @@ class Reruns:
         """Keep the place of the letter, unless the task has started again in the meantime."""
         task = self._store.find(mailbox, note.task)
         if task is not None and note.original_id < task.head.rerun_id:
-            self._transfers.send_note(mailbox.backend, mailbox.address, note.letter.address, DropLetter(task.id, note.letter))
+            self._transfers.send_note(
+                mailbox.backend,
+                mailbox.address,
+                note.letter.address,
+                DropLetter(task.id, note.letter),
+            )
         elif task is not None:
             task.head.letter = note.letter
             self._store.stage(mailbox, task, None)
@@ -71,5 +78,8 @@ class Reruns:
             return
         with suppress(Mq9Error):  # it is being deleted, or stays in an archive
             message = self._writer.fetcher.reader.read(mailbox, letter.tier, letter.msg_id, 0)
-            if message is not None and b"\r\nmq9-dead-letter-task: %b\r\n" % note.task in message.header:
+            if (
+                message is not None
+                and b"\r\nmq9-dead-letter-task: %b\r\n" % note.task in message.header
+            ):
                 self._writer.deleter.delete(mailbox, letter.msg_id, ignore_result)

@@ -38,16 +38,30 @@ def find_signal(mailbox: Mailbox, task: Task, digest: int) -> int:
 
 def read_signals(mailbox: Mailbox, log: StepLog, after: int) -> list[tuple[int, Signal]]:
     """The next durable signals, with their numbers."""
-    start, stop = (step_key(mailbox.id, StepRow.SIGNAL, log.id, number + 1) for number in (after, log.signals))
-    rows = mailbox.backend.store.scan(Table.STEP, start, stop, STEP_PAGE_MAX, STEP_PAGE_BYTES) if after < log.signals else []
+    start, stop = (
+        step_key(mailbox.id, StepRow.SIGNAL, log.id, number + 1) for number in (after, log.signals)
+    )
+    rows = (
+        mailbox.backend.store.scan(Table.STEP, start, stop, STEP_PAGE_MAX, STEP_PAGE_BYTES)
+        if after < log.signals
+        else []
+    )
     return [(unpack_u64(key[-8:]), _decode(unseal(key, row))) for key, row in rows]
 
 
 def latest_signals(mailbox: Mailbox, task: Task) -> list[Signal]:
     """All signals of a task that can move to another agent, also if they are not durable."""
     log = task.head.log
-    keys = [step_key(mailbox.id, StepRow.SIGNAL, log.id, index + 1) for index in range(log.signals)] if log is not None else []
-    return [_decode(unseal(key, row)) for key in keys if (row := read_row(mailbox, Table.STEP, key)) is not None]
+    keys = (
+        [step_key(mailbox.id, StepRow.SIGNAL, log.id, index + 1) for index in range(log.signals)]
+        if log is not None
+        else []
+    )
+    return [
+        _decode(unseal(key, row))
+        for key in keys
+        if (row := read_row(mailbox, Table.STEP, key)) is not None
+    ]
 
 
 def free_signals(mailbox: Mailbox, log: StepLog, numbers: list[int], ids_end_ms: int) -> None:
@@ -81,15 +95,24 @@ class Signals:
             raise error("LIMIT_EXCEEDED", reason=f"{TASK_SIGNALS_MAX} signals for one task")
         may_move = bool(head.opening.alternatives) and not head.processed
         if may_move and count >= TASK_MESSAGES_MAX:  # one commit moves all of them
-            raise error("LIMIT_EXCEEDED", reason=f"{TASK_MESSAGES_MAX} signals for a task that can still go to another agent")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{TASK_MESSAGES_MAX} signals for a task that can still go to another agent",
+            )
 
     def add(self, mailbox: Mailbox, task: Task, signal: Signal) -> int:
         """Stage a new signal in an atomic block, and continue the task if it waits for it. Returns its number."""
         log = task.head.ensure_log()
         log.signals += 1
-        values = {step_key(mailbox.id, StepRow.SIGNAL, log.id, log.signals): msgspec.msgpack.encode(signal)}
+        values = {
+            step_key(mailbox.id, StepRow.SIGNAL, log.id, log.signals): msgspec.msgpack.encode(
+                signal
+            )
+        }
         if signal.digest:
-            values[step_key(mailbox.id, StepRow.SIGNAL_ID, log.id, signal.digest)] = pack_u64(log.signals)
+            values[step_key(mailbox.id, StepRow.SIGNAL_ID, log.id, signal.digest)] = pack_u64(
+                log.signals
+            )
         rows: Rows = {(Table.STEP, key): seal(key, value) for key, value in values.items()}
         size_bytes = sum([len(row or b"") for row in rows.values()])
         log.size_bytes += size_bytes
@@ -102,5 +125,9 @@ class Signals:
     def on_moved(self, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
         """A signal has followed its task from the previous agent. Its sender may have repeated it here."""
         task = self._store.find(mailbox, task_id)
-        if task is not None and not task.head.has_ended and not find_signal(mailbox, task, signal.digest):
+        if (
+            task is not None
+            and not task.head.has_ended
+            and not find_signal(mailbox, task, signal.digest)
+        ):
             self.add(mailbox, task, signal)

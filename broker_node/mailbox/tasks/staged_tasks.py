@@ -18,7 +18,9 @@ from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
 
-def reach_staged(mailbox: Mailbox, group: Group, batch: FetchBatch) -> Iterator[tuple[Delivery, StoredMessage]]:
+def reach_staged(
+    mailbox: Mailbox, group: Group, batch: FetchBatch
+) -> Iterator[tuple[Delivery, StoredMessage]]:
     """Let the group reach the staged tasks, while the batch has room. The caller leases each one before it takes the next."""
     staged, definition = mailbox.staged.openings, mailbox.definition
     if len(staged) < mailbox.last_id - mailbox.visible_id or not group.has_read(mailbox.visible_id):
@@ -27,7 +29,9 @@ def reach_staged(mailbox: Mailbox, group: Group, batch: FetchBatch) -> Iterator[
         return
     if definition.rate_limit or definition.overtake_limit or last_fair_ids(mailbox):
         return
-    for msg_id in range(max(group.tiers[NORMAL].last_delivered_id, mailbox.visible_id) + 1, mailbox.last_id + 1):
+    for msg_id in range(
+        max(group.tiers[NORMAL].last_delivered_id, mailbox.visible_id) + 1, mailbox.last_id + 1
+    ):
         if batch.is_full or group.unacked_count >= UNACKED_PER_GROUP_MAX:
             return
         yield group.track(NORMAL, msg_id), staged[msg_id]

@@ -84,7 +84,12 @@ def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None
     # the rows between them may wait for their deletion too, and must not count twice
     for first, last in log.ranges:
         if last >= number:
-            _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, number)), last, now_ms)
+            _plan(
+                mailbox,
+                step_key(mailbox.id, StepRow.STEP, log.id, max(first, number)),
+                last,
+                now_ms,
+            )
     log.ranges = [(first, min(last, number - 1)) for first, last in log.ranges if first < number]
     log.round += 1
     if log.cleanup >= number:
@@ -104,7 +109,12 @@ def free_steps(mailbox: Mailbox, log: StepLog, freed: list[tuple[int, int]], now
             if first < low:
                 kept.append((first, min(last, low - 1)))
             if last >= low:
-                _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, low)), min(last, high), now_ms)
+                _plan(
+                    mailbox,
+                    step_key(mailbox.id, StepRow.STEP, log.id, max(first, low)),
+                    min(last, high),
+                    now_ms,
+                )
             if last > high:
                 rest.append((high + 1, last))
     log.ranges, log.saved_at = kept + rest[::-1], log.last
@@ -143,7 +153,9 @@ def trim_log(mailboxes: Mailboxes, mailbox: Mailbox, log: StepLog) -> int:
     size_before = mailbox.size_bytes
     if log.ranges:
         first, last = log.ranges[0]
-        count, reached = _delete_page(mailboxes, mailbox, step_key(mailbox.id, StepRow.STEP, log.id, first), last)
+        count, reached = _delete_page(
+            mailboxes, mailbox, step_key(mailbox.id, StepRow.STEP, log.id, first), last
+        )
         log.ranges[:1] = [(reached + 1, last)] if reached < last else []
     else:
         start = step_key(mailbox.id, StepRow.SIGNAL, log.id, log.trimmed_signals + 1)
@@ -153,11 +165,15 @@ def trim_log(mailboxes: Mailboxes, mailbox: Mailbox, log: StepLog) -> int:
     return count + min(freed, STEP_PAGE_BYTES) // _BYTES_PER_ROW
 
 
-def _delete_page(mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int) -> tuple[int, int]:
+def _delete_page(
+    mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int
+) -> tuple[int, int]:
     """Delete rows from this key up to the number `last`. Returns how many, and the number up to which none is left."""
     backend, objects = mailbox.backend, mailboxes.large_objects
     limit = _DELETED_TOGETHER // ROWS_PER_LINK if objects.has_links(mailbox) else _DELETED_TOGETHER
-    rows = backend.store.scan(Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES)
+    rows = backend.store.scan(
+        Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES
+    )
     keys = [key for key, _ in rows]
     size_bytes = sum([len(row) for _, row in rows])
     # `expire_signal_id` and `drop_log` can name the same row in one commit
@@ -179,8 +195,13 @@ def estimate_older_log(mailboxes: Mailboxes, mailbox: Mailbox, log: StepLog) -> 
     """Release 0.6 has stored neither the size nor `has_checkpoint`. The first rows stand for the others."""
     if log.size_bytes or not log.ranges:
         return
-    start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number) for number in (log.ranges[0][0], log.last + 1))
+    start, stop = (
+        step_key(mailbox.id, StepRow.STEP, log.id, number)
+        for number in (log.ranges[0][0], log.last + 1)
+    )
     rows = mailbox.backend.store.scan(Table.STEP, start, stop, _SAMPLE_ROWS, STEP_PAGE_BYTES)
     links = [mailboxes.large_objects.link(mailbox, step_link_key(key)) for key, _ in rows]
-    sample_bytes = sum(len(row) for _, row in rows) + sum(link.size for link in links if link is not None)
+    sample_bytes = sum(len(row) for _, row in rows) + sum(
+        link.size for link in links if link is not None
+    )
     log.size_bytes, log.has_checkpoint = sample_bytes * log.count // max(len(rows), 1), True

@@ -84,10 +84,14 @@ _encode: Final = msgspec.json.Encoder().encode
 def parse_step(item: StepItem, clock: Clock) -> Step:
     """Raises INVALID_REQUEST."""
     if item.kind not in _KINDS:
-        raise error("INVALID_REQUEST", reason=f"the kind of a step must be one of {', '.join(_KINDS)}")
+        raise error(
+            "INVALID_REQUEST", reason=f"the kind of a step must be one of {', '.join(_KINDS)}"
+        )
     check_name(item.name, "the name of a step")
     if item.key and len(item.key.encode()) > STEP_KEY_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"the key of a step may have {STEP_KEY_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_REQUEST", reason=f"the key of a step may have {STEP_KEY_BYTES_MAX} bytes"
+        )
     check_utf8(bytes(item.value), "the value of a step")
     check_utf8(bytes(item.order), "the order of a step")
     if item.model:
@@ -130,12 +134,20 @@ class Steps:
         """Raise INVALID_REQUEST if the task would have too many steps."""
         log = task.head.log
         if log is not None and log.count + len(steps) > TASK_STEPS_MAX:
-            raise error("INVALID_REQUEST", reason=f"a task can have {TASK_STEPS_MAX} steps; call save to free them")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"a task can have {TASK_STEPS_MAX} steps; call save to free them",
+            )
 
     @staticmethod
     def size_of(steps: list[Step]) -> int:
         """The bytes of their rows, about."""
-        return sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) + len(step.order) for step in steps])
+        return sum(
+            [
+                _ROW_BYTES + len(step.name) + len(step.error) + len(step.value) + len(step.order)
+                for step in steps
+            ]
+        )
 
     def append(self, mailbox: Mailbox, task: Task, steps: list[Step], *, link: Link | None) -> None:
         """Stage steps, in an atomic block that then stages the task. `link` is that of the upload with the last value."""
@@ -169,7 +181,13 @@ class Steps:
 
 
 def read_steps(
-    mailbox: Mailbox, task: bytes, log: StepLog, after: int, limit: int, *, bytes_max: int = STEP_PAGE_BYTES
+    mailbox: Mailbox,
+    task: bytes,
+    log: StepLog,
+    after: int,
+    limit: int,
+    *,
+    bytes_max: int = STEP_PAGE_BYTES,
 ) -> tuple[list[bytes], int]:
     """The next durable steps as JSON, and the number after which more follow; 0: these are the last ones."""
     found: list[bytes] = []
@@ -180,7 +198,9 @@ def read_steps(
         if len(found) == limit or budget <= 0:
             return found, after
         after = max(first - 1, after)
-        start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number + 1) for number in (after, last))
+        start, stop = (
+            step_key(mailbox.id, StepRow.STEP, log.id, number + 1) for number in (after, last)
+        )
         rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit - len(found), budget)
         for step in _steps_in(mailbox, task, rows, after):
             found.append(step)

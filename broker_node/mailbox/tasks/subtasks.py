@@ -30,7 +30,14 @@ from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
 from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
-from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskHead, TaskStore, put_row
+from broker_node.mailbox.tasks.task_store import (
+    Family,
+    Task,
+    TaskEvent,
+    TaskHead,
+    TaskStore,
+    put_row,
+)
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_of, own_node, read_nodes
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
@@ -56,7 +63,9 @@ def has_submitted_subtask(mailbox: Mailbox) -> bool:
 
 
 def _releases_children(head: TaskHead) -> bool:
-    is_space_short = head.entry is not None or (head.family is not None and head.family.has_crowded_child)
+    is_space_short = head.entry is not None or (
+        head.family is not None and head.family.has_crowded_child
+    )
     return head.state is TaskState.COMPLETED and is_space_short
 
 
@@ -103,24 +112,38 @@ class Subtasks:
         """The child with this `node_id`, unless it must start. Raises LIMIT_EXCEEDED if it cannot."""
         head, node = parent.head, latest_node(mailbox, parent.id, child)
         if node is not None:
-            return node if node.parent_rerun_id == head.rerun_id or node.state is TaskState.COMPLETED else None
+            return (
+                node
+                if node.parent_rerun_id == head.rerun_id or node.state is TaskState.COMPLETED
+                else None
+            )
         if len(head.opening.ancestors) >= SUBTASK_DEPTH_MAX:
             raise _limit(f"{SUBTASK_DEPTH_MAX} levels of subtasks")
         if head.family is not None and head.family.descendants >= SUBTASKS_MAX:
             raise _limit(_TOO_MANY)
         return None
 
-    def add(self, mailbox: Mailbox, parent: Task, address: bytes, child: int, opening: TaskOpening) -> TaskOpening:
+    def add(
+        self, mailbox: Mailbox, parent: Task, address: bytes, child: int, opening: TaskOpening
+    ) -> TaskOpening:
         """Stage the node of a child, in the atomic block of its message. A child that runs again keeps its id."""
         own, now_ms = parent.head.opening, self._clock.wall_ms()
         old = latest_node(mailbox, parent.id, child)
         node = old or Node(
-            id=child, parent=own.node, key=opening.key, address=address, task=opening.task, created_ms=now_ms, updated_ms=now_ms
+            id=child,
+            parent=own.node,
+            key=opening.key,
+            address=address,
+            task=opening.task,
+            created_ms=now_ms,
+            updated_ms=now_ms,
         )
         node = replace(node, parent_rerun_id=parent.head.rerun_id)
         self._put(mailbox, parent, old, node)
         ancestors = (*own.ancestors, (mailbox.address, parent.id))
-        return replace(opening, task=node.task, ancestors=ancestors, node=child, parent_node=own.node)
+        return replace(
+            opening, task=node.task, ancestors=ancestors, node=child, parent_node=own.node
+        )
 
     def _put(self, mailbox: Mailbox, task: Task, old: Node | None, node: Node) -> None:
         family = task.head.family = task.head.family or Family()
@@ -130,26 +153,49 @@ class Subtasks:
             counted = old.usage if old is not None else None
             family.usage = (family.usage or Usage()) + node.usage - (counted or Usage())
         if node.parent == task.head.opening.node:
-            family.open_children += (node.state not in ENDED) - (old is not None and old.state not in ENDED)
+            family.open_children += (node.state not in ENDED) - (
+                old is not None and old.state not in ENDED
+            )
         if old is None or (old.asked_at, old.question) != (node.asked_at, node.question):
             family.set_question(node.id, is_open=bool(node.question))
             if task.head.task_group:
-                self._groups.on_subtask_question(mailbox, task, node.id, is_open=bool(node.question))
+                self._groups.on_subtask_question(
+                    mailbox, task, node.id, is_open=bool(node.question)
+                )
         node.add_time(node.state, node.updated_ms)
         put_row(mailbox, task, TaskRow.NODE, node.id, msgspec.msgpack.encode(node))
         self._store.stage(mailbox, task, None)
         self._on_node(mailbox, task, node)
 
-    def on_report(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, report: Report) -> None:
+    def on_report(
+        self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, report: Report
+    ) -> None:
         """Store the state of a descendant. `mailbox` is None if none has this address any more."""
-        node, task = report.node, None if mailbox is None else self._store.find(mailbox, report.task)
+        node, task = (
+            report.node,
+            None if mailbox is None else self._store.find(mailbox, report.task),
+        )
         reply = None
         if mailbox is None or task is None or task.head.family is None:
-            reply = Dismiss(node.task, "its parent was deleted", is_released=True) if report.is_child else None
-        elif task.head.family.freed and node.state in ENDED and latest_node(mailbox, task.id, node.id) is None:
+            reply = (
+                Dismiss(node.task, "its parent was deleted", is_released=True)
+                if report.is_child
+                else None
+            )
+        elif (
+            task.head.family.freed
+            and node.state in ENDED
+            and latest_node(mailbox, task.id, node.id) is None
+        ):
             reply = Dismiss(node.task, "", is_released=True) if report.is_child else None
-        elif (old := latest_node(mailbox, task.id, node.id)) is None and task.head.family.descendants >= SUBTASKS_MAX:
-            reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
+        elif (
+            old := latest_node(mailbox, task.id, node.id)
+        ) is None and task.head.family.descendants >= SUBTASKS_MAX:
+            reply = (
+                None
+                if node.state in ENDED
+                else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
+            )
         else:
             node = _merged(node, old)
             if node != old:
@@ -190,7 +236,15 @@ class Subtasks:
         task, old = self._store.find(mailbox, note.task), latest_node(mailbox, note.task, note.node)
         if task is not None and old is not None and old.state not in ENDED:
             now_ms = self._clock.wall_ms()
-            node = replace(old, state=TaskState.CANCELED, updated_ms=now_ms, reason=_DELETED, question=b"", ask=None, wait="")
+            node = replace(
+                old,
+                state=TaskState.CANCELED,
+                updated_ms=now_ms,
+                reason=_DELETED,
+                question=b"",
+                ask=None,
+                wait="",
+            )
             self._put(mailbox, task, old, node)
 
     def _plan_step(self, mailbox: Mailbox, task: Task, after: int | None) -> None:
@@ -207,7 +261,10 @@ class Subtasks:
 
     def _step(self, mailbox: Mailbox, task_id: bytes) -> None:
         try:
-            if self._mailboxes.by_id.get(mailbox.id) is mailbox and (task := self._store.find(mailbox, task_id)) is not None:
+            if (
+                self._mailboxes.by_id.get(mailbox.id) is mailbox
+                and (task := self._store.find(mailbox, task_id)) is not None
+            ):
                 self.cancel_next(mailbox, task)
         except StorageError as failure:
             self._mailboxes.report_damage(mailbox, failure)
@@ -223,7 +280,9 @@ class Subtasks:
             for node in nodes:
                 if node.parent != head.opening.node:
                     continue
-                send = partial(self._transfers.send_note, mailbox.backend, mailbox.address, node.address)
+                send = partial(
+                    self._transfers.send_note, mailbox.backend, mailbox.address, node.address
+                )
                 # one that has failed may run again, with its report on the way
                 if node.state is not TaskState.COMPLETED:
                     send(Cancel(node.task, f"its parent has ended: {head.state}"))
@@ -237,7 +296,11 @@ class Subtasks:
         """A staged task with relatives has a new state or a new question."""
         head, family = task.head, task.head.family
         tells_all = head.rerun_id or _releases_children(head)
-        if head.has_ended and family is not None and (family.open_children or (tells_all and family.descendants)):
+        if (
+            head.has_ended
+            and family is not None
+            and (family.open_children or (tells_all and family.descendants))
+        ):
             self._plan_step(mailbox, task, 0)
         if head.opening.ancestors:
             self._list_if_submitted(mailbox, task)
@@ -246,7 +309,10 @@ class Subtasks:
     def _list_if_submitted(self, mailbox: Mailbox, task: Task) -> None:
         if self._mailboxes.owner.feature_level < STEPS:
             return
-        key, batch = step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node), mailbox.backend.commit.batch
+        key, batch = (
+            step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node),
+            mailbox.backend.commit.batch,
+        )
         if task.head.state is TaskState.SUBMITTED:
             batch.put(Table.STEP, key, seal(key, b""))
         else:
@@ -257,10 +323,14 @@ class Subtasks:
         if task.head.opening.ancestors and task.head.state is TaskState.WORKING:
             self._report(mailbox, task, node_of(mailbox, task.id, task.head, b""))
 
-    def on_probe(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe) -> None:
+    def on_probe(
+        self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe
+    ) -> None:
         """`mailbox` is None if none has this address any more."""
         if mailbox is None or self._store.find(mailbox, note.task) is None:
-            self._transfers.send_note(backend, address, note.parent_address, Lost(note.parent, note.node))
+            self._transfers.send_note(
+                backend, address, note.parent_address, Lost(note.parent, note.node)
+            )
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """A client has deleted a result that the parent may need. The child starts again if the parent does."""
@@ -274,7 +344,9 @@ class Subtasks:
                 if self._may_show(task.head.opening, node, address)
                 else replace(node, reason="", question=b"", ask=None, question_id=0)
             )
-            report = Report(ancestor, shown, is_child=not level, is_crowded=task.head.entry is not None)
+            report = Report(
+                ancestor, shown, is_child=not level, is_crowded=task.head.entry is not None
+            )
             self._transfers.send_note(mailbox.backend, mailbox.address, address, report)
 
     def _may_show(self, opening: TaskOpening, node: Node, address: bytes) -> bool:

@@ -116,7 +116,9 @@ def watch_key(group: bytes) -> bytes:
 class TaskGroups:
     """The task groups of one partition."""
 
-    def __init__(self, writer: MessageWriter, tasks: TaskStore, notify: Callable[[Mailbox, bytes], None]) -> None:
+    def __init__(
+        self, writer: MessageWriter, tasks: TaskStore, notify: Callable[[Mailbox, bytes], None]
+    ) -> None:
         """`notify` gets the `watch_key` of a group when a question, the end of a task or the end of the group is durable."""
         self._writer = writer
         self._clock = writer.mailboxes.clock
@@ -140,13 +142,21 @@ class TaskGroups:
     @staticmethod
     def is_durable(mailbox: Mailbox, group: bytes) -> bool:
         """Whether all changes of the group are."""
-        return not is_staged(mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD))
+        return not is_staged(
+            mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)
+        )
 
     @staticmethod
     def read_ends(mailbox: Mailbox, group: bytes, after: int, until: int) -> list[End]:
         """The durable ends after the first `after`, up to the first `until`."""
-        start, stop = (task_key(mailbox.id, group, TaskGroupRow.END, number) for number in (after, until))
-        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, until - after) if until > after else []
+        start, stop = (
+            task_key(mailbox.id, group, TaskGroupRow.END, number) for number in (after, until)
+        )
+        rows = (
+            mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, until - after)
+            if until > after
+            else []
+        )
         return [_ends.decode(unseal(key, row)) for key, row in rows]
 
     @staticmethod
@@ -161,9 +171,17 @@ class TaskGroups:
         mailbox: Mailbox, group: bytes, kind: TaskGroupRow, numbers: range, limit: int
     ) -> list[tuple[int, Question]]:
         """The durable open questions of one kind, with their numbers."""
-        start, stop = (task_key(mailbox.id, group, kind, number) for number in (numbers.start, numbers.stop))
-        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit) if limit and numbers else []
-        return [(int.from_bytes(key[-8:]), _questions.decode(unseal(key, row))) for key, row in rows]
+        start, stop = (
+            task_key(mailbox.id, group, kind, number) for number in (numbers.start, numbers.stop)
+        )
+        rows = (
+            mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit)
+            if limit and numbers
+            else []
+        )
+        return [
+            (int.from_bytes(key[-8:]), _questions.decode(unseal(key, row))) for key, row in rows
+        ]
 
     def find_member(self, mailbox: Mailbox, group: bytes, index: int) -> Member | None:
         """The task with this index, if it was sent. Raises an error if the group does not accept the index."""
@@ -171,7 +189,11 @@ class TaskGroups:
         if head.is_canceled:
             raise error("TASK_ENDED", task="group " + group.decode(), state=TaskState.CANCELED)
         if index >= head.count:
-            raise error("INVALID_HEADER", name="mq9-task-group", reason=f"the indexes of this group are 0 to {head.count - 1}")
+            raise error(
+                "INVALID_HEADER",
+                name="mq9-task-group",
+                reason=f"the indexes of this group are 0 to {head.count - 1}",
+            )
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         row = read_row(mailbox, Table.TASK_GROUP, key)
         return None if row is None else _members.decode(unseal(key, row))
@@ -191,7 +213,9 @@ class TaskGroups:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def create(self, mailbox: Mailbox, request_id: bytes, count: int, account: str) -> tuple[bytes, bool]:
+    def create(
+        self, mailbox: Mailbox, request_id: bytes, count: int, account: str
+    ) -> tuple[bytes, bool]:
         """Stage a new group, unless one has this idempotency id. Returns the group, and whether it has existed."""
         name = blake2b(request_id, digest_size=16).hexdigest().encode() if request_id else b""
         name_key = task_key(mailbox.id, name, TaskGroupRow.NAME)
@@ -200,21 +224,38 @@ class TaskGroups:
             group = unseal(name_key, row)
             known = self.get(mailbox, group).count
             if known != count:
-                raise error("INVALID_REQUEST", reason=f"the task group with this mq9-msg-id has {known} tasks, and not {count}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"the task group with this mq9-msg-id has {known} tasks, and not {count}",
+                )
             return group, True
         self._writer.check_room(mailbox, _HEAD_BYTES)
         counted = self._writer.retention.check_share(mailbox, account, _HEAD_BYTES)
-        group, head = new_secret(), GroupHead(count, name, listed=count if self._lists_questions else 0, account=counted)
+        group, head = (
+            new_secret(),
+            GroupHead(count, name, listed=count if self._lists_questions else 0, account=counted),
+        )
         with mailbox.backend.commit.atomic():
             mailbox.resize(_HEAD_BYTES)
             _count_if_empty(mailbox, head, 1)
-            self._stage(mailbox, group, head, {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {})
+            self._stage(
+                mailbox,
+                group,
+                head,
+                {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {},
+            )
         return group, False
 
-    def remove_idle(self, mailbox: Mailbox, group: bytes, account: str | None, *, with_tasks: bool) -> bool:
+    def remove_idle(
+        self, mailbox: Mailbox, group: bytes, account: str | None, *, with_tasks: bool
+    ) -> bool:
         """Let a group of this account expire now, in an atomic block, if it is empty; `with_tasks` also if these have ended."""
         head = self.find(mailbox, group) if self.is_durable(mailbox, group) else None
-        if head is None or head.sent > (head.ends if with_tasks else 0) or account not in (None, head.account):
+        if (
+            head is None
+            or head.sent > (head.ends if with_tasks else 0)
+            or account not in (None, head.account)
+        ):
             return False
         self._put(mailbox, group, head, {}, 0)
         self._delete_next(mailbox, group, head, self._clock.wall_ms())
@@ -248,25 +289,43 @@ class TaskGroups:
         """The rows after an event of the task: its old question is closed, and it may have a new one."""
         rows: Rows = {}
         if task.head.question:
-            rows[Table.TASK_GROUP, task_key(mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, task.head.question)] = None
+            rows[
+                Table.TASK_GROUP,
+                task_key(
+                    mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, task.head.question
+                ),
+            ] = None
             task.head.question = 0
         if task.head.state in ASKING and self._lists_questions:
             task.head.question = head.questions = head.questions + 1
             head.of_subtasks = 0
             key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, head.questions)
-            rows[Table.TASK_GROUP, key] = seal(key, _encode(Question(task.head.index, task.id, task.head.generation)))
+            rows[Table.TASK_GROUP, key] = seal(
+                key, _encode(Question(task.head.index, task.id, task.head.generation))
+            )
         if task.head.has_ended and task.head.family is not None:
-            rows |= {_subtask_question_row(mailbox, task, number): None for number in task.head.family.listed.values()}
+            rows |= {
+                _subtask_question_row(mailbox, task, number): None
+                for number in task.head.family.listed.values()
+            }
             task.head.family.listed = {}
         return rows
 
-    def on_subtask_question(self, mailbox: Mailbox, task: Task, node: int, *, is_open: bool) -> None:
+    def on_subtask_question(
+        self, mailbox: Mailbox, task: Task, node: int, *, is_open: bool
+    ) -> None:
         """The earlier question of a descendant is closed, and it may have a new one. The caller then stages the task."""
         family, group = task.head.family, task.head.task_group
         assert family is not None
         if node in family.listed:
-            stage_rows(mailbox, {_subtask_question_row(mailbox, task, family.listed.pop(node)): None})
-        is_new = is_open and not task.head.has_ended and self._writer.mailboxes.owner.feature_level >= STEPS
+            stage_rows(
+                mailbox, {_subtask_question_row(mailbox, task, family.listed.pop(node)): None}
+            )
+        is_new = (
+            is_open
+            and not task.head.has_ended
+            and self._writer.mailboxes.owner.feature_level >= STEPS
+        )
         head = self._head_of(mailbox, task) if is_new else None
         if head is None:
             return
@@ -283,12 +342,16 @@ class TaskGroups:
         if head.listed >= head.count or ASKING.isdisjoint(head.states):
             return
         members = list(self._next_members(mailbox, group, head.listed, _STEP_TASKS))
-        tasks = [task for _, member in members if (task := self._task_of(mailbox, member)) is not None]
+        tasks = [
+            task for _, member in members if (task := self._task_of(mailbox, member)) is not None
+        ]
         head.listed = members[-1][0] + 1 if len(members) == _STEP_TASKS else head.count
         head.questions, head.of_subtasks = head.questions + 1, 0
         rows: Rows = {}
         with mailbox.backend.commit.atomic():
-            for task in [each for each in tasks if each.head.state in ASKING and not each.head.question]:
+            for task in [
+                each for each in tasks if each.head.state in ASKING and not each.head.question
+            ]:
                 rows |= self._question_rows(mailbox, head, task)
                 self._tasks.stage(mailbox, task, None)
             self._put(mailbox, group, head, rows, head.due_ms)
@@ -324,7 +387,10 @@ class TaskGroups:
         """The row of a task that is about to run again. Errors do not name its group, whose id is a secret."""
         head = self.find(mailbox, task.head.task_group)
         if head is None or head.is_canceled:
-            raise error("INVALID_REQUEST", reason=f"its task group {'has expired' if head is None else 'is canceled'}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"its task group {'has expired' if head is None else 'is canceled'}",
+            )
         member = self.find_member(mailbox, task.head.task_group, task.head.index)
         if member is None:
             raise error("DATA_DAMAGED", reason="the task is missing in its task group")
@@ -354,7 +420,13 @@ class TaskGroups:
 
     def _reschedule(self, mailbox: Mailbox, task: Task, head: GroupHead) -> None:
         is_idle = head.changed_ms and head.ends == head.sent
-        self._put(mailbox, task.head.task_group, head, {}, _expiry_ms(mailbox, head) if is_idle else head.due_ms)
+        self._put(
+            mailbox,
+            task.head.task_group,
+            head,
+            {},
+            _expiry_ms(mailbox, head) if is_idle else head.due_ms,
+        )
 
     def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
         """A worker is about to get a task of a group. Cancel the task now, if the steps have not reached it."""
@@ -413,14 +485,18 @@ class TaskGroups:
         used = min(head.reruns, _STEP_TASKS * _ROWS_PER_TASK)
         for _ in range(used):
             head.reruns -= 1
-            rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)] = None
+            rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)] = (
+                None
+            )
             mailbox.resize(-_END_BYTES)
         if head.reruns:
             self._put(mailbox, group, head, rows, now_ms + 1)
             return RECLAIM_PER_TICK
         for index, member in self._next_members(mailbox, group, head.position, _STEP_TASKS):
             task = self._task_of(mailbox, member)
-            used += _ROWS_PER_TASK + (self._tasks.delete(mailbox, task, ignore_result) if task is not None else 0)
+            used += _ROWS_PER_TASK + (
+                self._tasks.delete(mailbox, task, ignore_result) if task is not None else 0
+            )
             head.position, head.sent, head.ends = index + 1, head.sent - 1, head.ends - 1
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)] = None
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.ends)] = None
@@ -434,13 +510,21 @@ class TaskGroups:
                 break
         else:
             mailbox.resize(-_HEAD_BYTES)
-            stage_rows(mailbox, rows | {(Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)): None})
+            stage_rows(
+                mailbox,
+                rows | {(Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)): None},
+            )
         mailbox.backend.commit.then(self._on_news, mailbox, group)
         return used + _ROWS_PER_TASK
 
-    def _next_members(self, mailbox: Mailbox, group: bytes, index: int, limit: int) -> Iterator[tuple[int, Member | None]]:
+    def _next_members(
+        self, mailbox: Mailbox, group: bytes, index: int, limit: int
+    ) -> Iterator[tuple[int, Member | None]]:
         """The durable tasks from this index on, with their indexes. None: the row is damaged."""
-        start, stop = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index), task_key(mailbox.id, group, TaskGroupRow.END)
+        start, stop = (
+            task_key(mailbox.id, group, TaskGroupRow.MEMBER, index),
+            task_key(mailbox.id, group, TaskGroupRow.END),
+        )
         for key, row in mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit):
             try:
                 member = _members.decode(unseal(key, row))
@@ -464,7 +548,13 @@ class TaskGroups:
         """Stage a change, with the time of the next step."""
         head.changed_ms = now_ms = self._clock.wall_ms()
         cancel_ms = (head.due_ms or now_ms + 1) if head.is_canceled else 0
-        self._put(mailbox, group, head, rows, cancel_ms if head.ends < head.sent else _expiry_ms(mailbox, head))
+        self._put(
+            mailbox,
+            group,
+            head,
+            rows,
+            cancel_ms if head.ends < head.sent else _expiry_ms(mailbox, head),
+        )
 
     @staticmethod
     def _put(mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows, due_ms: int) -> None:
@@ -488,7 +578,9 @@ def _expiry_ms(mailbox: Mailbox, head: GroupHead) -> int:
 
 
 def _subtask_question_row(mailbox: Mailbox, task: Task, number: int) -> tuple[Table, bytes]:
-    return Table.TASK_GROUP, task_key(mailbox.id, task.head.task_group, TaskGroupRow.SUBTASK_QUESTION, number)
+    return Table.TASK_GROUP, task_key(
+        mailbox.id, task.head.task_group, TaskGroupRow.SUBTASK_QUESTION, number
+    )
 
 
 def _count_if_empty(mailbox: Mailbox, head: GroupHead, sign: int) -> None:

@@ -21,7 +21,11 @@ TaskOptions = dict[bytes, bytes]
 
 def options_in(header: bytes) -> TaskOptions:
     """The options in the header block of a first message. If a header is repeated, the first one counts."""
-    return {name.removeprefix(b"mq9-"): value for name, value in values(header, *_INHERITED).items() if value}
+    return {
+        name.removeprefix(b"mq9-"): value
+        for name, value in values(header, *_INHERITED).items()
+        if value
+    }
 
 
 def inherit(task: TaskOptions, options: SendOptions, header: bytes) -> tuple[SendOptions, bytes]:
@@ -36,9 +40,15 @@ def inherit(task: TaskOptions, options: SendOptions, header: bytes) -> tuple[Sen
     if b"priority" in task:
         options = options._replace(tier=tier_of(task[b"priority"]))
     if b"tags" in task:
-        tags = dict.fromkeys(filter(None, map(bytes.strip, b",".join((task[b"tags"], options.tags)).split(b","))))
+        tags = dict.fromkeys(
+            filter(None, map(bytes.strip, b",".join((task[b"tags"], options.tags)).split(b",")))
+        )
         if len(tags) > TAGS_MAX:
-            raise error("INVALID_HEADER", name="mq9-tags", reason=f"more than {TAGS_MAX} tags with those of the task")
+            raise error(
+                "INVALID_HEADER",
+                name="mq9-tags",
+                reason=f"more than {TAGS_MAX} tags with those of the task",
+            )
         options = options._replace(tags=b",".join(tags))
         task = task | {b"tags": options.tags}
     lines = b"".join(b"mq9-%b: %b\r\n" % line for line in (options_in(header) | task).items())

@@ -15,10 +15,14 @@ MOVES: Final = Activity("next agent of a task")
 
 def is_by_grant(access: AccessControl, author: Author | None, mailbox: Mailbox) -> bool:
     """For the `TaskOpening` of a SEND. A client that has passed the gate without a grant has used the owner token."""
-    return author is not None and not (mailbox.definition.owner_hash and access.refusal(author, [Need("send", mailbox.address)]))
+    return author is not None and not (
+        mailbox.definition.owner_hash and access.refusal(author, [Need("send", mailbox.address)])
+    )
 
 
-def may_pass_on(stops: Stops, activity: Activity, mailbox: Mailbox, opening: TaskOpening, to: bytes) -> bool:
+def may_pass_on(
+    stops: Stops, activity: Activity, mailbox: Mailbox, opening: TaskOpening, to: bytes
+) -> bool:
     """Whether the caller may still read the task, as with TASK.GET, and send to the other mailbox.
 
     All tasks of one user in a mailbox have one stop, because the id of a task is a secret.

@@ -256,12 +256,18 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     @property
     def question_id(self) -> int:
         """That of its open question with a key; 0: it has none."""
-        return 0 if self.keyed_question is None or self.keyed_question.answer_id else self.keyed_question.first
+        return (
+            0
+            if self.keyed_question is None or self.keyed_question.answer_id
+            else self.keyed_question.first
+        )
 
     @property
     def needs_snapshot(self) -> bool:
         """Whether a retry and a clean-up start from its snapshot, because the steps before it are freed."""
-        return self.log is not None and self.log.saved_at > 0 and self.state is not TaskState.COMPLETED
+        return (
+            self.log is not None and self.log.saved_at > 0 and self.state is not TaskState.COMPLETED
+        )
 
     @property
     def is_waiting(self) -> bool:
@@ -283,7 +289,9 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     @property
     def can_trim(self) -> bool:
         """Whether it has steps, signals, or live output that no parent reads."""
-        return (self.log is not None and self.log.has_rows) or (self.output_size > 0 and not self.has_parent)
+        return (self.log is not None and self.log.has_rows) or (
+            self.output_size > 0 and not self.has_parent
+        )
 
     @property
     def is_trimmed(self) -> bool:
@@ -319,7 +327,11 @@ class Task(msgspec.Struct, eq=False, gc=False):
     def current(self) -> int:
         """The id of the message that a worker processes, or gets next; 0: none."""
         head = self.head
-        return head.messages[0][1] if head.messages and (head.wait is None or not head.is_waiting) else 0
+        return (
+            head.messages[0][1]
+            if head.messages and (head.wait is None or not head.is_waiting)
+            else 0
+        )
 
 
 _heads: Final = msgspec.msgpack.Decoder(TaskHead)
@@ -346,7 +358,11 @@ def task_ids(mailbox: Mailbox, *, after: bytes, limit: int, prefix: bytes = b"")
     found: list[bytes] = []
     first = pack_u64(mailbox.id) + prefix
     start, stop = max(first, task_range(mailbox.id, after)[1]), first + b"\xff"
-    while len(found) < limit and start < stop and (keys := mailbox.backend.store.keys(_TASK, start, stop, 1)):
+    while (
+        len(found) < limit
+        and start < stop
+        and (keys := mailbox.backend.store.keys(_TASK, start, stop, 1))
+    ):
         found.append(keys[0][8:].partition(b"\0")[0])
         start = task_range(mailbox.id, found[-1])[1]
     return found
@@ -369,7 +385,9 @@ def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: byt
     stage_rows(mailbox, {(_TASK, key): row})
 
 
-def _apply_event(mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: TaskState | None, now_ms: int) -> None:
+def _apply_event(
+    mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: TaskState | None, now_ms: int
+) -> None:
     """Set the state, and end what belongs to the previous one. `head.updated_ms` is the time of the event already."""
     state = head.state = event.state
     head.reason = event.reason
@@ -435,7 +453,11 @@ class TaskStore:
         self._events = events
         # by mailbox id and task; the store has the same heads
         self._recent: dict[tuple[int, bytes], Task] = {}
-        self._recent_max = _RECENT_MAX if mailboxes.durable.shard is None else _RECENT_IN_SLOT_MAX * mailboxes.durable.width
+        self._recent_max = (
+            _RECENT_MAX
+            if mailboxes.durable.shard is None
+            else _RECENT_IN_SLOT_MAX * mailboxes.durable.width
+        )
 
     # --- Reading --------------------------------------------------------------------------------------------------
 
@@ -469,7 +491,11 @@ class TaskStore:
     def has_durable_events(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the store has all events of the task, and all its packs so far."""
         stored = self.read_head(mailbox, task.id) if task.staged else task.head
-        return stored is not None and stored.generation == task.head.generation and stored.pack_after == task.head.pack_after
+        return (
+            stored is not None
+            and stored.generation == task.head.generation
+            and stored.pack_after == task.head.pack_after
+        )
 
     def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the task has a clean-up task that has not ended."""
@@ -492,7 +518,9 @@ class TaskStore:
             return None
         value = unseal(key, row)
         if is_pack(value):
-            value = unpack(value, b"" if kind is TaskRow.RESULT else TaskStore.dictionary(mailbox, task))
+            value = unpack(
+                value, b"" if kind is TaskRow.RESULT else TaskStore.dictionary(mailbox, task)
+            )
         return msgspec.Raw(value)
 
     @staticmethod
@@ -508,9 +536,14 @@ class TaskStore:
         mailbox: Mailbox, task: bytes, after: int, until: int, limit: int, budget: int
     ) -> list[tuple[int, TaskEvent]]:
         """The events after a generation, with their own generations."""
-        start, stop = (task_key(mailbox.id, task, TaskRow.EVENT, generation + 1) for generation in (after, until))
+        start, stop = (
+            task_key(mailbox.id, task, TaskRow.EVENT, generation + 1)
+            for generation in (after, until)
+        )
         rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, budget)
-        return [(int.from_bytes(key[-8:], "big"), _events.decode(unseal(key, row))) for key, row in rows]
+        return [
+            (int.from_bytes(key[-8:], "big"), _events.decode(unseal(key, row))) for key, row in rows
+        ]
 
     @staticmethod
     def read_event(mailbox: Mailbox, task: bytes, generation: int) -> TaskEvent | None:
@@ -520,7 +553,10 @@ class TaskStore:
 
     def files(self, mailbox: Mailbox, task: Task, kind: int) -> tuple[Link, ...]:
         """The links from `set_files`."""
-        keys = [_file_key(mailbox, task.id, kind, position) for position in range((task.head.files or {}).get(kind, 0))]
+        keys = [
+            _file_key(mailbox, task.id, kind, position)
+            for position in range((task.head.files or {}).get(kind, 0))
+        ]
         return tuple(filter(None, [self._objects.link(mailbox, key) for key in keys]))
 
     # --- Changing -------------------------------------------------------------------------------------------------
@@ -534,7 +570,14 @@ class TaskStore:
         with mailbox.backend.commit.atomic():
             self.stage(mailbox, task, event)
 
-    def stage(self, mailbox: Mailbox, task: Task, event: TaskEvent | None, result: bytes = b"", snapshot: bytes = b"") -> None:
+    def stage(
+        self,
+        mailbox: Mailbox,
+        task: Task,
+        event: TaskEvent | None,
+        result: bytes = b"",
+        snapshot: bytes = b"",
+    ) -> None:
         """`change` for a caller that has an atomic block, perhaps with a new result or snapshot."""
         self._recent.pop((mailbox.id, task.id), None)
         if mailbox.is_removed:
@@ -550,7 +593,9 @@ class TaskStore:
             self._release_work(mailbox, task, has_event=event is not None)
         elif snapshot:
             self._put_snapshot(mailbox, task, snapshot)
-        if mailbox.hints.has_ledger is not False and (head.entry is not None or head.state in ENDED):
+        if mailbox.hints.has_ledger is not False and (
+            head.entry is not None or head.state in ENDED
+        ):
             self._events.on_rank(mailbox, task)
         if head.has_times:
             self._schedule(mailbox, task)
@@ -561,9 +606,15 @@ class TaskStore:
         if event is not None and (head.family or head.opening.ancestors):
             self._tell_relatives(mailbox, task, event, previous)
 
-    def _tell_relatives(self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None) -> None:
+    def _tell_relatives(
+        self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None
+    ) -> None:
         """They learn each new state. A task that asks can replace its question, or get its answer, without one."""
-        if event.state is not previous or previous in ASKING or task.head.keyed_question is not None:
+        if (
+            event.state is not previous
+            or previous in ASKING
+            or task.head.keyed_question is not None
+        ):
             self._events.on_related(mailbox, task, event)
 
     def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
@@ -676,13 +727,22 @@ class TaskStore:
         mailbox.staged_acks += 1
         mailbox.backend.commit.then(self._on_committed, mailbox, task)
 
-    def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes, previous: TaskState | None) -> None:
+    def _put_event(
+        self,
+        mailbox: Mailbox,
+        task: Task,
+        event: TaskEvent,
+        result: bytes,
+        previous: TaskState | None,
+    ) -> None:
         head, batch, state = task.head, mailbox.backend.commit.batch, event.state
         now_ms = self._clock.wall_ms()
         if previous is None:
             head.size = _ROWS_BYTES
         elif now_ms > head.updated_ms:  # the key of this row contains the time, so the row moves
-            batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
+            batch.delete(
+                _ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id)
+            )
         if now_ms > head.updated_ms or not task.order_key:
             head.updated_ms = max(now_ms, head.updated_ms)
             task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
@@ -729,13 +789,20 @@ class TaskStore:
             due_ms = self._clock.wall_ms() + 1
         elif head.state in ENDED:
             # its group deletes it
-            due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)
+            due_ms = (
+                0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)
+            )
             if head.entry is not None and head.entry.rank is Rank.NEEDED:
                 due_ms = min(filter(None, (due_ms, head.entry.time_ms)), default=0)
         else:
             answer_ms = head.ask.deadline_ms if head.ask else 0
             of_wait = (head.wait.ends_ms, head.wait.probe_ms) if head.wait else ()
-            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms, head.check_ms, answer_ms, *of_wait)), default=0)
+            due_ms = min(
+                filter(
+                    None, (head.deadline_ms, head.start_by_ms, head.check_ms, answer_ms, *of_wait)
+                ),
+                default=0,
+            )
         if due_ms == head.due_ms:
             return
         target = pack_u64(mailbox.id) + task.id
@@ -775,9 +842,18 @@ class TaskStore:
         self._recent.pop((mailbox.id, task.id), None)
         batch = mailbox.backend.commit.batch
         start, stop = task_range(mailbox.id, task.id)
-        keys = mailbox.backend.store.keys(Table.TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX)
+        keys = mailbox.backend.store.keys(
+            Table.TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX
+        )
         if task.staged:  # a descendant has just reported
-            keys = [*keys, *(key for table, key in mailbox.staged.rows if table is _TASK and start <= key < stop)]
+            keys = [
+                *keys,
+                *(
+                    key
+                    for table, key in mailbox.staged.rows
+                    if table is _TASK and start <= key < stop
+                ),
+            ]
         for key in keys:
             batch.delete(Table.TASK, key)
         batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, task.head.updated_ms, task.id))

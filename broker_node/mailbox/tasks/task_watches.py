@@ -95,7 +95,9 @@ class TaskWatches:
         if is_due:
             self._add_due(watch)
         else:
-            watch.timer = self._mailboxes.timers.at(self._now_s() + wait_ms / 1000, self._on_timeout, watch)
+            watch.timer = self._mailboxes.timers.at(
+                self._now_s() + wait_ms / 1000, self._on_timeout, watch
+            )
 
     def end(self, owner: ConnectionId, reply_to: bytes) -> None:
         """End the wait of the request with this reply subject, as if its time were over."""
@@ -106,12 +108,20 @@ class TaskWatches:
     def on_changed(self, mailbox: Mailbox, task: bytes) -> None:
         """A change of the task is durable."""
         if watches := mailbox.waiters.task_watches.get(task):
-            self._wake([each for each in watches if each.timer is not None and self._has_news(each)])
+            self._wake(
+                [each for each in watches if each.timer is not None and self._has_news(each)]
+            )
 
     def on_parts(self, mailbox: Mailbox, task: bytes) -> None:
         """The task has new parts of live output."""
         if watches := mailbox.waiters.task_watches.get(task):
-            self._wake([each for each in watches if each.is_for_parts and each.timer is not None and self._has_news(each)])
+            self._wake(
+                [
+                    each
+                    for each in watches
+                    if each.is_for_parts and each.timer is not None and self._has_news(each)
+                ]
+            )
 
     def end_waits(self, owner: ConnectionId) -> None:
         """Reject the requests of a connection, so that its client retries."""
@@ -146,7 +156,11 @@ class TaskWatches:
             # it is due, or the reply to another request has closed its connection
             if watch.timer is None:
                 continue
-            if position < TASK_REPLIES_PER_TURN and watch.owner not in self._due and self._can_reply(watch):
+            if (
+                position < TASK_REPLIES_PER_TURN
+                and watch.owner not in self._due
+                and self._can_reply(watch)
+            ):
                 self._finish(watch, None)
             else:
                 watch.timer.cancel()

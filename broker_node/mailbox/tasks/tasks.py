@@ -27,8 +27,22 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done, ignore_result
-from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
-from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
+from broker_node.mailbox.model import (
+    UNTIL_ACKED,
+    Mailbox,
+    Receipt,
+    StorageBackend,
+    TaskOpening,
+    Transfer,
+)
+from broker_node.mailbox.reading.delivery import (
+    ACKED,
+    CLAIMED,
+    DELAYED,
+    Delivery,
+    Lease,
+    StoredDelivery,
+)
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.routing.fitness import FindFit
@@ -40,7 +54,12 @@ from broker_node.mailbox.tasks.copies import begin_sweep
 from broker_node.mailbox.tasks.erasure import STEP_ROWS, Erasure
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.inputs import Inputs
-from broker_node.mailbox.tasks.key_holds import advance_waiting_message, hold_place, note_backoffs, release_place
+from broker_node.mailbox.tasks.key_holds import (
+    advance_waiting_message,
+    hold_place,
+    note_backoffs,
+    release_place,
+)
 from broker_node.mailbox.tasks.keyed_questions import KeyedQuestions
 from broker_node.mailbox.tasks.labels import add_labels, id_in_header, remove_labels
 from broker_node.mailbox.tasks.ledger import missing_task
@@ -66,7 +85,15 @@ from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
+from broker_node.mailbox.tasks.task_store import (
+    Attempt,
+    Task,
+    TaskEvent,
+    TaskHead,
+    TaskStore,
+    keep_ms,
+    result_key,
+)
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.turn_queue import TurnQueues
@@ -91,12 +118,16 @@ _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r
 class Tasks:
     """The tasks of one partition."""
 
-    def __init__(self, writer: MessageWriter, transfers: Transfers, pins: Pins, fit: FindFit) -> None:
+    def __init__(
+        self, writer: MessageWriter, transfers: Transfers, pins: Pins, fit: FindFit
+    ) -> None:
         self.store = TaskStore(writer.mailboxes, self)
         self.ranking = Ranking(writer.mailboxes, self.store)
         self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
-        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers, self.groups, self._on_node)
+        self.subtasks = Subtasks(
+            writer.mailboxes, self.store, transfers, self.groups, self._on_node
+        )
         self.inputs = Inputs(writer, self.store)
         self.cleanups = Cleanups(writer, self.store, self.inputs)
         self._steps = Steps(writer, self.inputs)
@@ -146,7 +177,9 @@ class Tasks:
             self.ranking.remove(mailbox, task)
         if task.head.labels is not None:
             remove_labels(mailbox, task, task.head.labels, self._clock.wall_ms())
-        if task.head.has_parent and (task.head.state is TaskState.COMPLETED or task.head.erase_after is not None):
+        if task.head.has_parent and (
+            task.head.state is TaskState.COMPLETED or task.head.erase_after is not None
+        ):
             self.subtasks.on_deleted(mailbox, task)
 
     def _on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
@@ -183,15 +216,25 @@ class Tasks:
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""
         head = task.head
-        may_leave = head.state is TaskState.FAILED or head.deadline_ms or mailbox.definition.retention == UNTIL_ACKED
-        if may_leave and not head.moved_to and self._writer.mailboxes.owner.feature_level >= SUBTASKS:
+        may_leave = (
+            head.state is TaskState.FAILED
+            or head.deadline_ms
+            or mailbox.definition.retention == UNTIL_ACKED
+        )
+        if (
+            may_leave
+            and not head.moved_to
+            and self._writer.mailboxes.owner.feature_level >= SUBTASKS
+        ):
             self.inputs.keep(mailbox, task)
 
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
         """Acknowledge the messages of a task that has ended. A later one that is READY stays: a FETCH may be examining it."""
         for _, msg_id in task.head.messages:
             delivery = group.separate_by_id().get(msg_id)
-            if delivery is not None and (delivery.state == DELAYED or (msg_id == task.current and delivery.state != CLAIMED)):
+            if delivery is not None and (
+                delivery.state == DELAYED or (msg_id == task.current and delivery.state != CLAIMED)
+            ):
                 self._fetcher.leases.withdraw(mailbox, group, delivery, _ended(task))
         self._fetcher.wake(mailbox)
 
@@ -209,26 +252,39 @@ class Tasks:
         """The task that gets one more message. Raises an error if it accepts none."""
         task = self.get_open(mailbox, task_id)
         question = task.head.keyed_question
-        if question is not None and question.is_open_for(message.options.if_generation) and len(task.head.messages) <= 1:
+        if (
+            question is not None
+            and question.is_open_for(message.options.if_generation)
+            and len(task.head.messages) <= 1
+        ):
             if question.ask is not None:
                 question.ask.check(message.header, message.payload)
             return task
         if message.options.if_generation not in (-1, task.head.generation):
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
         if task.head.delayed_ms:
-            raise error("INVALID_REQUEST", reason="the task is delayed, and accepts messages when it is due")
+            raise error(
+                "INVALID_REQUEST", reason="the task is delayed, and accepts messages when it is due"
+            )
         if len(task.head.messages) >= TASK_MESSAGES_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed",
+            )
         if task.head.ask is not None:
             task.head.ask.check(message.header, message.payload)
         return task
 
-    def open(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> int:
+    def open(
+        self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
+    ) -> int:
         """A staged message opens a task, or another mailbox has passed on the task. Returns the generation.
 
         The `msg_id` of a delayed message is its negative delay id.
         """
-        task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, options, msg_id)
+        task = self.store.find(mailbox, opening.task) or self._new(
+            mailbox, opening, options, msg_id
+        )
         return self._begin(mailbox, task, options.tier, msg_id)
 
     def add_files(self, mailbox: Mailbox, task_id: bytes, links: tuple[Link, ...]) -> None:
@@ -237,13 +293,28 @@ class Tasks:
         self.store.set_files(mailbox, task, ObjectRow.FILE, links)
         self.store.stage(mailbox, task, None)
 
-    def open_new(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> None:
+    def open_new(
+        self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
+    ) -> None:
         """`open` in an atomic block, for a new id and a message without a delay, a deadline and alternatives."""
-        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(options.tier, msg_id)])
+        head = TaskHead(
+            TaskState.SUBMITTED,
+            self._clock.wall_ms(),
+            0,
+            opening,
+            messages=[(options.tier, msg_id)],
+        )
         task = self._labelled(mailbox, head, options, msg_id)
         self.store.stage(mailbox, task, TaskEvent(head.state, tier=options.tier, msg_id=msg_id))
 
-    def open_member(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int, refusal: str) -> int:
+    def open_member(
+        self,
+        mailbox: Mailbox,
+        opening: TaskOpening,
+        options: SendOptions,
+        msg_id: int,
+        refusal: str,
+    ) -> int:
         """`open` for a task of a task group. With a `refusal` it has no message, and ends at once."""
         task = self._new(mailbox, opening, options, msg_id)
         task.head.task_group, task.head.index = options.task_group, options.task_index
@@ -253,19 +324,34 @@ class Tasks:
         self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason=refusal))
         return task.head.generation
 
-    def _new(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> Task:
+    def _new(
+        self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
+    ) -> Task:
         head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
         if msg_id < DELAYED_ID:
             head.delay_id, head.delayed_ms = -msg_id, self.delays.find(mailbox, -msg_id).due_ms
         elif opening.alternatives:
             head.start_by_ms = head.created_ms + opening.start_within_ms
-        head.deadline_ms = (head.delayed_ms or head.created_ms) + options.ttl_ms if options.ttl_ms else 0
+        head.deadline_ms = (
+            (head.delayed_ms or head.created_ms) + options.ttl_ms if options.ttl_ms else 0
+        )
         return self._labelled(mailbox, head, options, msg_id)
 
-    def _labelled(self, mailbox: Mailbox, head: TaskHead, options: SendOptions, msg_id: int) -> Task:
+    def _labelled(
+        self, mailbox: Mailbox, head: TaskHead, options: SendOptions, msg_id: int
+    ) -> Task:
         task = Task(head.opening.task, head)
-        if mailbox.definition.has_task_index or self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
-            add_labels(mailbox, task, idempotency_id=options.idempotency_id, tags=options.tags, first_id=msg_id)
+        if (
+            mailbox.definition.has_task_index
+            or self._writer.mailboxes.owner.feature_level >= TASK_LABELS
+        ):
+            add_labels(
+                mailbox,
+                task,
+                idempotency_id=options.idempotency_id,
+                tags=options.tags,
+                first_id=msg_id,
+            )
         return task
 
     def _begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
@@ -274,7 +360,9 @@ class Tasks:
         self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED))
         return task.head.generation
 
-    def add_message(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int, *, if_generation: int = -1) -> int:
+    def add_message(
+        self, mailbox: Mailbox, task: Task, tier: int, msg_id: int, *, if_generation: int = -1
+    ) -> int:
         """A staged message belongs to the task. Returns the generation of its event."""
         head = task.head
         if not head.has_ended:
@@ -302,7 +390,9 @@ class Tasks:
         child = self.store.find(mailbox, opening.task) if opening.ancestors else None
         if child is None:
             given_id = id_in_header(opening, transfer.header)
-            options = SendOptions(transfer.tier, ttl_ms=transfer.ttl_ms, tags=transfer.tags, idempotency_id=given_id)
+            options = SendOptions(
+                transfer.tier, ttl_ms=transfer.ttl_ms, tags=transfer.tags, idempotency_id=given_id
+            )
             self.open(mailbox, opening, options, msg_id)
         elif child.head.state in UNFINISHED:
             child.head.opening = replace(opening, choice=child.head.opening.choice)
@@ -341,13 +431,23 @@ class Tasks:
         else:
             self.subtasks.on_order(mailbox, note)
 
-    def for_letter(self, mailbox: Mailbox, group: Group, item: Fetched) -> tuple[Receipt | None, tuple[Link, ...]]:
+    def for_letter(
+        self, mailbox: Mailbox, group: Group, item: Fetched
+    ) -> tuple[Receipt | None, tuple[Link, ...]]:
         """The receipt for a dead letter, and the files to which it refers."""
         task_id = task_in(item.message.header)
-        task = self.store.find(mailbox, task_id) if task_id and self._writer.mailboxes.owner.feature_level >= SUBTASKS else None
+        task = (
+            self.store.find(mailbox, task_id)
+            if task_id and self._writer.mailboxes.owner.feature_level >= SUBTASKS
+            else None
+        )
         if task is None:
             return None, ()
-        receipt = Receipt(mailbox.address, task.id, item.msg_id) if task.head.group == group.name else None
+        receipt = (
+            Receipt(mailbox.address, task.id, item.msg_id)
+            if task.head.group == group.name
+            else None
+        )
         return receipt, self.store.files(mailbox, task, ObjectRow.FILE)
 
     def has_stored_work(self, mailbox: Mailbox, task_id: bytes) -> bool:
@@ -361,7 +461,12 @@ class Tasks:
     # --- Deliveries -----------------------------------------------------------------------------------------------
 
     def lease(
-        self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        message: StoredMessage,
+        lease: Lease,
     ) -> StoredMessage | None:
         """Add the message of a task to a lease. Returns the message for the worker; None: the group does not get it now."""
         task = self.store.find(mailbox, task_in(message.header))
@@ -385,7 +490,9 @@ class Tasks:
         elif task.current != delivery.msg_id:
             group.delay([delivery])  # until the messages before it are processed
             self._fetcher.leases.shorten_pause(mailbox, group, task.current)
-        elif (head.cleanup or head.not_before_ms) and (pause_ms := self.cleanups.pause_ms(mailbox, task)):
+        elif (head.cleanup or head.not_before_ms) and (
+            pause_ms := self.cleanups.pause_ms(mailbox, task)
+        ):
             self._fetcher.leases.delay(mailbox, group, [delivery], pause_ms / 1000)
         elif head.log is not None and self.versions.reserve_for_others(
             mailbox, head, group=group, delivery=delivery, lease=lease
@@ -408,7 +515,9 @@ class Tasks:
         if head.dismissal and not head.has_ended:
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
 
-    def _begin_attempt(self, mailbox: Mailbox, task: Task, *, group: Group, delivery: Delivery, lease: Lease) -> None:
+    def _begin_attempt(
+        self, mailbox: Mailbox, task: Task, *, group: Group, delivery: Delivery, lease: Lease
+    ) -> None:
         head = task.head
         with mailbox.backend.commit.atomic():
             group.lease(lease, delivery)
@@ -443,7 +552,11 @@ class Tasks:
     def is_waiting(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """Whether the task has not ended, and needs this message."""
         task = self.store.find(mailbox, task_id)
-        return task is not None and not task.head.has_ended and any(each == msg_id for _, each in task.head.messages)
+        return (
+            task is not None
+            and not task.head.has_ended
+            and any(each == msg_id for _, each in task.head.messages)
+        )
 
     def is_needed(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """`is_waiting`, or the message is the input of a task that has not ended: it can become a dead letter."""
@@ -452,13 +565,21 @@ class Tasks:
             return False
         return any(each == msg_id for _, each in (*task.head.messages, task.head.first or (0, 0)))
 
-    def on_returned(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
+    def on_returned(
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: Iterable[Delivery],
+        reason: str | None = None,
+    ) -> None:
         """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
         for task, delivery in self._tasks_of(mailbox, group, deliveries):
             if task.head.state is TaskState.WORKING and task.head.pause is None:
                 # a wait, and no failure
                 if reason is not None and delivery.state == DELAYED and task.head.attempts:
-                    task.head.attempts[-1].end_with_wait(self._clock.wall_ms(), task.head.generation + 1)
+                    task.head.attempts[-1].end_with_wait(
+                        self._clock.wall_ms(), task.head.generation + 1
+                    )
                 attempts = group.stored[task.current].attempts
                 text = (attempts[-1][1] if attempts else "") if reason is None else reason
                 task.head.failed_attempts += reason is None and bool(text)
@@ -467,16 +588,24 @@ class Tasks:
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """The worker of an expired lease has this message again."""
         for task, _ in self._tasks_of(mailbox, group, (delivery,)):
-            task.head.failed_attempts = task.head.attempts[-1].failed_before if task.head.attempts else 0
+            task.head.failed_attempts = (
+                task.head.attempts[-1].failed_before if task.head.attempts else 0
+            )
             self.store.change(mailbox, task, TaskEvent(TaskState.WORKING))
 
-    def on_processed(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], failure: str = "") -> None:
+    def on_processed(
+        self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], failure: str = ""
+    ) -> None:
         """The group is about to acknowledge these messages: a worker has processed them, or they are dead letters."""
         for task, _ in self._tasks_of(mailbox, group, deliveries):
             self._questions.close(mailbox, task, group)
-            self._end_message(mailbox, task, group, is_last=bool(failure) or len(task.head.messages) == 1)
+            self._end_message(
+                mailbox, task, group, is_last=bool(failure) or len(task.head.messages) == 1
+            )
             state = TaskState.SUBMITTED if task.head.messages else TaskState.COMPLETED
-            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED if failure else state, reason=failure))
+            self.store.change(
+                mailbox, task, TaskEvent(TaskState.FAILED if failure else state, reason=failure)
+            )
 
     def input_for(self, mailbox: Mailbox, item: Fetched) -> Fetched:
         """The dead letter for a message that has failed. Of a task, it is the first message: an answer cannot start it again."""
@@ -492,18 +621,28 @@ class Tasks:
         task = self.store.find(mailbox, stored.task) if stored is not None and stored.task else None
         return _ended(task) if task is not None and task.head.has_ended else None
 
-    def _tasks_of(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery]) -> Iterable[tuple[Task, Delivery]]:
+    def _tasks_of(
+        self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery]
+    ) -> Iterable[tuple[Task, Delivery]]:
         """The running tasks whose current message is one of these."""
         for delivery in deliveries:
             stored = group.stored.get(delivery.msg_id)
-            task = self.store.find(mailbox, stored.task) if stored is not None and stored.task else None
+            task = (
+                self.store.find(mailbox, stored.task)
+                if stored is not None and stored.task
+                else None
+            )
             if task is not None and not task.head.has_ended and task.current == delivery.msg_id:
                 yield task, delivery
 
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group, *, is_last: bool) -> None:
         """The current message is processed: the group can get the next one. `is_last`: the task is about to end."""
         head = task.head
-        if not is_last and head.options is None and (first := self.inputs.find(mailbox, task)) is not None:
+        if (
+            not is_last
+            and head.options is None
+            and (first := self.inputs.find(mailbox, task)) is not None
+        ):
             head.first, head.options = (first.tier, first.msg_id), options_in(first.message.header)
         # A worker may begin again.
         if (
@@ -531,11 +670,16 @@ class Tasks:
         with mailbox.backend.commit.atomic():
             self.stage_update(mailbox, task_id, update, done)
 
-    def stage_update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
+    def stage_update(
+        self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done
+    ) -> None:
         """`update` for a caller that has an atomic block."""
         is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
         if is_new:
-            task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
+            task = Task(
+                task_id,
+                TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)),
+            )
         else:
             task = self.get_open(mailbox, task_id)
         self._check_update(mailbox, task, update, is_new=is_new)
@@ -552,11 +696,17 @@ class Tasks:
         if not (has_event or update.changes_rows):
             done(None)  # it has only renewed the lease
             return
-        event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask) if has_event else None
+        event = (
+            TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask)
+            if has_event
+            else None
+        )
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
         if update.wait is not None:
             self._waits.begin(mailbox, task, update.wait, update.signals_after)
-        elif update.pause is not None or (update.steps and any(step.usage for step in update.steps)):
+        elif update.pause is not None or (
+            update.steps and any(step.usage for step in update.steps)
+        ):
             self.subtasks.report_work(mailbox, task)
         if task.head.held_key is not None and task.current and task.head.continued is None:
             advance_waiting_message(mailbox, task)
@@ -584,11 +734,17 @@ class Tasks:
         if update.traceback:
             put_traceback(mailbox, task, update.traceback)
 
-    def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> None:
+    def _check_update(
+        self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool
+    ) -> None:
         """Raise an error if the update cannot be stored."""
         # a full mailbox must not lose the result of finished work
         is_last = not is_new and update.state in ENDED
-        size = len(update.event) + len(update.result) + max(len(update.snapshot) - task.head.snapshot_size, 0)
+        size = (
+            len(update.event)
+            + len(update.result)
+            + max(len(update.snapshot) - task.head.snapshot_size, 0)
+        )
         if update.steps:
             self._steps.check_count(task, update.steps)
             size += self._steps.size_of(update.steps)
@@ -598,16 +754,30 @@ class Tasks:
             check_task_room(self._writer, mailbox, task, size)
         if update.wait is not None:
             self._waits.check(mailbox, task)
-        if not update.fence and task.head.is_waiting and not is_last and update.state not in (None, TaskState.WORKING):
-            raise error("INVALID_REQUEST", reason="the task waits, so it can only end, or keep the state working")
+        if (
+            not update.fence
+            and task.head.is_waiting
+            and not is_last
+            and update.state not in (None, TaskState.WORKING)
+        ):
+            raise error(
+                "INVALID_REQUEST",
+                reason="the task waits, so it can only end, or keep the state working",
+            )
         # while the request waited, the object may have got another owner
         if update.link is not None:
             self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
 
     def _attach_objects(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
         """Replace the objects of the result and of the snapshot."""
-        held = [self._objects.hold(mailbox, link) for link in update.files] if update.files and update.result else []
-        if update.snapshot and (task.head.has_snapshot_object or (update.link is not None and not update.result)):
+        held = (
+            [self._objects.hold(mailbox, link) for link in update.files]
+            if update.files and update.result
+            else []
+        )
+        if update.snapshot and (
+            task.head.has_snapshot_object or (update.link is not None and not update.result)
+        ):
             self.store.set_snapshot_object(mailbox, task, None if update.result else update.link)
         if update.result and update.link is not None:
             self._objects.attach(mailbox, result_key(mailbox, task.id), update.link)
@@ -618,7 +788,9 @@ class Tasks:
         if update.result and (update.files or task.head.files):
             self.store.set_files(mailbox, task, ObjectRow.RESULT_FILE, held)
 
-    def _update_delivery(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> tuple[Task, TaskState]:
+    def _update_delivery(
+        self, mailbox: Mailbox, task: Task, update: TaskUpdate
+    ) -> tuple[Task, TaskState]:
         """Renew the lease, or acknowledge the message if the worker has finished with it. Returns the task with its new state."""
         state = update.state or TaskState.WORKING
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
@@ -649,10 +821,16 @@ class Tasks:
         self._end_message(mailbox, task, group, is_last=state in ENDED)
         return task, state
 
-    def add_traceback(self, mailbox: Mailbox, name: str, fence: int, msg_id: int, text: str) -> None:
+    def add_traceback(
+        self, mailbox: Mailbox, name: str, fence: int, msg_id: int, text: str
+    ) -> None:
         """A worker of this group is about to return a message. Does nothing unless it has a task with this token."""
         group = self._fetcher.groups.find(mailbox, name)
-        if group is not None and msg_id in group.stored and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,)):
+        if (
+            group is not None
+            and msg_id in group.stored
+            and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
+        ):
             for task, _ in self._tasks_of(mailbox, group, [group.separate_by_id()[msg_id]]):
                 with mailbox.backend.commit.atomic():
                     put_traceback(mailbox, task, text)
@@ -662,11 +840,15 @@ class Tasks:
         """Raise DELIVERY_LOST unless the worker with this token has the task."""
         self._delivery_of(mailbox, self.get_open(mailbox, task_id), fence)
 
-    def _delivery_of(self, mailbox: Mailbox, task: Task, fence: int) -> tuple[Group, Delivery, Lease]:
+    def _delivery_of(
+        self, mailbox: Mailbox, task: Task, fence: int
+    ) -> tuple[Group, Delivery, Lease]:
         name, msg_id = task.head.group, task.current
         # 0: it asks
         group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None
-        is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
+        is_held = group is not None and not self._fetcher.leases.hold(
+            mailbox, group, fence, (msg_id,)
+        )
         delivery = group.separate_by_id()[msg_id] if group is not None and is_held else None
         if group is None or delivery is None or delivery.lease is None:
             raise error("DELIVERY_LOST", msg_id=msg_id)
@@ -676,7 +858,11 @@ class Tasks:
         """Cancel a task. A second request succeeds too."""
         task = self.store.find(mailbox, task_id)
         if task is None or task.head.state is not TaskState.CANCELED:
-            self.store.change(mailbox, self.get_open(mailbox, task_id), TaskEvent(TaskState.CANCELED, reason=reason))
+            self.store.change(
+                mailbox,
+                self.get_open(mailbox, task_id),
+                TaskEvent(TaskState.CANCELED, reason=reason),
+            )
         mailbox.backend.commit.then(done)
 
     # --- Delayed tasks --------------------------------------------------------------------------------------------
@@ -698,7 +884,11 @@ class Tasks:
         """`cancel`, but only before the task is due. Raises MESSAGE_NOT_FOUND."""
         task = self.store.find(mailbox, task_id)
         was_due = task is None or bool(task.head.messages or task.head.processed)
-        if task is None or was_due or (task.head.has_ended and task.head.state is not TaskState.CANCELED):
+        if (
+            task is None
+            or was_due
+            or (task.head.has_ended and task.head.state is not TaskState.CANCELED)
+        ):
             raise error("MESSAGE_NOT_FOUND")
         self.cancel(mailbox, task_id, "", done)
 
@@ -745,7 +935,9 @@ class Tasks:
         elif head.dismissal:
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
         elif 0 < head.deadline_ms <= now_ms:
-            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed"))
+            self.store.change(
+                mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed")
+            )
         elif self._waits.is_due(task):
             with mailbox.backend.commit.atomic():
                 return self._waits.on_due(mailbox, task) + 4 * len(head.opening.ancestors)
@@ -767,10 +959,24 @@ class Tasks:
     def _answer_by_default(self, mailbox: Mailbox, task: Task, default: bytes) -> None:
         """A full mailbox accepts the message too: the default had its room as a part of the question."""
         if not default:
-            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="nobody has answered the question in time"))
+            self.store.change(
+                mailbox,
+                task,
+                TaskEvent(TaskState.FAILED, reason="nobody has answered the question in time"),
+            )
             return
-        options, header = inherit(self.inputs.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER)
-        answer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", default, options=options)
+        options, header = inherit(
+            self.inputs.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER
+        )
+        answer = Offer(
+            BROKER,
+            mailbox,
+            mailbox.address,
+            with_task(header, task.id),
+            b"",
+            default,
+            options=options,
+        )
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id)
@@ -781,12 +987,16 @@ def _for_worker(task: Task, delivery: Delivery, shown: StoredMessage) -> StoredM
     if head.rerun_id == delivery.msg_id and head.needs_snapshot:
         shown = as_continued(shown)
     create_ms, expires_ms, header, key, tags, reply, payload = shown
-    return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
+    return StoredMessage(
+        create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload
+    )
 
 
 def _is_progress(head: TaskHead, update: TaskUpdate) -> bool:
     """A worker without a journal format can store the same work in each attempt, and would retry for ever."""
-    return bool(head.attempts and head.attempts[-1].journal) and any(step.is_progress for step in update.steps or ())
+    return bool(head.attempts and head.attempts[-1].journal) and any(
+        step.is_progress for step in update.steps or ()
+    )
 
 
 def _still_running(names: tuple[str, ...], stored: list[Step]) -> tuple[str, ...]:

@@ -60,7 +60,13 @@ _nodes: Final = msgspec.msgpack.Decoder(Node)
 
 def node_id(parent: bytes, address: bytes, key: str) -> int:
     """That of a child. It is never OWN_NODE."""
-    return int.from_bytes(blake2b(msgspec.msgpack.encode((parent, address, key)), digest_size=8).digest()) >> 1 | 1
+    return (
+        int.from_bytes(
+            blake2b(msgspec.msgpack.encode((parent, address, key)), digest_size=8).digest()
+        )
+        >> 1
+        | 1
+    )
 
 
 def node_name(node: int) -> str:
@@ -101,7 +107,10 @@ def latest_node(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
 
 def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[Node]:
     """The next durable descendants, by their ids."""
-    start, stop = task_key(mailbox.id, task, TaskRow.NODE, after + 1), task_key(mailbox.id, task, TaskRow.NODE + 1)
+    start, stop = (
+        task_key(mailbox.id, task, TaskRow.NODE, after + 1),
+        task_key(mailbox.id, task, TaskRow.NODE + 1),
+    )
     rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, TREE_PAGE_BYTES)
     return [_nodes.decode(unseal(key, row)) for key, row in rows]
 
@@ -118,7 +127,9 @@ def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:
 
 def read_node(mailbox: Mailbox, task: bytes, head: TaskHead, node: int) -> Node | None:
     """The task itself, or a durable descendant."""
-    return own_node(mailbox, task, head) if node == OWN_NODE else read_descendant(mailbox, task, node)
+    return (
+        own_node(mailbox, task, head) if node == OWN_NODE else read_descendant(mailbox, task, node)
+    )
 
 
 def read_descendant(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
@@ -137,11 +148,23 @@ def open_questions(head: TaskHead) -> dict[int, int]:
 def place_fields(node: Node) -> dict[str, object]:
     """What a node and its question have in common, as clients get it."""
     agent = {"agent": node.agent} if node.agent else {}
-    return {"node": node_name(node.id), "mail_address": node.address.decode("utf-8", "replace"), **agent, "state": node.state}
+    return {
+        "node": node_name(node.id),
+        "mail_address": node.address.decode("utf-8", "replace"),
+        **agent,
+        "state": node.state,
+    }
 
 
 def question_fields(node: Node, clock: Clock) -> dict[str, object]:
     """The open question of a node, as clients get it."""
     form = node.ask.fields(clock) if node.ask is not None else {}
-    place = place_fields(node) | {"state": node.state if node.state in ASKING else TaskState.INPUT_REQUIRED}
-    return {"id": f"{node_name(node.id)}.{node.asked_at}", **place, "question": msgspec.Raw(node.question), **form}
+    place = place_fields(node) | {
+        "state": node.state if node.state in ASKING else TaskState.INPUT_REQUIRED
+    }
+    return {
+        "id": f"{node_name(node.id)}.{node.asked_at}",
+        **place,
+        "question": msgspec.Raw(node.question),
+        **form,
+    }

@@ -59,7 +59,9 @@ class TurnQueues:
         """Append an open task, unless it has a place or the queue is full. A subtask could wait for its own parent."""
         key = _key(mailbox, task, is_sealed=is_sealed)
         turns = _read(mailbox, key)
-        needs_place = not (task.id in turns.tasks or task.head.opening.ancestors or task.head.has_ended)
+        needs_place = not (
+            task.id in turns.tasks or task.head.opening.ancestors or task.head.has_ended
+        )
         if needs_place and len(turns.tasks) < OPEN_TURNS_MAX:
             turns.tasks.append(task.id)
             self._write_and_apply(mailbox, key, turns)
@@ -136,7 +138,9 @@ def _key(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bytes:
     opening = task.head.opening
     user = opening.author.name if opening.author is not None else ""
     name = opening.session + b" " + user.encode() if is_sealed else opening.session
-    return pack_u64(mailbox.id) + bytes((StepRow.OPEN_TURNS,)) + blake2b(name, digest_size=16).digest()
+    return (
+        pack_u64(mailbox.id) + bytes((StepRow.OPEN_TURNS,)) + blake2b(name, digest_size=16).digest()
+    )
 
 
 def _read(mailbox: Mailbox, key: bytes) -> OpenTurns:
@@ -145,4 +149,7 @@ def _read(mailbox: Mailbox, key: bytes) -> OpenTurns:
 
 
 def _write(mailbox: Mailbox, key: bytes, turns: OpenTurns) -> None:
-    stage_rows(mailbox, {(Table.STEP, key): seal(key, msgspec.msgpack.encode(turns)) if turns.tasks else None})
+    stage_rows(
+        mailbox,
+        {(Table.STEP, key): seal(key, msgspec.msgpack.encode(turns)) if turns.tasks else None},
+    )

@@ -46,4 +46,6 @@ class TaskUpdate(msgspec.Struct):
     @property
     def changes_rows(self) -> bool:
         """Whether it contains something that is stored without an event."""
-        return self.running is not None or bool(self.snapshot or self.traceback or self.steps or self.wait)
+        return self.running is not None or bool(
+            self.snapshot or self.traceback or self.steps or self.wait
+        )

@@ -25,8 +25,15 @@ def terms_of(head: TaskHead) -> Terms:
 
 def releases_of(mailbox: Mailbox, group: Group) -> set[Release]:
     """Those of the workers that wait for messages or hold some."""
-    waiting = {poll.params.release for poll in responding_polls(mailbox) if poll.params.group == group.name}
-    working = {lease.release for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases}
+    waiting = {
+        poll.params.release for poll in responding_polls(mailbox) if poll.params.group == group.name
+    }
+    working = {
+        lease.release
+        for owner, leases in group.leases.items()
+        if owner != NO_CONNECTION
+        for lease in leases
+    }
     return waiting | working
 
 
@@ -38,14 +45,21 @@ class Versions:
         self._clock = fetcher.mailboxes.clock
         self._store = store
 
-    def reserve_for_others(self, mailbox: Mailbox, head: TaskHead, *, group: Group, delivery: Delivery, lease: Lease) -> bool:
+    def reserve_for_others(
+        self, mailbox: Mailbox, head: TaskHead, *, group: Group, delivery: Delivery, lease: Lease
+    ) -> bool:
         """Withhold the message from the worker of this lease if another one must or should get it. Returns whether it has."""
         terms = terms_of(head)
         if not terms.admit(lease.worker, lease.release):
             group.delay([delivery])
             group.reserve(delivery, terms)
             return True
-        if head.continued is None or head.log is None or head.log.count < STICKY_STEPS_MIN or not head.log.journal:
+        if (
+            head.continued is None
+            or head.log is None
+            or head.log.count < STICKY_STEPS_MIN
+            or not head.log.journal
+        ):
             return False
         worker = head.attempts[-1].worker
         left_ms = head.updated_ms + STICKY_MS - self._clock.wall_ms()
@@ -57,7 +71,9 @@ class Versions:
         group.reserve(delivery, terms._replace(worker=worker))
         return True
 
-    def pause(self, mailbox: Mailbox, head: TaskHead, pause: Pause, *, group: Group, delivery: Delivery) -> None:
+    def pause(
+        self, mailbox: Mailbox, head: TaskHead, pause: Pause, *, group: Group, delivery: Delivery
+    ) -> None:
         """Take the message from its worker, in an atomic block that then stages the task with an event."""
         log, attempt = head.ensure_log(), head.attempts[-1]
         # A connected version is never forgotten: it would pause the task again and again.

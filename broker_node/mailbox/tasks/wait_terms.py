@@ -56,7 +56,10 @@ class Pause(msgspec.Struct, array_like=True, frozen=True):
 def parse_nodes(names: list[str], what: str) -> list[int]:
     """Raises INVALID_REQUEST."""
     if len(names) > SUBTASKS_MAX or not all(map(_is_node, names)):
-        raise error("INVALID_REQUEST", reason=f"{what} has up to {SUBTASKS_MAX} values of `node` from TASK.SUBMIT")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{what} has up to {SUBTASKS_MAX} values of `node` from TASK.SUBMIT",
+        )
     return [int(name, 16) for name in dict.fromkeys(names)]
 
 
@@ -66,14 +69,19 @@ def parse_wait(body: WaitRequest, clock: Clock) -> Wait:
     if body.until_ms is None and not (children or signals):
         raise error("INVALID_REQUEST", reason="wait needs until_ms, children or signals")
     if len(signals) > WAIT_SIGNALS_MAX:
-        raise error("INVALID_REQUEST", reason=f"a task can wait for {WAIT_SIGNALS_MAX} names of signals at once")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"a task can wait for {WAIT_SIGNALS_MAX} names of signals at once",
+        )
     for name in signals:
         check_name(name, "the name of a signal")
     if body.name:
         check_name(body.name, "name in wait")
     return Wait(
         began_ms=clock.wall_ms(),
-        until_ms=0 if body.until_ms is None else due_time(clock, stored_ms(clock, body.until_ms), "until_ms in wait"),
+        until_ms=0
+        if body.until_ms is None
+        else due_time(clock, stored_ms(clock, body.until_ms), "until_ms in wait"),
         name=body.name or "",
         signals=tuple(dict.fromkeys(signals)),
         children=parse_nodes(children, "children in wait"),
@@ -89,5 +97,7 @@ def check_name(name: str, what: str) -> None:
 def due_time(clock: Clock, time_ms: int, what: str) -> int:
     """A broker time for which a task may wait; never 0. Raises INVALID_REQUEST."""
     if time_ms > clock.wall_ms() + DELAY_S_MAX * 1000:
-        raise error("INVALID_REQUEST", reason=f"{what} is more than {DELAY_S_MAX // 86_400} days ahead")
+        raise error(
+            "INVALID_REQUEST", reason=f"{what} is more than {DELAY_S_MAX // 86_400} days ahead"
+        )
     return max(time_ms, 1)

@@ -37,7 +37,9 @@ _HEADER: Final = with_lines(b"", _LINE)
 # the options that decide which worker gets a message, and when
 _OF_QUEUE: Final = (b"priority", b"tags", b"fair-key")
 _PROBED_TOGETHER: Final = 8  # children; most children of a task have the same mailbox
-_NO_INPUT: Final = "the broker does not have the first message of the task, which each later run needs"
+_NO_INPUT: Final = (
+    "the broker does not have the first message of the task, which each later run needs"
+)
 
 
 def is_continuation(task: Task, message: StoredMessage) -> bool:
@@ -53,7 +55,9 @@ def as_continued(first: StoredMessage) -> StoredMessage:
 class Waits:
     """The waiting tasks of one partition. The methods that change a task need an atomic block."""
 
-    def __init__(self, writer: MessageWriter, store: TaskStore, inputs: Inputs, subtasks: Subtasks) -> None:
+    def __init__(
+        self, writer: MessageWriter, store: TaskStore, inputs: Inputs, subtasks: Subtasks
+    ) -> None:
         self._writer = writer
         self._mailboxes = writer.mailboxes
         self._clock = writer.mailboxes.clock
@@ -136,9 +140,15 @@ class Waits:
     def _continue(self, mailbox: Mailbox, task: Task) -> None:
         """A full mailbox accepts the message too, because the task has no other way to end."""
         head = task.head
-        of_queue = {name: value for name, value in self._inputs.options_of(mailbox, task).items() if name in _OF_QUEUE}
+        of_queue = {
+            name: value
+            for name, value in self._inputs.options_of(mailbox, task).items()
+            if name in _OF_QUEUE
+        }
         options, header = inherit(of_queue, SendOptions(), _HEADER)
-        offer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", b"", options=options)
+        offer = Offer(
+            BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", b"", options=options
+        )
         self._writer.accept(mailbox, admit(self._mailboxes, offer))
         continuation = head.ensure_log().continuation = options.tier, mailbox.last_id
         head.messages = [continuation, *head.messages]
@@ -151,7 +161,11 @@ class Waits:
         if first is not None:
             return as_continued(first.message)
         is_late = 0 < task.head.deadline_ms <= self._clock.wall_ms()
-        self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed" if is_late else _NO_INPUT))
+        self._store.change(
+            mailbox,
+            task,
+            TaskEvent(TaskState.FAILED, reason="the deadline has passed" if is_late else _NO_INPUT),
+        )
         return None
 
     def remove_continuation(self, mailbox: Mailbox, log: StepLog) -> None:

@@ -50,7 +50,17 @@ from mq9.protocol.headers import (
     without_task,
 )
 from mq9.protocol.message import StoredMessage
-from mq9.protocol.options import IN_ARCHIVE, NEW_TASK, NO_OPTIONS, OPTIONS, ORDINARY, Condition, SendOptions, Trait, headers_with
+from mq9.protocol.options import (
+    IN_ARCHIVE,
+    NEW_TASK,
+    NO_OPTIONS,
+    OPTIONS,
+    ORDINARY,
+    Condition,
+    SendOptions,
+    Trait,
+    headers_with,
+)
 from mq9.protocol.priority import NAMES
 
 # --- Options ----------------------------------------------------------------------------------------------------------
@@ -63,10 +73,14 @@ class Use(NamedTuple):
     is_in: Condition
 
 
-USES: Final = {name: Use(option.header, is_in) for option in OPTIONS for name, is_in in option.uses.items()}
+USES: Final = {
+    name: Use(option.header, is_in) for option in OPTIONS for name, is_in in option.uses.items()
+}
 ALL_USES: Final = tuple(USES)
 # The lowest level comes first, so that an error names the oldest feature that the cluster lacks.
-_LEVELS: Final = sorted((level for option in OPTIONS for level in option.levels), key=lambda each: each.level)
+_LEVELS: Final = sorted(
+    (level for option in OPTIONS for level in option.levels), key=lambda each: each.level
+)
 _LEVEL_MAX: Final = _LEVELS[-1].level
 
 # --- Origins ----------------------------------------------------------------------------------------------------------
@@ -104,13 +118,17 @@ class Origin:
     def __post_init__(self) -> None:
         assert {*(self.permits or ()), *self.refusals} <= USES.keys()
         names = dict.fromkeys((*self.refusals, *USES))
-        object.__setattr__(self, "refused", tuple(name for name in names if name not in (self.permits or ())))
+        object.__setattr__(
+            self, "refused", tuple(name for name in names if name not in (self.permits or ()))
+        )
 
     def check(self, options: SendOptions) -> None:
         """Raise an Mq9Error unless it permits these options."""
         for name in self.refused:
             if USES[name].is_in(options):
-                refusal = self.refusals.get(name) or invalid_header(USES[name].header, f"not possible in {self.name}")
+                refusal = self.refusals.get(name) or invalid_header(
+                    USES[name].header, f"not possible in {self.name}"
+                )
                 raise refusal()
 
     def parse(self, header: bytes) -> SendOptions:
@@ -125,11 +143,17 @@ class Origin:
 
 _NOT_IN_V1: Final = "use the SEND of the current protocol"
 _NOT_IN_SENDS: Final = "not possible in `sends`; use a SEND"
-_NO_MAILBOX: Final = "a file needs a known mailbox: choose it with AGENT.ROUTE, and send the same mq9-route-id"
+_NO_MAILBOX: Final = (
+    "a file needs a known mailbox: choose it with AGENT.ROUTE, and send the same mq9-route-id"
+)
 
-CLIENT: Final = Origin(name="a SEND", permits=ALL_USES, grant=None, policy="request", is_for_source=True)
+CLIENT: Final = Origin(
+    name="a SEND", permits=ALL_USES, grant=None, policy="request", is_for_source=True
+)
 # A SEND that a broker makes for a sender without a connection. It has cleaned the headers, and added its own.
-RELAYED: Final = Origin(name="a SEND", permits=ALL_USES, grant=None, policy="request", is_for_source=True, is_clean=True)
+RELAYED: Final = Origin(
+    name="a SEND", permits=ALL_USES, grant=None, policy="request", is_for_source=True, is_clean=True
+)
 TO_AGENT: Final = Origin(
     name="AGENT.SEND",
     permits=tuple(name for name in USES if name != "file"),
@@ -144,7 +168,10 @@ V1: Final = Origin(
     policy="request",
     is_for_source=True,
     refusals={
-        **dict.fromkeys(("new task", "open task", "session"), invalid_header("mq9-task or mq9-session", _NOT_IN_V1)),
+        **dict.fromkeys(
+            ("new task", "open task", "session"),
+            invalid_header("mq9-task or mq9-session", _NOT_IN_V1),
+        ),
         "file": invalid_header("mq9-object", _NOT_IN_V1),
     },
 )
@@ -160,13 +187,28 @@ SENDS: Final = Origin(
         "open task": invalid_header("mq9-task", "`sends` can open new tasks, and nothing else"),
     },
 )
-DEAD_LETTER: Final = Origin(name="a dead letter", permits=None, grant="send", policy="passed on", is_clean=True)
+DEAD_LETTER: Final = Origin(
+    name="a dead letter", permits=None, grant="send", policy="passed on", is_clean=True
+)
 # The events and the later messages of a task, for the session of its first message.
-TASK_SESSION: Final = Origin(name="the session of a task", permits=None, grant="send", policy="passed on", is_clean=True)
-NEXT_AGENT: Final = Origin(name="a moved task", permits=None, grant="send", policy="passed on", is_clean=True, is_counted=True)
+TASK_SESSION: Final = Origin(
+    name="the session of a task", permits=None, grant="send", policy="passed on", is_clean=True
+)
+NEXT_AGENT: Final = Origin(
+    name="a moved task",
+    permits=None,
+    grant="send",
+    policy="passed on",
+    is_clean=True,
+    is_counted=True,
+)
 # The grants and the content policy for the session have applied to the original.
-SESSION_COPY: Final = Origin(name="a copy for a session", permits=None, grant=None, policy=None, is_clean=True)
-BROKER: Final = Origin(name="a message of the broker", permits=None, grant=None, policy=None, is_clean=True)
+SESSION_COPY: Final = Origin(
+    name="a copy for a session", permits=None, grant=None, policy=None, is_clean=True
+)
+BROKER: Final = Origin(
+    name="a message of the broker", permits=None, grant=None, policy=None, is_clean=True
+)
 
 # --- Messages ---------------------------------------------------------------------------------------------------------
 
@@ -242,7 +284,11 @@ def admit(mailboxes: Mailboxes, offer: Offer) -> NewMessage:
     """Run all steps. Raises an Mq9Error, or NotLoaded until the model of the content policy has read the message."""
     if not offer.is_prepared and (offer.header or offer.origin.grant):
         prepare(mailboxes, offer)
-    return _admitted(offer) if mailboxes.access.checks is None or offer.is_exempt else admit_all(mailboxes, (offer,))[0]
+    return (
+        _admitted(offer)
+        if mailboxes.access.checks is None or offer.is_exempt
+        else admit_all(mailboxes, (offer,))[0]
+    )
 
 
 def admit_all(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[NewMessage]:
@@ -265,7 +311,9 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
     if header and origin.permits is not None:
         offer.options = options = origin.parse(header)
         if options.needs_cleaning and not origin.is_clean:
-            offer.header = without_lines(cleaned(header), TASK_LINES) if options.task else cleaned(header)
+            offer.header = (
+                without_lines(cleaned(header), TASK_LINES) if options.task else cleaned(header)
+            )
         if options.files or options.storage:
             _check_files_and_storage(offer, options)
         if (level := mailboxes.owner.feature_level) < _LEVEL_MAX:
@@ -285,9 +333,21 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
 
 def _check_files_and_storage(offer: Offer, options: SendOptions) -> None:
     if options.files and options.task != NEW_TASK:
-        raise error("INVALID_HEADER", name="mq9-files", reason="only for a message with `mq9-task: new`, and for a result")
-    if options.storage == IN_ARCHIVE and offer.origin.is_for_source and offer.source.definition.memory:
-        raise error("INVALID_HEADER", name="mq9-storage", reason="this mailbox has no archive, because it is in memory")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-files",
+            reason="only for a message with `mq9-task: new`, and for a result",
+        )
+    if (
+        options.storage == IN_ARCHIVE
+        and offer.origin.is_for_source
+        and offer.source.definition.memory
+    ):
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-storage",
+            reason="this mailbox has no archive, because it is in memory",
+        )
 
 
 def foreign_header(header: bytes) -> bytes:
@@ -302,30 +362,49 @@ def attach(mailboxes: Mailboxes, offer: Offer, link: Link | None, beginning: byt
     """
     offer.link, offer.beginning = link, beginning
     if link is None:
-        offer.header, offer.options = without_object(offer.header), replace(offer.options, reference=b"")
+        offer.header, offer.options = (
+            without_object(offer.header),
+            replace(offer.options, reference=b""),
+        )
     else:
         _check_recipients(mailboxes.access, offer, is_counted=True)
 
 
-def attach_files(mailboxes: Mailboxes, offer: Offer, links: tuple[Link, ...], beginnings: tuple[bytes, ...]) -> None:
+def attach_files(
+    mailboxes: Mailboxes, offer: Offer, links: tuple[Link, ...], beginnings: tuple[bytes, ...]
+) -> None:
     """`attach` for the files in mq9-files."""
     offer.files, offer.beginnings = links, beginnings
     _check_recipients(mailboxes.access, offer, is_counted=True)
 
 
-def copy_for_session(origin: Origin, source: Mailbox, message: NewMessage, session: bytes, lines: bytes = b"") -> Offer:
+def copy_for_session(
+    origin: Origin, source: Mailbox, message: NewMessage, session: bytes, lines: bytes = b""
+) -> Offer:
     """The copy of a message for a session. `lines` contains additional header lines."""
     header = without_files(message.header) if message.options.files else message.header
     header = with_lines(without_task(header), b"mq9-to: %b\r\n" % message.address + lines)
     options = SendOptions(message.options.tier, tags=message.options.tags)
     return Offer(
-        origin, source, session, header, message.reply, message.payload, author=message.author, options=options, link=message.link
+        origin,
+        source,
+        session,
+        header,
+        message.reply,
+        message.payload,
+        author=message.author,
+        options=options,
+        link=message.link,
     )
 
 
 def _check_level(level: int, origin: Origin, options: SendOptions) -> None:
     for each in _LEVELS:
-        if level < each.level and each.is_in(options) and (origin.is_for_source or not each.is_of_target):
+        if (
+            level < each.level
+            and each.is_in(options)
+            and (origin.is_for_source or not each.is_of_target)
+        ):
             raise error("UNAVAILABLE", reason=f"{each.text} the newest release on all brokers")
 
 
@@ -357,9 +436,13 @@ def _marked(message: NewMessage, findings: list[Finding]) -> NewMessage:
     if not held:
         return replace(message, header=header, options=replace(message.options, tags=tags))
     # It asks for no context, because the reviewer may not be able to read the session.
-    header = quarantine_header(cleaned(header), message.address, message.author.name if message.author else "", held)
+    header = quarantine_header(
+        cleaned(header), message.address, message.author.name if message.author else "", held
+    )
     options = SendOptions(message.options.tier, tags=tags)
-    return replace(message, address=held[0].check.into, header=header, options=options, is_held=True)
+    return replace(
+        message, address=held[0].check.into, header=header, options=options, is_held=True
+    )
 
 
 # --- Grants -----------------------------------------------------------------------------------------------------------
@@ -383,9 +466,19 @@ def _check_grant(access: AccessControl, offer: Offer, author: Author) -> None:
 
 
 def _check_recipients(access: AccessControl, offer: Offer, *, is_counted: bool) -> None:
-    size_bytes, priority = len(offer.payload) if offer.link is None else offer.link.size, NAMES[offer.options.tier]
+    size_bytes, priority = (
+        len(offer.payload) if offer.link is None else offer.link.size,
+        NAMES[offer.options.tier],
+    )
     size_bytes += sum([each.size for each in offer.files])
-    access.check_later(offer.author, offer.address, size_bytes, priority, is_counted=is_counted, is_owner=offer.is_owner)
+    access.check_later(
+        offer.author,
+        offer.address,
+        size_bytes,
+        priority,
+        is_counted=is_counted,
+        is_owner=offer.is_owner,
+    )
     for address in _others(offer.options):
         access.check_later(offer.author, address, size_bytes, priority, is_counted=True)
 
@@ -400,7 +493,9 @@ def needs_grants(header: bytes) -> bool:
     return _names_others(header) is not None or is_for_archive(header)
 
 
-def check_send(access: ClientAccess, address: bytes, header: bytes, size_bytes: int, *, is_owner: bool) -> None:
+def check_send(
+    access: ClientAccess, address: bytes, header: bytes, size_bytes: int, *, is_owner: bool
+) -> None:
     """Raise FORBIDDEN unless the client has these other grants. `is_owner`: it has the owner token for `address`."""
     options = parse_send_headers(header) if _names_others(header) else NO_OPTIONS
     _check_each(access, _others(options), options, size_bytes)
@@ -417,7 +512,9 @@ def check_item(access: ClientAccess, address: bytes, header: bytes, size_bytes: 
     _check_each(access, (address, *_others(options)), options, size_bytes)
 
 
-def _check_each(access: ClientAccess, addresses: tuple[bytes, ...], options: SendOptions, size_bytes: int) -> None:
+def _check_each(
+    access: ClientAccess, addresses: tuple[bytes, ...], options: SendOptions, size_bytes: int
+) -> None:
     for address in addresses:
         access.check_message(address, size_bytes, NAMES[options.tier])
         if options.storage == IN_ARCHIVE:
@@ -427,7 +524,9 @@ def _check_each(access: ClientAccess, addresses: tuple[bytes, ...], options: Sen
 # --- Messages that were admitted, and have waited in a row ------------------------------------------------------------
 
 # A transfer has no field for these options.
-_ONLY_IN_HEADER: Final = [option for option in ORDINARY if option.fields not in Transfer.__struct_fields__]
+_ONLY_IN_HEADER: Final = [
+    option for option in ORDINARY if option.fields not in Transfer.__struct_fields__
+]
 _may_have_them: Final = headers.lines(*[option.header for option in _ONLY_IN_HEADER]).search
 
 
@@ -438,11 +537,20 @@ def stored_options(header: bytes) -> SendOptions:
 
 def from_transfer(transfer: Transfer) -> NewMessage:
     """The message of a transfer. Of the options in its headers, only the ordinary ones without a field apply."""
-    options = SendOptions(transfer.tier, transfer.key, transfer.delay_ms, transfer.ttl_ms, transfer.tags, transfer.idempotency_id)
+    options = SendOptions(
+        transfer.tier,
+        transfer.key,
+        transfer.delay_ms,
+        transfer.ttl_ms,
+        transfer.tags,
+        transfer.idempotency_id,
+    )
     if transfer.header and _may_have_them(transfer.header):
         with suppress(Mq9Error):  # an earlier release has stored a header that it did not know
             parsed = parse_send_headers(transfer.header)
-            options = replace(options, **{each.fields: getattr(parsed, each.fields) for each in _ONLY_IN_HEADER})
+            options = replace(
+                options, **{each.fields: getattr(parsed, each.fields) for each in _ONLY_IN_HEADER}
+            )
     return NewMessage(transfer.address, transfer.header, transfer.reply, transfer.payload, options)
 
 

@@ -73,14 +73,22 @@ def needs_of(address: bytes, source: Definition) -> tuple[Need, Need]:
 class DeadLetters:
     """Moves dead letters out of the mailboxes of one partition."""
 
-    def __init__(self, ack_processor: AckProcessor, deleter: MessageDeleter, transfers: Transfers, tasks: Tasks) -> None:
+    def __init__(
+        self,
+        ack_processor: AckProcessor,
+        deleter: MessageDeleter,
+        transfers: Transfers,
+        tasks: Tasks,
+    ) -> None:
         self.mailboxes = ack_processor.mailboxes
         self.deleter = deleter
         self.transfers = transfers
         self.tasks = tasks
         self._fetcher = ack_processor.fetcher
 
-    def move(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
+    def move(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str
+    ) -> None:
         """Remove a message from the group, and move it to the dead-letter mailbox if there is one."""
         source = mailbox.definition
         if not source.dead_letter or self.tasks.find_failure(mailbox, group, delivery) is not None:
@@ -98,7 +106,9 @@ class DeadLetters:
         lines = _history(group, item, self.mailboxes.clock)
         if self.tasks.has_stored_work(mailbox, task_in(item.message.header)):
             lines += b"mq9-dead-letter-resume: true\r\n"
-        header = dead_letter_header(message.header, mailbox.address, reason, item.deliveries, msg_id, lines)
+        header = dead_letter_header(
+            message.header, mailbox.address, reason, item.deliveries, msg_id, lines
+        )
         receipt, files = self.tasks.for_letter(mailbox, group, original)
         letter = Offer(
             DEAD_LETTER,
@@ -114,22 +124,40 @@ class DeadLetters:
             files=files,
         )
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
-        is_own = not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
+        is_own = (
+            not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
+        )
         definition = Definition(
-            0, self.mailboxes.clock.wall_ms(), desc=DEAD_LETTERS_DESC, memory=source.memory, archive=source.archive,
-            owner_hash=source.owner_hash if is_own else b"", account=source.account, is_provisional=not is_own,
+            0,
+            self.mailboxes.clock.wall_ms(),
+            desc=DEAD_LETTERS_DESC,
+            memory=source.memory,
+            archive=source.archive,
+            owner_hash=source.owner_hash if is_own else b"",
+            account=source.account,
+            is_provisional=not is_own,
         )
         done = partial(self._on_checked, mailbox, group, delivery, item)
         try:
-            transfer = msgspec.structs.replace(admit(self.mailboxes, letter).transfer(), files=(), receipt=receipt)
+            transfer = msgspec.structs.replace(
+                admit(self.mailboxes, letter).transfer(), files=(), receipt=receipt
+            )
             admitted = _Letter(transfer, letter.link is not None, original, reason)
         except Mq9Error as refusal:
             done(_Letter(None, letter.link is not None, original, reason), refusal)
         else:
-            self.transfers.check(mailbox, (letter.address,), partial(done, admitted), missing=definition)
+            self.transfers.check(
+                mailbox, (letter.address,), partial(done, admitted), missing=definition
+            )
 
     def _on_checked(
-        self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, letter: _Letter, failure: Mq9Error | None
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        delivery: Delivery,
+        item: Fetched,
+        letter: _Letter,
+        failure: Mq9Error | None,
     ) -> None:
         """The dead-letter mailbox can take the message, unless there is a failure."""
         if self.transfers.is_closed:
@@ -143,12 +171,22 @@ class DeadLetters:
             return  # the commit that deletes the message is running
         if failure is not None and must_wait:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
-            log.warning("a dead letter of mailbox id %d cannot be moved, will retry: %s", mailbox.id, failure.code)
+            log.warning(
+                "a dead letter of mailbox id %d cannot be moved, will retry: %s",
+                mailbox.id,
+                failure.code,
+            )
             # there are no DELIVERY rows, so a later FETCH tries again
             if self.mailboxes.owner.feature_level < TASKS:
                 self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
                 return
-            self._wait(mailbox, group, delivery, reason, ends_task=isinstance(failure, CapacityError) and original is item)
+            self._wait(
+                mailbox,
+                group,
+                delivery,
+                reason,
+                ends_task=isinstance(failure, CapacityError) and original is item,
+            )
             self.enqueue(mailbox, group, delivery, has_failed=True)
             return
         with mailbox.backend.commit.atomic():
@@ -156,8 +194,14 @@ class DeadLetters:
                 assert transfer is not None
                 self.transfers.stage(mailbox, self.transfers.hold(mailbox, transfer))
             else:
-                log.warning("a dead letter of mailbox id %d stays there: %s", mailbox.id, _FINAL[failure.code])
-            is_copied = failure is None and (original is item or not self._is_deleted(mailbox, original))
+                log.warning(
+                    "a dead letter of mailbox id %d stays there: %s",
+                    mailbox.id,
+                    _FINAL[failure.code],
+                )
+            is_copied = failure is None and (
+                original is item or not self._is_deleted(mailbox, original)
+            )
             self.stage_removal(mailbox, group, delivery, original if is_copied else None)
 
     @staticmethod
@@ -167,7 +211,9 @@ class DeadLetters:
         message = tier_range(mailbox.id, item.tier, item.msg_id - 1, item.msg_id)
         return is_staged or not mailbox.store.keys(Table.MESSAGE, *message, 1)
 
-    def stage_removal(self, mailbox: Mailbox, group: Group, delivery: Delivery, copied: Fetched | None) -> None:
+    def stage_removal(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, copied: Fetched | None
+    ) -> None:
         """Acknowledge the message, and delete the one that was copied, if the mailbox has no other group."""
         with mailbox.backend.commit.atomic():
             self._fail_task(mailbox, group, delivery)
@@ -175,7 +221,9 @@ class DeadLetters:
         self.mailboxes.counters.dead_letters += 1
         if copied is not None and len(mailbox.groups) == 1:
             message = copied.message
-            moved = MessageRef(copied.tier, copied.msg_id, message_size(message), message.expires_ms, message.key)
+            moved = MessageRef(
+                copied.tier, copied.msg_id, message_size(message), message.expires_ms, message.key
+            )
             remember_task(self.mailboxes, mailbox, copied.msg_id, message.header, message.create_ms)
             self.deleter.stage(mailbox, moved)
             mailbox.after_ack_commit(self._on_removed, mailbox, moved)
@@ -187,7 +235,12 @@ class DeadLetters:
             self.deleter.on_deleted(mailbox, moved)
 
     def _fail_task(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
-        self.tasks.on_processed(mailbox, group, [delivery], failure=_last_error(group, delivery.msg_id) or "delivered too often")
+        self.tasks.on_processed(
+            mailbox,
+            group,
+            [delivery],
+            failure=_last_error(group, delivery.msg_id) or "delivered too often",
+        )
 
     # --- Letters that wait ----------------------------------------------------------------------------------------
 
@@ -198,9 +251,13 @@ class DeadLetters:
 
     def _is_permitted(self, mailbox: Mailbox) -> bool:
         source, resume = mailbox.definition, partial(self._plan, mailbox)
-        return self.mailboxes.stops.permits(MOVES, mailbox.address, "", source.author, needs_of(mailbox.address, source), resume)
+        return self.mailboxes.stops.permits(
+            MOVES, mailbox.address, "", source.author, needs_of(mailbox.address, source), resume
+        )
 
-    def _wait(self, mailbox: Mailbox, group: Group, delivery: Delivery, reason: str, *, ends_task: bool) -> None:
+    def _wait(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, reason: str, *, ends_task: bool
+    ) -> None:
         """Keep the letter. The next message of its fair key need not wait with it; with `ends_task`, nor does its caller."""
         stored = group.stored.get(delivery.msg_id)
         with mailbox.backend.commit.atomic():
@@ -212,7 +269,9 @@ class DeadLetters:
                 mailbox.after_ack_commit(ignore_result)
         group.on_ended([delivery.msg_id])
 
-    def enqueue(self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False) -> None:
+    def enqueue(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False
+    ) -> None:
         """Move a dead letter in a later turn."""
         if mailbox.waiting_letters is None:
             mailbox.waiting_letters = WaitingLetters()
@@ -223,7 +282,9 @@ class DeadLetters:
         """An attempt has ended: start the timer for the next letter."""
         waiting = mailbox.waiting_letters
         if waiting is not None and waiting.timer is None:
-            waiting.pause_s = next_pause(waiting.pause_s, _RETRY_S, _RETRY_S_MAX) if has_failed else 0.0
+            waiting.pause_s = (
+                next_pause(waiting.pause_s, _RETRY_S, _RETRY_S_MAX) if has_failed else 0.0
+            )
             due_s = self.mailboxes.clock.monotonic_s() + waiting.pause_s
             waiting.timer = self.mailboxes.timers.at(due_s, self._move_next, mailbox, waiting)
 
@@ -245,15 +306,25 @@ class DeadLetters:
     def _move_again(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         tier, msg_id = delivery.tier, delivery.msg_id
         if _is_current(mailbox, group, delivery) and (reason := group.stored[msg_id].dead):
-            if (message := self._fetcher.reader.read(mailbox, tier, msg_id, self.mailboxes.clock.wall_ms())) is not None:
-                self.move(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), reason)
+            if (
+                message := self._fetcher.reader.read(
+                    mailbox, tier, msg_id, self.mailboxes.clock.wall_ms()
+                )
+            ) is not None:
+                self.move(
+                    mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), reason
+                )
                 return
             GroupStore.stage_changes(mailbox, group, group.untrack(msg_id))
         self._plan(mailbox)
 
 
 def _is_current(mailbox: Mailbox, group: Group, delivery: Delivery) -> bool:
-    return mailbox.has_group(group) and group.separate_by_id().get(delivery.msg_id) is delivery and delivery.state == DELAYED
+    return (
+        mailbox.has_group(group)
+        and group.separate_by_id().get(delivery.msg_id) is delivery
+        and delivery.state == DELAYED
+    )
 
 
 def _last_error(group: Group, msg_id: int) -> str:
@@ -268,7 +339,8 @@ def _history(group: Group, item: Fetched, clock: Clock) -> bytes:
     lines = b"mq9-dead-letter-task: %b\r\n" % task if task else b""
     if _last_error(group, item.msg_id):
         attempts = [
-            {"time_ms": shown_ms(clock, time_ms), "reason": reason} for time_ms, reason in group.stored[item.msg_id].attempts
+            {"time_ms": shown_ms(clock, time_ms), "reason": reason}
+            for time_ms, reason in group.stored[item.msg_id].attempts
         ]
         error_line = " ".join(_last_error(group, item.msg_id).split())
         lines += f"mq9-dead-letter-error: {error_line}\r\n".encode()

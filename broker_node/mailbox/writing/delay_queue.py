@@ -63,14 +63,21 @@ _delays: Final = msgspec.msgpack.Decoder(Delay)
 
 def delay_fields(msg_id: int) -> dict[str, object]:
     """The fields of the reply to a SEND, for the result of `DelayQueue.send`."""
-    return {"msg_id": DELAYED_ID, "delay_id": f"{-msg_id:016x}"} if msg_id < DELAYED_ID else {"msg_id": msg_id}
+    return (
+        {"msg_id": DELAYED_ID, "delay_id": f"{-msg_id:016x}"}
+        if msg_id < DELAYED_ID
+        else {"msg_id": msg_id}
+    )
 
 
 class DelayQueue:
     """Stores and promotes the delayed messages of one partition."""
 
     def __init__(
-        self, mailboxes: Mailboxes, writer: MessageWriter, on_task_due: Callable[[Mailbox, bytes, int, int], None]
+        self,
+        mailboxes: Mailboxes,
+        writer: MessageWriter,
+        on_task_due: Callable[[Mailbox, bytes, int, int], None],
     ) -> None:
         """`on_task_due` gets the task, the tier and the msg_id, in the block that promotes the message of a task."""
         self.mailboxes = mailboxes
@@ -87,7 +94,9 @@ class DelayQueue:
         `done` gets the negative delay id as msg_id, or DELAYED_ID if there is none. Returns the same; 0 for a duplicate.
         """
         options = new.options
-        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
+        if options.idempotency_id and self.reply_if_duplicate(
+            mailbox, options.idempotency_id, done
+        ):
             return 0
         self.writer.check_room(mailbox, len(new.payload) + len(new.header))
         return self._store(mailbox, new, done)
@@ -95,7 +104,9 @@ class DelayQueue:
     def accept(self, mailbox: Mailbox, new: NewMessage) -> int:
         """Store the message of a transfer, even if the mailbox has become full. The result is that of `send`."""
         options = new.options
-        if options.idempotency_id and self.writer.reply_if_duplicate(mailbox, options.idempotency_id, ignore_result):
+        if options.idempotency_id and self.writer.reply_if_duplicate(
+            mailbox, options.idempotency_id, ignore_result
+        ):
             return 0
         return self._store(mailbox, new, ignore_result)
 
@@ -104,7 +115,9 @@ class DelayQueue:
         found = self.writer.ids.find(mailbox, idempotency_id, has_delay_id=True)
         if found is None:
             return False
-        return self.writer.reply_if_duplicate(mailbox, idempotency_id, lambda failure, *_: done(failure, found[0], True))
+        return self.writer.reply_if_duplicate(
+            mailbox, idempotency_id, lambda failure, *_: done(failure, found[0], True)
+        )
 
     def _store(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> int:
         now_ms, writer, options = self.mailboxes.clock.wall_ms(), self.writer, new.options
@@ -123,7 +136,9 @@ class DelayQueue:
         with mailbox.backend.commit.atomic():
             self._put(mailbox, message, due_ms)
             if options.idempotency_id:
-                window_ms = max(writer.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000 if _task_of(message) else 0)
+                window_ms = max(
+                    writer.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000 if _task_of(message) else 0
+                )
                 writer.ids.stage(mailbox, options.idempotency_id, msg_id, now_ms + window_ms)
             mailbox.after_commit(self._on_stored, mailbox, due_ms, msg_id, done)
         return msg_id
@@ -134,7 +149,9 @@ class DelayQueue:
         record = pack_message(row_key, message)
         rows: Rows = {(Table.DELAYED, row_key): record}
         if delay_id:
-            rows |= _id_row(mailbox, delay_id, Delay(due_ms, unpack_delayed_key(row_key)[2], _task_of(message)))
+            rows |= _id_row(
+                mailbox, delay_id, Delay(due_ms, unpack_delayed_key(row_key)[2], _task_of(message))
+            )
             _set_expiry(mailbox, delay_id, due_ms, is_set=True)
         _count(mailbox, 1, record)
         stage_rows(mailbox, rows)
@@ -146,7 +163,9 @@ class DelayQueue:
             if mailbox.backend.store.get(Table.DELAYED, row_key) is None:
                 return row_key
 
-    def _on_stored(self, failure: Mq9Error | None, mailbox: Mailbox, due_ms: int, msg_id: int, done: SendDone) -> None:
+    def _on_stored(
+        self, failure: Mq9Error | None, mailbox: Mailbox, due_ms: int, msg_id: int, done: SendDone
+    ) -> None:
         if failure is None:
             self.writer.counters.sends += 1
             if not mailbox.is_removed:
@@ -182,7 +201,9 @@ class DelayQueue:
         ends_ms = 0 if delay.task else self.mailboxes.clock.wall_ms() + self.writer.dedup_window_ms
         row_key, record = self._read(mailbox, delay)
         with mailbox.backend.commit.atomic():
-            self._remove(mailbox, row_key, record, delay_id, Delay(task=delay.task, ends_ms=ends_ms))
+            self._remove(
+                mailbox, row_key, record, delay_id, Delay(task=delay.task, ends_ms=ends_ms)
+            )
             self.mailboxes.large_objects.release_messages(mailbox, (-delay_id,))
             if ends_ms:
                 _set_expiry(mailbox, delay_id, ends_ms, is_set=True)
@@ -207,7 +228,9 @@ class DelayQueue:
         return row_key, record
 
     @staticmethod
-    def _remove(mailbox: Mailbox, row_key: bytes, record: bytes, delay_id: int, rest: Delay | None) -> None:
+    def _remove(
+        mailbox: Mailbox, row_key: bytes, record: bytes, delay_id: int, rest: Delay | None
+    ) -> None:
         """Delete the rows of a message. `rest` stays in its DELAY_ID row."""
         rows: Rows = {(Table.DELAYED, row_key): None}
         if delay_id:
@@ -216,10 +239,14 @@ class DelayQueue:
         _count(mailbox, -1, record)
         stage_rows(mailbox, rows)
 
-    def _on_changed(self, failure: Mq9Error | None, mailbox: Mailbox, due_ms: int, done: Done) -> None:
+    def _on_changed(
+        self, failure: Mq9Error | None, mailbox: Mailbox, due_ms: int, done: Done
+    ) -> None:
         """After a failure, the old row exists, and may have become due meanwhile."""
         if not mailbox.is_removed and (failure is not None or due_ms):
-            self._schedule(mailbox, due_ms if failure is None else self.mailboxes.clock.wall_ms() + _RETRY_MS)
+            self._schedule(
+                mailbox, due_ms if failure is None else self.mailboxes.clock.wall_ms() + _RETRY_MS
+            )
         elif not mailbox.delayed and mailbox.delay.timer is not None:
             # a timer keeps the mailbox in memory
             mailbox.delay.timer.cancel()
@@ -243,7 +270,9 @@ class DelayQueue:
         clock = self.mailboxes.clock
         mailbox.delay.due_ms = due_ms
         wait_s = max(0, due_ms - clock.wall_ms()) / 1000
-        mailbox.delay.timer = self.mailboxes.timers.at(clock.monotonic_s() + wait_s, self._on_due, mailbox)
+        mailbox.delay.timer = self.mailboxes.timers.at(
+            clock.monotonic_s() + wait_s, self._on_due, mailbox
+        )
 
     def on_time_jumped(self) -> None:
         """Start all timers again, because the time until a message is due has changed."""
@@ -276,7 +305,9 @@ class DelayQueue:
                 continue
             task = _task_of(message)
             with mailbox.backend.commit.atomic():
-                self._remove(mailbox, row_key, record, message.expires_ms, Delay(task=task) if task else None)
+                self._remove(
+                    mailbox, row_key, record, message.expires_ms, Delay(task=task) if task else None
+                )
                 self._promote(mailbox, row_key, message, now_ms)
             promoted += 1
         if len(rows) == _PROMOTE_MAX:
@@ -293,7 +324,9 @@ class DelayQueue:
             wait_ms = 0 if promoted and failure is None else _RETRY_MS
             self._schedule(mailbox, self.mailboxes.clock.wall_ms() + wait_ms)
 
-    def _promote(self, mailbox: Mailbox, row_key: bytes, message: StoredMessage, now_ms: int) -> None:
+    def _promote(
+        self, mailbox: Mailbox, row_key: bytes, message: StoredMessage, now_ms: int
+    ) -> None:
         """Stage the visible message in place of the delayed one. The sender already has its reply."""
         writer, new = self.writer, from_delayed(mailbox, message)
         options, task, delay_id = new.options, _task_of(message), message.expires_ms
@@ -315,7 +348,13 @@ class DelayQueue:
             self._on_task_due(mailbox, task, options.tier, msg_id)
 
     def _on_promoted(
-        self, failure: Mq9Error | None, mailbox: Mailbox, row_key: bytes, key: bytes, msg_id: int, replaced: MessageRef | None
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        row_key: bytes,
+        key: bytes,
+        msg_id: int,
+        replaced: MessageRef | None,
     ) -> None:
         mailbox.staged.promotions.discard(row_key)
         if msg_id:
@@ -335,7 +374,9 @@ def _task_of(message: StoredMessage) -> bytes:
 
 def _id_row(mailbox: Mailbox, delay_id: int, delay: Delay | None) -> Rows:
     key = delay_id_key(mailbox.id, delay_id)
-    return {(Table.DELAY_ID, key): None if delay is None else seal(key, msgspec.msgpack.encode(delay))}
+    return {
+        (Table.DELAY_ID, key): None if delay is None else seal(key, msgspec.msgpack.encode(delay))
+    }
 
 
 def _set_expiry(mailbox: Mailbox, delay_id: int, time_ms: int, *, is_set: bool) -> None:

@@ -36,7 +36,9 @@ _REMOVAL_BYTES: Final = 256
 class MessageDeleter:
     """Deletes messages from every table that refers to them."""
 
-    def __init__(self, mailboxes: Mailboxes, archiver: Archiver, on_room: Callable[[Mailbox, Group], None]) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, archiver: Archiver, on_room: Callable[[Mailbox, Group], None]
+    ) -> None:
         """`on_room` gets a group whose workers may have room for more messages."""
         self._on_room = on_room
         self.mailboxes = mailboxes
@@ -50,7 +52,10 @@ class MessageDeleter:
         for tier in range(TIERS):
             row_key = message_key(mailbox.id, tier, msg_id)
             row = store.get(Table.MESSAGE, row_key) if mailbox.counts[tier] else None
-            if row is None or mailbox.backend.commit.batch.tables[Table.MESSAGE].get(row_key, row) is None:
+            if (
+                row is None
+                or mailbox.backend.commit.batch.tables[Table.MESSAGE].get(row_key, row) is None
+            ):
                 continue
             if msg_id in mailbox.staged.deletions:
                 break
@@ -59,7 +64,10 @@ class MessageDeleter:
                 break
             task = task_in(message.header)
             if task and self.mailboxes.events.is_waiting(mailbox, task, msg_id):
-                raise error("INVALID_REQUEST", reason="the message belongs to a task that has not ended; cancel the task first")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason="the message belongs to a task that has not ended; cancel the task first",
+                )
             deleted = MessageRef(tier, msg_id, len(row), message.expires_ms, message.key)
             with mailbox.backend.commit.atomic():
                 if task:
@@ -103,7 +111,9 @@ class MessageDeleter:
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
 
-    def stage_rows(self, mailbox: Mailbox, rows: Iterable[tuple[Row, MessageHead]], *, has_expiry: bool) -> int:
+    def stage_rows(
+        self, mailbox: Mailbox, rows: Iterable[tuple[Row, MessageHead]], *, has_expiry: bool
+    ) -> int:
         """`stage` for many stored messages, in a fraction of the time. Returns how many are removed.
 
         `has_expiry`: their EXPIRY rows exist, if they have a time to live. Otherwise the caller deletes them.
@@ -117,7 +127,12 @@ class MessageDeleter:
                 continue
             if head.key_bytes or mailbox.archive is not None or (has_expiry and head.expires_ms):
                 message = unpack_message(key, row)
-                self.stage(mailbox, MessageRef(key[8], msg_id, len(row), has_expiry and message.expires_ms, message.key))
+                self.stage(
+                    mailbox,
+                    MessageRef(
+                        key[8], msg_id, len(row), has_expiry and message.expires_ms, message.key
+                    ),
+                )
                 others += 1
                 continue
             removed[key] = None
@@ -139,7 +154,9 @@ class MessageDeleter:
         self._stage_keys(mailbox, dict.fromkeys([key for key, _ in rows]), msg_ids, size)
         return len(rows)
 
-    def _stage_keys(self, mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int) -> None:
+    def _stage_keys(
+        self, mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int
+    ) -> None:
         mailbox.staged.deletions.update(msg_ids)
         mailbox.size_bytes -= size
         batch = mailbox.backend.commit.batch
@@ -153,7 +170,9 @@ class MessageDeleter:
         self.mailboxes.large_objects.release_messages(mailbox, msg_ids)
         mailbox.after_ack_commit(_on_durable, mailbox, msg_ids)
 
-    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, message: MessageRef, done: Done) -> None:
+    def _on_committed(
+        self, failure: Mq9Error | None, mailbox: Mailbox, message: MessageRef, done: Done
+    ) -> None:
         if failure is None:
             self.on_deleted(mailbox, message)
         done(failure)
@@ -168,7 +187,10 @@ class MessageDeleter:
         """`on_deleted` for many messages, by their row keys."""
         ids = [(key[8], int.from_bytes(key[-8:])) for key in keys]
         for group in mailbox.groups.values():
-            reached = [(cursor.floor, max(cursor.last_delivered_id, cursor.ahead_id)) for cursor in group.tiers]
+            reached = [
+                (cursor.floor, max(cursor.last_delivered_id, cursor.ahead_id))
+                for cursor in group.tiers
+            ]
             for tier, msg_id in ids:
                 floor, last_id = reached[tier]
                 if floor < msg_id <= last_id and msg_id in group.separate_by_id():

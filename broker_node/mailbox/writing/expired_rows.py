@@ -44,7 +44,9 @@ class ExpiredRows:
                 continue
             slot = self._due.pop()
             start, stop = expired_range(slot, now_ms)
-            if rows := backend.store.scan(Table.EXPIRY, self._positions.get(slot, start), stop, limit):
+            if rows := backend.store.scan(
+                Table.EXPIRY, self._positions.get(slot, start), stop, limit
+            ):
                 return rows
             del times[slot]
             self._finished.add(slot)

@@ -74,12 +74,22 @@ class LargeObjects:
     @staticmethod
     def head(backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHead | None:
         """The object with its latest changes, also if they are not durable."""
-        payload = _read(backend, head_key(backend.slot_of(address), digest)) if backend.has_address(address) else None
+        payload = (
+            _read(backend, head_key(backend.slot_of(address), digest))
+            if backend.has_address(address)
+            else None
+        )
         return None if payload is None else decode_head(payload)
 
-    def _intact_head(self, backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHead | None:
+    def _intact_head(
+        self, backend: StorageBackend, address: bytes, digest: bytes
+    ) -> ObjectHead | None:
         """`head` in the middle of a change, which must not fail."""
-        payload = self._read_intact(backend, head_key(backend.slot_of(address), digest)) if backend.has_address(address) else None
+        payload = (
+            self._read_intact(backend, head_key(backend.slot_of(address), digest))
+            if backend.has_address(address)
+            else None
+        )
         return None if payload is None else decode_head(payload)
 
     def _read_intact(self, backend: StorageBackend, key: bytes) -> bytes | None:
@@ -95,7 +105,9 @@ class LargeObjects:
         """The bytes of a part, or None."""
         return _read(backend, part_key(head.mailbox, head.number, part))
 
-    def put(self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None) -> None:
+    def put(
+        self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None
+    ) -> None:
         """Stage a new part of an object that is not closed. The upload counts for the account of its latest part."""
         backend = mailbox.backend
         head = self.head(backend, mailbox.address, digest)
@@ -124,7 +136,11 @@ class LargeObjects:
     def content(self, backend: StorageBackend, link: Link) -> bytes:
         """All bytes of an object in this partition. The caller limits its size. Raises DATA_DAMAGED."""
         head = self.head(backend, link.address, link.digest)
-        content = b"".join([self.read_part(backend, head, part) or b"" for part in range(link.parts)]) if head else b""
+        content = (
+            b"".join([self.read_part(backend, head, part) or b"" for part in range(link.parts)])
+            if head
+            else b""
+        )
         if len(content) != link.size:
             raise error("DATA_DAMAGED", reason="a part of an object is missing")
         return content
@@ -133,11 +149,20 @@ class LargeObjects:
 
     def find_upload(self, mailbox: Mailbox, digest: bytes, parts: int) -> Link:
         """The link of an object that has exactly these parts, and belongs to nothing. Raises OBJECT_NOT_FOUND."""
-        head, link = self.head(mailbox.backend, mailbox.address, digest), self.link(mailbox, _upload_key(mailbox, digest))
+        head, link = (
+            self.head(mailbox.backend, mailbox.address, digest),
+            self.link(mailbox, _upload_key(mailbox, digest)),
+        )
         if head is None or mailbox.is_removed:
-            raise error("OBJECT_NOT_FOUND", reason="put its parts into this mailbox first; unused parts stay for an hour")
+            raise error(
+                "OBJECT_NOT_FOUND",
+                reason="put its parts into this mailbox first; unused parts stay for an hour",
+            )
         if link is None:
-            raise error("OBJECT_NOT_FOUND", reason="it belongs to another message or task; put the file again with a new id")
+            raise error(
+                "OBJECT_NOT_FOUND",
+                reason="it belongs to another message or task; put the file again with a new id",
+            )
         if not head.parts == head.end == parts:
             reason = f"mq9-object names {parts} parts, and the mailbox has {head.parts}, with numbers up to {head.end - 1}"
             raise error("OBJECT_NOT_FOUND", reason=reason)
@@ -149,7 +174,11 @@ class LargeObjects:
             self._intact_head(mailbox.backend, mailbox.address, digest),
             self._upload(mailbox, _upload_key(mailbox, digest)),
         )
-        if link is None or (head is not None and head.is_closed) or account not in (None, link.account):
+        if (
+            link is None
+            or (head is not None and head.is_closed)
+            or account not in (None, link.account)
+        ):
             return False
         self.release(mailbox, _upload_key(mailbox, digest))
         return True
@@ -162,7 +191,10 @@ class LargeObjects:
         """A link for `hold`, to an upload or to the object of any owner. Closes the object. Raises OBJECT_NOT_FOUND."""
         head = self.head(backend, address, digest)
         if head is None or not head.parts == head.end == parts:
-            raise error("OBJECT_NOT_FOUND", reason="a file in mq9-files was removed, or has another number of parts")
+            raise error(
+                "OBJECT_NOT_FOUND",
+                reason="a file in mq9-files was removed, or has another number of parts",
+            )
         link = Link(address, digest, head.size, parts)
         with backend.commit.atomic():
             self.close(backend, link)
@@ -182,7 +214,11 @@ class LargeObjects:
         # it may have got more parts while the message waited
         upload = self.link(mailbox, upload_key)
         self._set_link(mailbox, key, link if upload is None else replace(upload, hold=link.hold))
-        head = self._intact_head(mailbox.backend, link.address, link.digest) if upload is not None else None
+        head = (
+            self._intact_head(mailbox.backend, link.address, link.digest)
+            if upload is not None
+            else None
+        )
         if head is None:
             return
         head.is_closed = True
@@ -198,7 +234,9 @@ class LargeObjects:
     def has_links(mailbox: Mailbox) -> bool:
         """False for mailboxes that do not use objects, after one read."""
         if mailbox.hints.has_links is None:
-            mailbox.hints.has_links = bool(mailbox.backend.store.keys(Table.OBJECT, *link_range(mailbox.id), 1))
+            mailbox.hints.has_links = bool(
+                mailbox.backend.store.keys(Table.OBJECT, *link_range(mailbox.id), 1)
+            )
         return mailbox.hints.has_links
 
     def link(self, mailbox: Mailbox, key: bytes) -> Link | None:
@@ -214,7 +252,9 @@ class LargeObjects:
     def _set_link(self, mailbox: Mailbox, key: bytes, link: Link | None) -> None:
         old = self.link(mailbox, key)
         mailbox.hints.has_links = True
-        mailbox.size_bytes += (link.counted_bytes if link else 0) - (old.counted_bytes if old else 0)
+        mailbox.size_bytes += (link.counted_bytes if link else 0) - (
+            old.counted_bytes if old else 0
+        )
         if key[8] == ObjectRow.UPLOAD:
             for each, sign in ((self._upload(mailbox, key), -1), (link, 1)):
                 if isinstance(each, UploadLink):
@@ -259,7 +299,9 @@ class LargeObjects:
         """Whether a task needs the object of its message, even if this is removed. False: the message has no object."""
         link = self.of_message(mailbox, msg_id)
         if link is not None:
-            self._set_link(mailbox, message_link_key(mailbox.id, msg_id), replace(link, is_kept=is_kept))
+            self._set_link(
+                mailbox, message_link_key(mailbox.id, msg_id), replace(link, is_kept=is_kept)
+            )
             if link.is_orphan:
                 self.release_messages(mailbox, (msg_id,))
         return link is not None
@@ -267,7 +309,10 @@ class LargeObjects:
     def on_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
         """The hold of a link begins (1) or ends (-1). The object is in this partition."""
         key = hold_key(backend.slot_of(link.address), link.digest, link.hold)
-        head, row = self._intact_head(backend, link.address, link.digest), self._read_intact(backend, key)
+        head, row = (
+            self._intact_head(backend, link.address, link.digest),
+            self._read_intact(backend, key),
+        )
         if head is None:
             return
         before = 0 if row is None else msgspec.msgpack.decode(row, type=int)
@@ -313,14 +358,28 @@ def _set_head(backend: StorageBackend, digest: bytes, head: ObjectHead, due_ms: 
     """Stage the head with a new end of its upload, or its removal if it has no holds."""
     if due_ms != head.due_ms:
         for time_ms in filter(None, (head.due_ms, due_ms)):
-            _set_expiry(backend, time_ms, ExpiryKind.UPLOAD, pack_u64(head.mailbox) + digest, is_set=time_ms == due_ms)
+            _set_expiry(
+                backend,
+                time_ms,
+                ExpiryKind.UPLOAD,
+                pack_u64(head.mailbox) + digest,
+                is_set=time_ms == due_ms,
+            )
         head.due_ms = due_ms
     if not head.holds:
-        _set_expiry(backend, 0, ExpiryKind.PARTS, part_key(head.mailbox, head.number, 0), is_set=True)
-    _write(backend, head_key(backend.slot_of(head.address), digest), _encode(head) if head.holds else None)
+        _set_expiry(
+            backend, 0, ExpiryKind.PARTS, part_key(head.mailbox, head.number, 0), is_set=True
+        )
+    _write(
+        backend,
+        head_key(backend.slot_of(head.address), digest),
+        _encode(head) if head.holds else None,
+    )
 
 
-def _set_expiry(backend: StorageBackend, time_ms: int, kind: ExpiryKind, target: bytes, *, is_set: bool) -> None:
+def _set_expiry(
+    backend: StorageBackend, time_ms: int, kind: ExpiryKind, target: bytes, *, is_set: bool
+) -> None:
     stage = backend.put_expiry if is_set else backend.delete_expiry
     stage(time_ms, kind, target)
 
@@ -342,6 +401,8 @@ def _write(backend: StorageBackend, key: bytes, payload: bytes | None) -> None:
     backend.commit.then(_on_committed, backend, key, change)
 
 
-def _on_committed(_: Mq9Error | None, backend: StorageBackend, key: bytes, change: list[bytes | None]) -> None:
+def _on_committed(
+    _: Mq9Error | None, backend: StorageBackend, key: bytes, change: list[bytes | None]
+) -> None:
     if backend.staged_objects.get(key) is change:
         del backend.staged_objects[key]

@@ -73,7 +73,9 @@ class IdMover:
             ranges[:] = self._sources()
         if ranges:
             is_blocked = failure is not None or not self._backend.is_writable
-            pause_s = _RETRY_S if is_blocked else _GATHER_PAUSE_S if is_gathering else _SEPARATE_PAUSE_S
+            pause_s = (
+                _RETRY_S if is_blocked else _GATHER_PAUSE_S if is_gathering else _SEPARATE_PAUSE_S
+            )
             self._mailboxes.timers.at(self._now_s() + pause_s, self._step, ranges)
         else:
             self._ranges = None

@@ -67,7 +67,9 @@ class IdempotencyIds:
 
     # --- Finding --------------------------------------------------------------------------------------------------
 
-    def find(self, mailbox: Mailbox, idempotency_id: bytes, *, has_delay_id: bool = False) -> tuple[int, bool] | None:
+    def find(
+        self, mailbox: Mailbox, idempotency_id: bytes, *, has_delay_id: bool = False
+    ) -> tuple[int, bool] | None:
         """The msg_id of the message with this id, and whether it may not be durable yet. None if there is no such message.
 
         The msg_id of a delayed message is -1, or with `has_delay_id` its negative delay id.
@@ -86,13 +88,19 @@ class IdempotencyIds:
 
     def _may_be_elsewhere(self, backend: StorageBackend, start: bytes) -> bool:
         """Whether ids can be in rows of earlier releases, or have no owner although this one has."""
-        return self._older.exist(backend) or (has_owner(start) and self._older.has_ownerless(backend))
+        return self._older.exist(backend) or (
+            has_owner(start) and self._older.has_ownerless(backend)
+        )
 
     def _find(self, mailbox: Mailbox, idempotency_id: bytes) -> tuple[int, bool] | None:
         backend, start = mailbox.backend, idempotency_id[:-1]
         found = self._find_in(self._row(mailbox, start), mailbox, idempotency_id[-1])
         if found is None and backend.are_ids_moving:
-            return self._find_in(self._shared_row(mailbox, start, backend.ids_kind ^ OF_SHARD), mailbox, idempotency_id[-1])
+            return self._find_in(
+                self._shared_row(mailbox, start, backend.ids_kind ^ OF_SHARD),
+                mailbox,
+                idempotency_id[-1],
+            )
         return found
 
     def _find_in(self, row: IdRow, mailbox: Mailbox, end: int) -> tuple[int, bool] | None:
@@ -113,7 +121,9 @@ class IdempotencyIds:
         row = self._row(mailbox, idempotency_id[:-1])
         self._stage(mailbox, row, idempotency_id[-1:], msg_id, until_ms)
 
-    def stage_new(self, mailbox: Mailbox, start: bytes, ends: bytes, first_id: int, until_ms: int) -> int:
+    def stage_new(
+        self, mailbox: Mailbox, start: bytes, ends: bytes, first_id: int, until_ms: int
+    ) -> int:
         """`stage` for consecutive messages, whose ids consist of `start` and one character of `ends`.
 
         Returns how many. A message with the next id exists, or the row is damaged.
@@ -122,9 +132,20 @@ class IdempotencyIds:
         with suppress(StorageError):
             row = self._row(mailbox, self._stored(start))
             entries, mailbox_bits = row.entries, mailbox.id << 8
-            may_exist = _FULL in entries or self._may_be_elsewhere(mailbox.backend, start) or len(set(ends)) < len(ends)
-            if may_exist or mailbox.backend.are_ids_moving or any(mailbox_bits | end in entries for end in ends):
-                while count < len(ends) and self.find(mailbox, start + ends[count : count + 1]) is None:
+            may_exist = (
+                _FULL in entries
+                or self._may_be_elsewhere(mailbox.backend, start)
+                or len(set(ends)) < len(ends)
+            )
+            if (
+                may_exist
+                or mailbox.backend.are_ids_moving
+                or any(mailbox_bits | end in entries for end in ends)
+            ):
+                while (
+                    count < len(ends)
+                    and self.find(mailbox, start + ends[count : count + 1]) is None
+                ):
                     self._stage(mailbox, row, ends[count : count + 1], first_id + count, until_ms)
                     count += 1
             else:
@@ -132,7 +153,9 @@ class IdempotencyIds:
                 count = len(ends)
         return count
 
-    def plain_entries(self, owner: bytes, until_ms: int, mailbox: Mailbox, start: bytes) -> dict[int, bytes] | None:
+    def plain_entries(
+        self, owner: bytes, until_ms: int, mailbox: Mailbox, start: bytes
+    ) -> dict[int, bytes] | None:
         """The entries of the row of these ids, to which the caller adds some. None: it needs `stage_new`."""
         backend = mailbox.backend
         if backend.in_memory is not None or backend.are_ids_moving:
@@ -150,11 +173,21 @@ class IdempotencyIds:
 
     def _stored(self, idempotency_id: bytes) -> bytes:
         """The id as all brokers of the cluster find it."""
-        return idempotency_id if self._owner.feature_level >= OWNED_IDS else without_owner(idempotency_id)
+        return (
+            idempotency_id
+            if self._owner.feature_level >= OWNED_IDS
+            else without_owner(idempotency_id)
+        )
 
-    def _stage(self, mailbox: Mailbox, row: IdRow, ends: bytes, first_id: int, until_ms: int) -> None:
+    def _stage(
+        self, mailbox: Mailbox, row: IdRow, ends: bytes, first_id: int, until_ms: int
+    ) -> None:
         backend = mailbox.backend
-        if row.is_shared and len(row.entries) + len(ends) > ENTRIES_MAX and not self._make_room(row, len(ends)):
+        if (
+            row.is_shared
+            and len(row.entries) + len(ends) > ENTRIES_MAX
+            and not self._make_room(row, len(ends))
+        ):
             row = self._overflow(backend, row, mailbox.id, until_ms)
         mailbox_id = mailbox.id
         mailbox_bits = mailbox_id << 8
@@ -162,7 +195,9 @@ class IdempotencyIds:
             row.entries[mailbox_bits | end] = _pack_entry(end, msg_id, until_ms, mailbox_id)
         self._mark_changed(backend, row, until_ms)
 
-    def _overflow(self, backend: StorageBackend, row: IdRow, mailbox_id: int, until_ms: int) -> IdRow:
+    def _overflow(
+        self, backend: StorageBackend, row: IdRow, mailbox_id: int, until_ms: int
+    ) -> IdRow:
         """Note that a shared row is full, and return that of the mailbox."""
         if _end_ms(row, _FULL) < until_ms:
             row.entries[_FULL] = _pack_entry(0, 0, until_ms + _FULL_STEP_MS, 0)
@@ -173,7 +208,9 @@ class IdempotencyIds:
         """Remove the entries that have ended. Returns whether the row can have so many more."""
         if _FULL not in row.entries:
             now_ms = self._clock.wall_ms()
-            row.entries = {key: entry for key, entry in row.entries.items() if ENTRY.unpack(entry)[2] > now_ms}
+            row.entries = {
+                key: entry for key, entry in row.entries.items() if ENTRY.unpack(entry)[2] > now_ms
+            }
         return len(row.entries) + count <= ENTRIES_MAX
 
     def _mark_changed(self, backend: StorageBackend, row: IdRow, until_ms: int) -> None:
@@ -197,7 +234,13 @@ class IdempotencyIds:
         source, count = self._load(backend, key, start_in_ids_key(key), is_shared=True), 0
         for name, entry in source.entries.items():
             _, _, until_ms, mailbox_id = ENTRY.unpack(entry)
-            slots = backend.shard[:1] if backend.ids_kind else backend.shard if name == _FULL else (mailbox_id >> SEQUENCE_BITS,)
+            slots = (
+                backend.shard[:1]
+                if backend.ids_kind
+                else backend.shard
+                if name == _FULL
+                else (mailbox_id >> SEQUENCE_BITS,)
+            )
             if name != _FULL and mailbox_id >> SEQUENCE_BITS not in backend.shard:
                 continue  # the shard was larger, before the meta service returned to an older state
             for slot in slots:
@@ -224,7 +267,11 @@ class IdempotencyIds:
             row.is_changed = False
             row.commits += 1
             if is_old:
-                self._older.write(backend, row.start, [ENTRY.unpack(entry) for key, entry in row.entries.items() if key != _FULL])
+                self._older.write(
+                    backend,
+                    row.start,
+                    [ENTRY.unpack(entry) for key, entry in row.entries.items() if key != _FULL],
+                )
                 continue
             if not row.entries:
                 batch.delete(_IDS, row.key)
@@ -270,7 +317,12 @@ class IdempotencyIds:
 
     def _moved_row(self, backend: StorageBackend, row: IdRow, scope: int, kind: int = 0) -> IdRow:
         """The row for the same ids in another scope."""
-        return self._load(backend, moved_ids_key(row.key, scope, kind), row.start, is_shared=not scope % (1 << SEQUENCE_BITS))
+        return self._load(
+            backend,
+            moved_ids_key(row.key, scope, kind),
+            row.start,
+            is_shared=not scope % (1 << SEQUENCE_BITS),
+        )
 
     def _load(self, backend: StorageBackend, key: bytes, start: bytes, *, is_shared: bool) -> IdRow:
         row = backend.staged_id_rows.get(key) or backend.recent_id_rows.get(key)
@@ -278,7 +330,11 @@ class IdempotencyIds:
             row = IdRow(start, key, {}, is_shared)
             if (stored := backend.store.get(_IDS, key)) is not None:
                 now_ms, found = self._clock.wall_ms(), ENTRY.iter_unpack(unseal(key, stored))
-                row.entries = {entry[3] << 8 | entry[0]: _pack_entry(*entry) for entry in found if entry[2] > now_ms}
+                row.entries = {
+                    entry[3] << 8 | entry[0]: _pack_entry(*entry)
+                    for entry in found
+                    if entry[2] > now_ms
+                }
                 _keep(backend, row)
         return row
 
@@ -298,10 +354,17 @@ class NewIds:
         end, entries = idempotency_id[-1], self._entries
         if entries is None or idempotency_id[:-1] != self._start:
             self._start = idempotency_id[:-1]
-            entries = self._entries = self._ids.plain_entries(self._owner, self._until_ms, mailbox, self._start)
+            entries = self._entries = self._ids.plain_entries(
+                self._owner, self._until_ms, mailbox, self._start
+            )
         if entries is None or len(entries) >= ENTRIES_MAX:
             self._entries = None  # `stage_new` can replace them
-            return self._ids.stage_new(mailbox, self._owner + self._start, idempotency_id[-1:], msg_id, self._until_ms) == 1
+            return (
+                self._ids.stage_new(
+                    mailbox, self._owner + self._start, idempotency_id[-1:], msg_id, self._until_ms
+                )
+                == 1
+            )
         key = mailbox.id << 8 | end
         if key in entries:
             return False
@@ -333,7 +396,9 @@ def _keep(backend: StorageBackend, row: IdRow) -> None:
     """Keep a row without changes in memory, because its client probably sends the next id."""
     recent = backend.recent_id_rows
     recent[row.key] = row
-    if len(recent) > (_RECENT_MAX if backend.shard is None else _RECENT_IN_SLOT_MAX * len(backend.shard)):
+    if len(recent) > (
+        _RECENT_MAX if backend.shard is None else _RECENT_IN_SLOT_MAX * len(backend.shard)
+    ):
         for key in list(islice(recent, len(recent) // _RECENT_STEP)):
             del recent[key]
 

@@ -122,7 +122,12 @@ class MixedSends:
         return len(part)
 
     def _stage_others(
-        self, rest: list[Message], sender: Sender, now_ms: int, mailboxes: list[Mailbox], msg_ids: list[int]
+        self,
+        rest: list[Message],
+        sender: Sender,
+        now_ms: int,
+        mailboxes: list[Mailbox],
+        msg_ids: list[int],
     ) -> None:
         """Continue where `stage_part` has stopped, and add to its result."""
         new_ids = NewIds(self._ids, sender.id_owner, now_ms + self._window_ms)
@@ -157,7 +162,9 @@ class MixedSends:
             return False
         if header:
             idempotency_id = plain_idempotency_id(header)
-            if idempotency_id is None or (idempotency_id and not new_ids.add(mailbox, idempotency_id, mailbox.last_id + 1)):
+            if idempotency_id is None or (
+                idempotency_id and not new_ids.add(mailbox, idempotency_id, mailbox.last_id + 1)
+            ):
                 return False
         stage_plain(mailbox, now_ms, header, message.reply, message.payload)
         return True
@@ -177,7 +184,9 @@ class MixedSends:
                 mailbox.visible_id = msg_id = msg_ids[position]
                 if mailbox.waiters.windows:
                     message = part[position]
-                    plain = StoredMessage(create_ms, 0, message.header, b"", b"", message.reply, message.payload)
+                    plain = StoredMessage(
+                        create_ms, 0, message.header, b"", b"", message.reply, message.payload
+                    )
                     mailbox.backend.writer.fetcher.on_stored(mailbox, msg_id, plain)
                 elif mailbox.waiters.long_polls or mailbox.waiters.has_subscribers:
                     mailbox.backend.writer.fetcher.wake(mailbox)

@@ -35,7 +35,9 @@ _SEARCH_STEP_MS: Final = 60_000  # how often the broker looks whether such rows 
 def _ownerless_ranges(backend: StorageBackend) -> list[tuple[bytes, bytes]]:
     if backend.in_memory is not None:
         return [shard_range(backend.shard)]
-    of_slots = (each for slot in backend.shard or (0,) for each in ownerless_ids_ranges(ids_scope(slot)))
+    of_slots = (
+        each for slot in backend.shard or (0,) for each in ownerless_ids_ranges(ids_scope(slot))
+    )
     return [*ownerless_ids_ranges(backend.ids_scope, OF_SHARD), *of_slots]
 
 
@@ -54,7 +56,9 @@ class OlderIds:
 
     def has_ownerless(self, backend: StorageBackend) -> bool:
         """Whether there may be ids without an owner."""
-        if backend.ownerless_ids_ms and backend.ownerless_ids_ms <= (now_ms := self._clock.wall_ms()):
+        if backend.ownerless_ids_ms and backend.ownerless_ids_ms <= (
+            now_ms := self._clock.wall_ms()
+        ):
             ranges = _ownerless_ranges(backend)
             has_rows = any(backend.store.keys(Table.IDS, *each, 1) for each in ranges)
             backend.ownerless_ids_ms = now_ms + _SEARCH_STEP_MS if has_rows else 0
@@ -68,7 +72,9 @@ class OlderIds:
         for each in dict.fromkeys((idempotency_id, without_owner(idempotency_id))):
             row_key = shared_ids_key(mailbox.id, each[:-1])
             row = store.get(Table.DEDUP, row_key)
-            for end, msg_id, until_ms in _ENTRY.iter_unpack(unseal(row_key, row)) if row is not None else ():
+            for end, msg_id, until_ms in (
+                _ENTRY.iter_unpack(unseal(row_key, row)) if row is not None else ()
+            ):
                 if end == each[-1] and until_ms > now_ms:
                     return msg_id, False
             row_key = dedup_key(mailbox.id, each)
@@ -79,7 +85,9 @@ class OlderIds:
                     return msg_id, False
         return None
 
-    def write(self, backend: StorageBackend, start: bytes, entries: Iterable[tuple[int, int, int, int]]) -> None:
+    def write(
+        self, backend: StorageBackend, start: bytes, entries: Iterable[tuple[int, int, int, int]]
+    ) -> None:
         """Stage ids for brokers of earlier releases: (last character, msg_id, until_ms, mailbox) for each."""
         backend.older_ids_ms = self._clock.wall_ms() + _SEARCH_STEP_MS
         batch = backend.commit.batch
@@ -92,6 +100,8 @@ class OlderIds:
         """Delete a row whose entries have ended."""
         row = backend.store.get(Table.DEDUP, row_key)
         if row is not None:
-            entries = (_ENTRY if is_shared_ids(row_key) else _SINGLE).iter_unpack(unseal(row_key, row))
+            entries = (_ENTRY if is_shared_ids(row_key) else _SINGLE).iter_unpack(
+                unseal(row_key, row)
+            )
             if max(until_ms for *_, until_ms in entries) <= self._clock.wall_ms():
                 backend.commit.batch.delete(Table.DEDUP, row_key)

@@ -44,7 +44,9 @@ def _read(mailbox: Mailbox, key: bytes) -> Block:
     return Block() if row is None else _blocks.decode(unseal(key, row))
 
 
-def remember_task(mailboxes: Mailboxes, mailbox: Mailbox, msg_id: int, header: bytes, create_ms: int) -> None:
+def remember_task(
+    mailboxes: Mailboxes, mailbox: Mailbox, msg_id: int, header: bytes, create_ms: int
+) -> None:
     """The broker is about to remove this message."""
     until_ms, task = create_ms + TASK_DEDUP_WINDOW_S * 1000, task_in(header)
     can_repeat = until_ms > mailboxes.clock.wall_ms() and without_idempotency_id(header) != header

@@ -45,13 +45,37 @@ log = logging.getLogger("mq9.reclaim")
 
 # The tables whose keys begin with a mailbox id. A removed mailbox leaves rows in them.
 _MAILBOX_TABLES: Final = (
-    Table.MESSAGE, Table.KEY, Table.DEDUP, Table.IDS, Table.DELAYED, Table.GROUP, Table.ACKED, Table.DELIVERY, Table.TASK,
-    Table.TASK_ORDER, Table.ARCHIVE, Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK,
-    Table.SUBJECT, Table.CONSUMER, Table.STEP,
+    Table.MESSAGE,
+    Table.KEY,
+    Table.DEDUP,
+    Table.IDS,
+    Table.DELAYED,
+    Table.GROUP,
+    Table.ACKED,
+    Table.DELIVERY,
+    Table.TASK,
+    Table.TASK_ORDER,
+    Table.ARCHIVE,
+    Table.SCHEDULE,
+    Table.FAIR_KEY,
+    Table.TASK_GROUP,
+    Table.DELAY_ID,
+    Table.WEBHOOK,
+    Table.SUBJECT,
+    Table.CONSUMER,
+    Table.STEP,
 )
 _OF_MAILBOX: Final = (
-    ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED, ExpiryKind.TOMBSTONE,
-    ExpiryKind.OPENED, ExpiryKind.KEEP_CHANGE, ExpiryKind.IDENTITY, ExpiryKind.SWEEP,
+    ExpiryKind.TASK,
+    ExpiryKind.TASK_GROUP,
+    ExpiryKind.STEPS,
+    ExpiryKind.UPLOAD,
+    ExpiryKind.DELAYED,
+    ExpiryKind.TOMBSTONE,
+    ExpiryKind.OPENED,
+    ExpiryKind.KEEP_CHANGE,
+    ExpiryKind.IDENTITY,
+    ExpiryKind.SWEEP,
 )
 
 _TURN: Final = 100  # rows that are examined between two checks of the time
@@ -64,7 +88,14 @@ _SHARD_REST_S: Final = 1.0
 class Reclaimer:
     """Reclaims the space of one partition. Its owner calls `step` every RECLAIM_TICK_S, and `close` once."""
 
-    def __init__(self, writer: MessageWriter, archiver: Archiver, tasks: Tasks, pressure: Pressure, pins: Pins) -> None:
+    def __init__(
+        self,
+        writer: MessageWriter,
+        archiver: Archiver,
+        tasks: Tasks,
+        pressure: Pressure,
+        pins: Pins,
+    ) -> None:
         self.mailboxes = mailboxes = writer.mailboxes
         self.writer = writer
         self.deleter = writer.deleter
@@ -75,7 +106,9 @@ class Reclaimer:
         self.pins = pins
         # backends whose last deletions are not durable, or not complete
         self.running: set[StorageBackend] = set()
-        self.expired = {backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)}
+        self.expired = {
+            backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)
+        }
         self.rests_until_s: dict[StorageBackend, float] = {}
         # Extensions add a function that gets the key of each row of a removed mailbox, and deletes what refers to it.
         self.before_deletion: dict[Table, Callable[[StorageBackend, bytes], None]] = {}
@@ -129,7 +162,9 @@ class Reclaimer:
 
     def _run(self, backend: StorageBackend) -> None:
         self.running.add(backend)
-        self.mailboxes.scans.run(self._owner(backend), self._reclaim(backend), partial(self._on_failed, backend))
+        self.mailboxes.scans.run(
+            self._owner(backend), self._reclaim(backend), partial(self._on_failed, backend)
+        )
 
     def _reclaim(self, backend: StorageBackend) -> Scan:
         """Delete up to RECLAIM_PER_TICK rows of each kind, and continue when that is durable."""
@@ -145,11 +180,15 @@ class Reclaimer:
         old = audit.delete_old(RECLAIM_PER_TICK) if audit is not None else 0
         self.expired[backend].end_pass()
         if expired or removed or relieved or old:
-            backend.commit.then(self._on_committed, backend, max(expired, removed, relieved) >= RECLAIM_PER_TICK)
+            backend.commit.then(
+                self._on_committed, backend, max(expired, removed, relieved) >= RECLAIM_PER_TICK
+            )
         else:
             self.running.discard(backend)
 
-    def _try(self, part: Callable[[StorageBackend, int], int], backend: StorageBackend, limit: int) -> int:
+    def _try(
+        self, part: Callable[[StorageBackend, int], int], backend: StorageBackend, limit: int
+    ) -> int:
         """Run a part. If a table cannot be read, the next step tries again."""
         try:
             used = part(backend, limit)
@@ -160,7 +199,9 @@ class Reclaimer:
         self.mailboxes.counters.reclaimed += used
         return used
 
-    def _on_committed(self, failure: Mq9Error | None, backend: StorageBackend, has_more: bool) -> None:
+    def _on_committed(
+        self, failure: Mq9Error | None, backend: StorageBackend, has_more: bool
+    ) -> None:
         if failure is not None:
             self._on_failed(backend, failure)
             return
@@ -178,7 +219,9 @@ class Reclaimer:
     def expire_now(self, backend: StorageBackend) -> bool:
         """A message finds no room: delete some expired data at once. Returns whether there may be more."""
         used = 0
-        while used < RECLAIM_PER_TICK and (more := self._try(self._expire, backend, RECLAIM_PER_TICK - used)):
+        while used < RECLAIM_PER_TICK and (
+            more := self._try(self._expire, backend, RECLAIM_PER_TICK - used)
+        ):
             used += more
         self.expired[backend].end_pass()
         return used >= RECLAIM_PER_TICK
@@ -226,7 +269,9 @@ class Reclaimer:
                 self._report_damage(failure)
         backend.commit.batch.update({Table.EXPIRY: deleted})
         for mailbox_key, keys in messages.items():
-            self._expire_messages(backend, self.mailboxes.by_mailbox_id(backend, unpack_u64(mailbox_key)), keys)
+            self._expire_messages(
+                backend, self.mailboxes.by_mailbox_id(backend, unpack_u64(mailbox_key)), keys
+            )
         return count + others
 
     def _expire_other(self, backend: StorageBackend, kind: int, key: bytes) -> int:
@@ -240,7 +285,11 @@ class Reclaimer:
                 self.mailboxes.events.on_alarm(mailbox)
         elif kind in _OF_MAILBOX:
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
-            return self._expire_in(mailbox, kind, key) if mailbox is not None and not mailbox.is_removed else 0
+            return (
+                self._expire_in(mailbox, kind, key)
+                if mailbox is not None and not mailbox.is_removed
+                else 0
+            )
         elif kind == ExpiryKind.PIN:
             self.pins.expire(key)
         elif kind == ExpiryKind.PARTS:
@@ -274,7 +323,9 @@ class Reclaimer:
                 set_tombstone(mailbox, key[8:], 0)
         return 0
 
-    def _expire_messages(self, backend: StorageBackend, mailbox: Mailbox | None, keys: list[bytes]) -> None:
+    def _expire_messages(
+        self, backend: StorageBackend, mailbox: Mailbox | None, keys: list[bytes]
+    ) -> None:
         """Delete expired messages of one mailbox, which does not exist any more if it is None."""
         if mailbox is None:
             backend.commit.batch.update({Table.MESSAGE: dict.fromkeys(keys)})
@@ -284,7 +335,9 @@ class Reclaimer:
                 mailbox.stream.expire([unpack_u64(key[-8:]) for key in keys])
             return
         rows: list[tuple[Row, MessageHead]] = []
-        for key, row in zip(keys, backend.store.get_many([(Table.MESSAGE, key) for key in keys]), strict=True):
+        for key, row in zip(
+            keys, backend.store.get_many([(Table.MESSAGE, key) for key in keys]), strict=True
+        ):
             try:
                 if row is not None:
                     rows.append(((key, row), unpack_head(key, row)))
@@ -311,7 +364,9 @@ class Reclaimer:
                 continue
             start, stop = mailbox_range(unpack_u64(trash_key))
             if used < limit:
-                used += self.mailboxes.large_objects.release_all(backend, unpack_u64(trash_key), limit - used)
+                used += self.mailboxes.large_objects.release_all(
+                    backend, unpack_u64(trash_key), limit - used
+                )
             batch = backend.commit.batch
             for table in _MAILBOX_TABLES:
                 if used >= limit:

@@ -15,7 +15,9 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from mq9.features import REPLACED_FILES
 
 
-def mark_replaced(mailbox: Mailbox, groups: GroupStore, msg_id: int, digest: bytes) -> list[tuple[Group, Delivery]]:
+def mark_replaced(
+    mailbox: Mailbox, groups: GroupStore, msg_id: int, digest: bytes
+) -> list[tuple[Group, Delivery]]:
     """A message is replaced. Returns its running attempts that are not marked yet, whose rows the caller stores.
 
     `digest`: of its fair key. Without one, the places of each group tell it.
@@ -41,7 +43,9 @@ def is_replaced(group: Group, msg_id: int) -> bool:
     return stored is not None and stored.replaced is not None
 
 
-def end_replaced(mailbox: Mailbox, groups: GroupStore, group: Group, deliveries: Iterable[Delivery]) -> list[Delivery]:
+def end_replaced(
+    mailbox: Mailbox, groups: GroupStore, group: Group, deliveries: Iterable[Delivery]
+) -> list[Delivery]:
     """These attempts have ended: the group forgets those whose message is replaced. Returns the others."""
     others = []
     for delivery in deliveries:

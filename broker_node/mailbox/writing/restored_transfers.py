@@ -29,7 +29,9 @@ _transfers: Final = msgspec.msgpack.Decoder(Transfer)
 class RestoredTransfers:
     """`store` puts one message into the open batch."""
 
-    def __init__(self, mailboxes: Mailboxes, store: Callable[[StorageBackend, Transfer], None]) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, store: Callable[[StorageBackend, Transfer], None]
+    ) -> None:
         self._mailboxes = mailboxes
         self._backend = mailboxes.durable
         self._store = store
@@ -37,7 +39,9 @@ class RestoredTransfers:
     def start(self, failure: Mq9Error | None = None) -> None:
         """Continue while there are rows. `failure` is that of the last commit."""
         if self._backend.store.keys(Table.TRANSFER, *slot_range(None), 1):
-            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + (_RETRY_S if failure else 0), self._store_all)
+            self._mailboxes.timers.at(
+                self._mailboxes.clock.monotonic_s() + (_RETRY_S if failure else 0), self._store_all
+            )
 
     def _store_all(self) -> None:
         """All rows are staged in one turn of the loop, so that no new message overtakes them."""

@@ -59,7 +59,9 @@ _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as th
 class Retention:
     """Removes the acknowledged messages of one partition."""
 
-    def __init__(self, mailboxes: Mailboxes, groups: GroupStore, deleter: MessageDeleter, pace: ArchivePace) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, groups: GroupStore, deleter: MessageDeleter, pace: ArchivePace
+    ) -> None:
         self._mailboxes = mailboxes
         self._pace = pace
         self._groups = groups
@@ -77,7 +79,9 @@ class Retention:
             backend.crowded_id = self._messages_max - self._spare_messages
             backend.crowded_bytes = self._bytes_max - self._spare_bytes
             backend.watched_bytes = int(self._bytes_max * TRIM_FRACTION)
-            backend.watched_messages = min(int(self._messages_max * TRIM_FRACTION), backend.crowded_id)
+            backend.watched_messages = min(
+                int(self._messages_max * TRIM_FRACTION), backend.crowded_id
+            )
 
     # --- For a SEND -----------------------------------------------------------------------------------------------
 
@@ -104,7 +108,10 @@ class Retention:
     @staticmethod
     def _being_removed(mailbox: Mailbox) -> Mq9Error:
         mailbox.backend.crowded[mailbox] = None
-        return error("UNAVAILABLE", reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry")
+        return error(
+            "UNAVAILABLE",
+            reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry",
+        )
 
     def full(self, mailbox: Mailbox, size: int, advice: str = "") -> Mq9Error:
         """MAILBOX_FULL for so many more bytes. Without `advice`, it says what uses the space."""
@@ -147,14 +154,17 @@ class Retention:
         missing = max(mailbox.size_bytes - wanted, fill.above(1) + size)
         if fill.above(1) + size <= 0:  # the disk is the limit
             fill = Fill(mailbox.size_bytes, mailbox.size_bytes)
-        has_more = (missing > 0 or mailbox.keeps_tasks) and self._mailboxes.events.pressure.make_room(
-            mailbox, max(missing, 1), fill
-        )
+        has_more = (
+            missing > 0 or mailbox.keeps_tasks
+        ) and self._mailboxes.events.pressure.make_room(mailbox, max(missing, 1), fill)
         if has_more and mailbox.size_bytes > wanted:
             raise self._being_removed(mailbox)
         # each new task would stay too
         if mailbox.keeps_tasks and self._mailboxes.events.pressure.explain(mailbox):
-            return self._room.has_storage(mailbox, size) and self._room.fullest(mailbox, 1).above(1) < 0
+            return (
+                self._room.has_storage(mailbox, size)
+                and self._room.fullest(mailbox, 1).above(1) < 0
+            )
         return mailbox.size_bytes <= wanted
 
     def needed_bytes(self, mailbox: Mailbox) -> int:
@@ -170,7 +180,10 @@ class Retention:
         """The same for messages. Until a search has examined all, it is an estimate: those that a group has not got."""
         if not mailbox.groups_loaded:
             self._groups.load(mailbox)
-        has_acks = any(map(_acknowledged, mailbox.groups.values())) and mailbox.sweep.found_none_at != mailbox.sweep.acks
+        has_acks = (
+            any(map(_acknowledged, mailbox.groups.values()))
+            and mailbox.sweep.found_none_at != mailbox.sweep.acks
+        )
         if mailbox.keeps_all or not has_acks:
             return mailbox.limited_messages
         tier = max(range(TIERS), key=mailbox.counts.__getitem__)
@@ -182,7 +195,9 @@ class Retention:
         mailbox.sweep.rest_until_s = 0.0
         self._sweep_until(mailbox, is_enough)
 
-    def _sweep_until(self, mailbox: Mailbox, is_enough: Callable[[], bool], messages: int = _STEP) -> bool:
+    def _sweep_until(
+        self, mailbox: Mailbox, is_enough: Callable[[], bool], messages: int = _STEP
+    ) -> bool:
         """Remove about so many `messages`, again and again until `is_enough`. False: neither that, nor the end of the search."""
         fruitless = 0
         for _ in range(_STEPS_MAX):
@@ -227,9 +242,13 @@ class Retention:
     def _is_oldest_of_open_task(self, mailbox: Mailbox) -> bool:
         """Whether such a task holds the first message of the largest tier, and so no other group does."""
         tier = max(range(TIERS), key=mailbox.counts.__getitem__)
-        for key, row in mailbox.backend.store.scan(Table.MESSAGE, *tier_range(mailbox.id, tier, 0, mailbox.last_id), 1):
+        for key, row in mailbox.backend.store.scan(
+            Table.MESSAGE, *tier_range(mailbox.id, tier, 0, mailbox.last_id), 1
+        ):
             task = task_in(unpack_head(key, row).header)
-            return bool(task) and self._mailboxes.events.is_needed(mailbox, task, int.from_bytes(key[-8:]))
+            return bool(task) and self._mailboxes.events.is_needed(
+                mailbox, task, int.from_bytes(key[-8:])
+            )
         return False
 
     # --- For the reclaimer ----------------------------------------------------------------------------------------
@@ -244,7 +263,11 @@ class Retention:
     def shrink(self, mailbox: Mailbox, size_bytes: int) -> int:
         """Remove acknowledged messages until the mailbox has this size, for one tick. Returns how many."""
         removed = 0
-        while mailbox.size_bytes > size_bytes and removed < RECLAIM_PER_TICK and self._may_sweep(mailbox):
+        while (
+            mailbox.size_bytes > size_bytes
+            and removed < RECLAIM_PER_TICK
+            and self._may_sweep(mailbox)
+        ):
             step = self.sweep(mailbox, _STEP)
             removed += step
             if not step:
@@ -257,11 +280,17 @@ class Retention:
             while not mailbox.is_removed and self._is_crowded(mailbox) and self._may_sweep(mailbox):
                 # a small mailbox keeps most of its messages
                 is_exact = mailbox.definition.retention != UNTIL_ACKED
-                yield 1 + self.sweep(mailbox, min(_STEP, max(self._spare_messages // 4, 1)) if is_exact else _STEP)
+                yield 1 + self.sweep(
+                    mailbox, min(_STEP, max(self._spare_messages // 4, 1)) if is_exact else _STEP
+                )
             backend.crowded.pop(mailbox, None)
         started_s = self._now_s()
         is_full = not backend.is_writable or bool(self._mailboxes.full_accounts)
-        if is_full and started_s >= self._pace.next_s and (backend in self._walks or started_s >= self._next_round_s):
+        if (
+            is_full
+            and started_s >= self._pace.next_s
+            and (backend in self._walks or started_s >= self._next_round_s)
+        ):
             yield from self._relieve_all(backend)
             self._pace.next_s = self._now_s() + _REST * (self._now_s() - started_s)
 
@@ -285,13 +314,21 @@ class Retention:
             number = unpack_u64(keys[0][:8])
             self._walks[backend] = start = mailbox_range(number)[1]
             mailbox = self._mailboxes.by_mailbox_id(backend, number)
-            while mailbox is not None and not mailbox.is_removed and self._is_short(mailbox) and self._may_sweep(mailbox):
+            while (
+                mailbox is not None
+                and not mailbox.is_removed
+                and self._is_short(mailbox)
+                and self._may_sweep(mailbox)
+            ):
                 yield 1 + self.sweep(mailbox, _STEP)
             yield _MAILBOX_ROWS
 
     def _is_short(self, mailbox: Mailbox) -> bool:
         """Whether the disk or the account of the mailbox has no room."""
-        return not mailbox.backend.is_writable or mailbox.definition.account in self._mailboxes.full_accounts
+        return (
+            not mailbox.backend.is_writable
+            or mailbox.definition.account in self._mailboxes.full_accounts
+        )
 
     # --- Searching ------------------------------------------------------------------------------------------------
 
@@ -302,7 +339,11 @@ class Retention:
         if not mailbox.groups_loaded:
             self._groups.load(mailbox)
         sweep = mailbox.sweep
-        return bool(mailbox.groups) and sweep.found_none_at != sweep.acks and sweep.rest_until_s <= self._now_s()
+        return (
+            bool(mailbox.groups)
+            and sweep.found_none_at != sweep.acks
+            and sweep.rest_until_s <= self._now_s()
+        )
 
     def sweep(self, mailbox: Mailbox, limit: int) -> int:
         """Search the next `limit` messages, and remove those that all groups have acknowledged. Returns their number."""
@@ -323,7 +364,9 @@ class Retention:
             rest = list(self._removable(mailbox, rows_by_tier[tier][plain:]))
             removed += plain + self._deleter.stage_rows(mailbox, rest, has_expiry=True)
         if removed:
-            last_id = max(int.from_bytes(rows[-1][0][-8:]) for rows in rows_by_tier.values() if rows)
+            last_id = max(
+                int.from_bytes(rows[-1][0][-8:]) for rows in rows_by_tier.values() if rows
+            )
             definition = mailbox.definition
             if last_id > definition.removed_id:
                 mailbox.define(msgspec.structs.replace(definition, removed_id=last_id))
@@ -338,15 +381,23 @@ class Retention:
         return removed
 
     @staticmethod
-    def _next_rows(mailbox: Mailbox, groups: Iterable[Group], after_id: int, limit: int) -> tuple[dict[int, list[Row]], int]:
+    def _next_rows(
+        mailbox: Mailbox, groups: Iterable[Group], after_id: int, limit: int
+    ) -> tuple[dict[int, list[Row]], int]:
         """Up to `limit` messages after an id, by tier, and the id after which the search continues; 0: at the beginning."""
         rows_by_tier: dict[int, list[Row]] = {}
         until_id = 0  # of a tier with more rows
         for tier in range(TIERS):
-            last_id = min(_last_acked_id(group.tiers[tier]) for group in groups) if mailbox.counts[tier] else 0
+            last_id = (
+                min(_last_acked_id(group.tiers[tier]) for group in groups)
+                if mailbox.counts[tier]
+                else 0
+            )
             if last_id <= after_id:
                 continue
-            rows = mailbox.backend.store.scan(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, last_id), limit, _STEP_BYTES)
+            rows = mailbox.backend.store.scan(
+                Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, last_id), limit, _STEP_BYTES
+            )
             rows_by_tier[tier] = rows
             if len(rows) == limit or sum(len(row) for _, row in rows) >= _STEP_BYTES:
                 end_id = int.from_bytes(rows[-1][0][-8:])
@@ -356,7 +407,9 @@ class Retention:
             until_id = min(until_id or ids[limit - 1], ids[limit - 1])
         if until_id:
             for tier, rows in rows_by_tier.items():
-                rows_by_tier[tier] = [row for row in rows if int.from_bytes(row[0][-8:]) <= until_id]
+                rows_by_tier[tier] = [
+                    row for row in rows if int.from_bytes(row[0][-8:]) <= until_id
+                ]
         return rows_by_tier, until_id
 
     def _remove_plain(self, mailbox: Mailbox, rows: list[Row]) -> int:
@@ -368,7 +421,9 @@ class Retention:
             return 0
         return self._deleter.stage_plain(mailbox, rows[: len(found)], size)
 
-    def _removable(self, mailbox: Mailbox, rows: Iterable[Row]) -> Iterator[tuple[Row, MessageHead]]:
+    def _removable(
+        self, mailbox: Mailbox, rows: Iterable[Row]
+    ) -> Iterator[tuple[Row, MessageHead]]:
         """Those acknowledged messages that nothing else needs."""
         keeps_keys = mailbox.definition.retention != UNTIL_ACKED
         for row in rows:
@@ -377,7 +432,9 @@ class Retention:
             except StorageError as failure:
                 self._mailboxes.report_damage(mailbox, failure)
                 continue
-            if (head.key_bytes and keeps_keys) or (mailbox.definition.has_archived and is_for_archive(head.header)):
+            if (head.key_bytes and keeps_keys) or (
+                mailbox.definition.has_archived and is_for_archive(head.header)
+            ):
                 continue
             if head.header.startswith(TASK_START):
                 msg_id = int.from_bytes(row[0][-8:])
@@ -400,7 +457,8 @@ def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:
     return [
         msg_id
         for msg_id in msg_ids
-        if msg_id <= cursor.floor or (msg_id not in by_id if msg_id <= last_id else cursor.acked_ahead(msg_id))
+        if msg_id <= cursor.floor
+        or (msg_id not in by_id if msg_id <= last_id else cursor.acked_ahead(msg_id))
     ]
 
 

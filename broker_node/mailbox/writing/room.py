@@ -18,7 +18,12 @@ from __future__ import annotations
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill
-from mq9.limits import FOLLOWER_RESERVE_FRACTION, OVERDRAFT_BYTES_MIN, OVERDRAFT_FRACTION, SUBTASKS_MAX
+from mq9.limits import (
+    FOLLOWER_RESERVE_FRACTION,
+    OVERDRAFT_BYTES_MIN,
+    OVERDRAFT_FRACTION,
+    SUBTASKS_MAX,
+)
 
 
 class Room:
@@ -64,7 +69,9 @@ class Room:
     def of_quota(self, mailbox: Mailbox) -> Fill | None:
         """The use of the quota of its account, with its staged changes."""
         fill = self._accounts.quotas.fill_of(mailbox.definition.account)
-        return fill and fill._replace(used_bytes=fill.used_bytes + mailbox.size_bytes - mailbox.counted_bytes)
+        return fill and fill._replace(
+            used_bytes=fill.used_bytes + mailbox.size_bytes - mailbox.counted_bytes
+        )
 
     def fullest(self, mailbox: Mailbox, fraction: float) -> Fill:
         """Of these two, the one with more bytes above this part of its limit."""
@@ -81,11 +88,17 @@ class Room:
         if messages_over >= max(self.messages_max * OVERDRAFT_FRACTION, SUBTASKS_MAX):
             return False
         fits_mailbox = _is_covered(self.of_mailbox(mailbox), size, share)
-        return fits_mailbox and self.has_storage_overdraft(mailbox.backend, mailbox.definition.account, size, share)
+        return fits_mailbox and self.has_storage_overdraft(
+            mailbox.backend, mailbox.definition.account, size, share
+        )
 
-    def has_storage_overdraft(self, backend: StorageBackend, account: str, size: int, share: float = 1) -> bool:
+    def has_storage_overdraft(
+        self, backend: StorageBackend, account: str, size: int, share: float = 1
+    ) -> bool:
         """`has_storage` for accepted work. Memory has no overdraft."""
-        quota = self._accounts.quotas.fill_of(account) or Fill(self._accounts.above_share.get(account, 0), 0)
+        quota = self._accounts.quotas.fill_of(account) or Fill(
+            self._accounts.above_share.get(account, 0), 0
+        )
         if not (_is_covered(quota, size, share) and backend.has_room(account, size)):
             return False
         if backend.is_writable:
@@ -97,4 +110,6 @@ class Room:
 
 
 def _is_covered(fill: Fill, size: int, share: float) -> bool:
-    return fill.above(1) + size <= share * max(fill.limit_bytes * OVERDRAFT_FRACTION, OVERDRAFT_BYTES_MIN)
+    return fill.above(1) + size <= share * max(
+        fill.limit_bytes * OVERDRAFT_FRACTION, OVERDRAFT_BYTES_MIN
+    )

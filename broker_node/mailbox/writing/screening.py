@@ -15,7 +15,16 @@ from broker_node.base.subjects import STREAM_PREFIX
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error
-from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, describe, searched_content, violation
+from mq9.policy.checks import (
+    INJECTION,
+    UNCHECKED,
+    Action,
+    Check,
+    Finding,
+    describe,
+    searched_content,
+    violation,
+)
 from mq9.policy.texts import prose
 
 if TYPE_CHECKING:
@@ -80,7 +89,11 @@ def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
     if not any(lines):
         return [[]] * len(offers)
     found = [
-        [finding for check in checks for finding in (*check.find(each.header, _content(each)), *_in_files(check, each))]
+        [
+            finding
+            for check in checks
+            for finding in (*check.find(each.header, _content(each)), *_in_files(check, each))
+        ]
         for each, checks in zip(offers, lines, strict=True)
     ]
     for each, findings in zip(offers, found, strict=True):
@@ -94,16 +107,32 @@ def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
 
 
 def _find_later(mailboxes: Mailboxes, offer: Offer) -> list[Finding]:
-    access, content, came_from = mailboxes.access, offer.payload, offer.came_from or offer.source.address
+    access, content, came_from = (
+        mailboxes.access,
+        offer.payload,
+        offer.came_from or offer.source.address,
+    )
     if offer.origin.policy == "again":
         return access.screen_again(offer.author, offer.address, offer.header, content)
     if offer.origin.policy is None:
         return []
     if offer.link is not None and access.other_line(came_from, offer.address) is not None:
-        content = searched_content(offer.header, content, mailboxes.large_objects.beginning(offer.source.backend, offer.link))
+        content = searched_content(
+            offer.header,
+            content,
+            mailboxes.large_objects.beginning(offer.source.backend, offer.link),
+        )
     findings = access.screen_later(came_from, offer.address, offer.header, content)
-    for link in offer.files if offer.files and access.other_line(came_from, offer.address) is not None else ():
-        content = searched_content(offer.header, offer.payload, mailboxes.large_objects.beginning(offer.source.backend, link))
+    for link in (
+        offer.files
+        if offer.files and access.other_line(came_from, offer.address) is not None
+        else ()
+    ):
+        content = searched_content(
+            offer.header,
+            offer.payload,
+            mailboxes.large_objects.beginning(offer.source.backend, link),
+        )
         findings = findings + access.screen_later(came_from, offer.address, offer.header, content)
     return findings
 
@@ -116,13 +145,23 @@ def _in_files(check: Check, offer: Offer) -> list[Finding]:
 
 def _lines(request: Request, offer: Offer) -> list[Check]:
     lines = [] if offer.is_exempt else lines_for(request, offer.address, offer.options.session)
-    is_reviewer = offer.origin.can_release and offer.author is not None and offer.author.name == OPERATOR.principal.name
-    return [] if is_reviewer and any(check.into == offer.source.address for check in lines) else lines
+    is_reviewer = (
+        offer.origin.can_release
+        and offer.author is not None
+        and offer.author.name == OPERATOR.principal.name
+    )
+    return (
+        [] if is_reviewer and any(check.into == offer.source.address for check in lines) else lines
+    )
 
 
 def _content(offer: Offer) -> bytes:
     """What the lines read."""
-    return searched_content(offer.header, offer.payload, offer.beginning) if offer.options.reference else offer.payload
+    return (
+        searched_content(offer.header, offer.payload, offer.beginning)
+        if offer.options.reference
+        else offer.payload
+    )
 
 
 def _obstacle(offer: Offer, check: Check) -> str:
@@ -141,7 +180,9 @@ def _obstacle(offer: Offer, check: Check) -> str:
     return _NO_REVIEW.format("of a mailbox in memory") if offer.source.backend.is_memory else ""
 
 
-def _add_scores(request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]) -> None:
+def _add_scores(
+    request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]
+) -> None:
     """Add the findings of the model to `found`."""
     scored = [[check for check in checks if INJECTION in check.actions] for checks in lines]
     if not any(scored):
@@ -150,7 +191,9 @@ def _add_scores(request: Request, offers: Sequence[Offer], lines: list[list[Chec
         "\n".join(filter(None, map(prose, (_content(each), *each.beginnings)))) if checks else ""
         for each, checks in zip(offers, scored, strict=True)
     ]
-    verdicts = request.broker.injection_scores.verdicts(request.author.name if request.author is not None else "", texts)
+    verdicts = request.broker.injection_scores.verdicts(
+        request.author.name if request.author is not None else "", texts
+    )
     for each, checks, text, findings in zip(offers, scored, texts, found, strict=True):
         is_injection = verdicts.get(text) if text else False
         for check in checks if is_injection is not False else ():

@@ -91,13 +91,17 @@ class _Send:
 class Sends:
     """Stores the messages of one partition that belong together with other changes."""
 
-    def __init__(self, writer: MessageWriter, transfers: Transfers, tasks: Tasks, contexts: Contexts) -> None:
+    def __init__(
+        self, writer: MessageWriter, transfers: Transfers, tasks: Tasks, contexts: Contexts
+    ) -> None:
         self._writer = writer
         self._mailboxes = writer.mailboxes
         self._transfers = transfers
         self._tasks = tasks
         self._contexts = contexts
-        self._turns = SessionTurns(self._mailboxes.timers, self._mailboxes.clock, contexts.histories.waiting)
+        self._turns = SessionTurns(
+            self._mailboxes.timers, self._mailboxes.clock, contexts.histories.waiting
+        )
 
     def close(self) -> None:
         """Reject the messages that wait for their turn."""
@@ -105,7 +109,14 @@ class Sends:
 
     # --- SEND -----------------------------------------------------------------------------------------------------
 
-    def send(self, mailbox: Mailbox, message: NewMessage, done: ReplyDone, *, signal: Signal | None = None) -> None:
+    def send(
+        self,
+        mailbox: Mailbox,
+        message: NewMessage,
+        done: ReplyDone,
+        *,
+        signal: Signal | None = None,
+    ) -> None:
         """Store a message that belongs to a task or a session. Raises LIMIT_EXCEEDED if too many wait for a context."""
         options = message.options
         if options.delay_ms:
@@ -116,7 +127,9 @@ class Sends:
         elif options.context_bytes or send.turn_key in self._turns:
             size = len(message.header) + len(message.payload) + options.context_bytes
             account = message.account or mailbox.definition.account
-            turn = Turn(self._bound(partial(self._on_turn, send)), partial(self._store, send), account, size)
+            turn = Turn(
+                self._bound(partial(self._on_turn, send)), partial(self._store, send), account, size
+            )
             self._turns.add(send.turn_key, turn)
         else:
             self._check_session(send, partial(self._store, send))
@@ -131,7 +144,12 @@ class Sends:
             return False
         task = self._tasks.store.find(mailbox, holder.task)
         generation = task.head.generation if task is not None else 0
-        fields = {**delay_fields(holder.first_id), "duplicate": True, "task": holder.task.decode(), "generation": generation}
+        fields = {
+            **delay_fields(holder.first_id),
+            "duplicate": True,
+            "task": holder.task.decode(),
+            "generation": generation,
+        }
         self._mailboxes.counters.duplicates += 1
         mailbox.backend.commit.then(self._bound(done), fields)
         return True
@@ -140,14 +158,20 @@ class Sends:
         message = send.message
         is_for_open_task = message.options.task not in (b"", NEW_TASK)
         sessions = (message.options.session,)
-        self._transfers.check(send.mailbox, sessions, done, account=message.account, is_accepted=is_for_open_task)
+        self._transfers.check(
+            send.mailbox, sessions, done, account=message.account, is_accepted=is_for_open_task
+        )
 
     def open_task(self, mailbox: Mailbox, message: NewMessage, done: TaskDone) -> bool:
         """A faster `send` for a message that only opens a task. False: it has other options, or is a duplicate.
 
         Raises an error before any change if the mailbox has no room.
         """
-        writer, options, idempotency_id = self._writer, message.options, message.options.idempotency_id
+        writer, options, idempotency_id = (
+            self._writer,
+            message.options,
+            message.options.idempotency_id,
+        )
         if options.task != NEW_TASK or not is_simple_task(options):
             return False
         if idempotency_id and writer.ids.find(mailbox, idempotency_id) is not None:
@@ -164,22 +188,37 @@ class Sends:
                 # before `then`, so that the loop serves the windows before it commits
                 writer.fetcher.wake(mailbox)
             if idempotency_id:
-                writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
+                writer.ids.stage(
+                    mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms
+                )
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
-            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author, choice=message.choice)
+            opening = TaskOpening(
+                task,
+                start_within_ms=options.start_within_ms,
+                author=message.author,
+                choice=message.choice,
+            )
             self._tasks.open_new(mailbox, opening, options, msg_id)
         return True
 
-    def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
+    def _on_opened(
+        self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone
+    ) -> None:
         mailbox.staged.openings.pop(msg_id, None)
         self._writer.on_committed(failure, mailbox, b"", msg_id, None)
         self._mailboxes.counters.sends += failure is None
         done(failure, b'{"error":"","task":"%b","generation":1,"msg_id":%d}' % (task, msg_id))
 
-    def reject_member(self, mailbox: Mailbox, options: SendOptions, reason: str, done: ReplyDone) -> None:
+    def reject_member(
+        self, mailbox: Mailbox, options: SendOptions, reason: str, done: ReplyDone
+    ) -> None:
         """A message for a task group may not be stored. A rejected task takes its place, so that the group can end."""
-        place = SendOptions(task=NEW_TASK, task_group=options.task_group, task_index=options.task_index)
-        empty = admit(self._mailboxes, Offer(BROKER, mailbox, mailbox.address, b"", b"", b"", options=place))
+        place = SendOptions(
+            task=NEW_TASK, task_group=options.task_group, task_index=options.task_index
+        )
+        empty = admit(
+            self._mailboxes, Offer(BROKER, mailbox, mailbox.address, b"", b"", b"", options=place)
+        )
         self._store(_Send(mailbox, empty, done, refusal=reason), None)
 
     def _bound(self, step: Callable[..., None]) -> Callable[..., None]:
@@ -202,7 +241,11 @@ class Sends:
             self._end_turn(send, failure)
 
     def _on_context(self, send: _Send, failure: Mq9Error | None, context: bytes) -> None:
-        check = self._mailboxes.access.other_line(send.message.options.session, send.mailbox.address) if context else None
+        check = (
+            self._mailboxes.access.other_line(send.message.options.session, send.mailbox.address)
+            if context
+            else None
+        )
         send.context = context if check is None else only_permitted(context, check.permits)
         if failure is None and not self._transfers.is_closed:
             self._check_session(send, partial(self._end_turn, send))
@@ -248,34 +291,59 @@ class Sends:
         if not options.task_group:
             if not options.idempotency_id:
                 return False
-            return self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, partial(self._on_stored, send, {}))
+            return self._tasks.delays.reply_if_duplicate(
+                mailbox, options.idempotency_id, partial(self._on_stored, send, {})
+            )
         member = self._tasks.groups.find_member(mailbox, options.task_group, options.task_index)
         if member is not None:
             self._mailboxes.counters.duplicates += 1
-            mailbox.backend.commit.then(partial(self._on_stored, send, {"task": member.task.decode()}), member.msg_id, True)
+            mailbox.backend.commit.then(
+                partial(self._on_stored, send, {"task": member.task.decode()}), member.msg_id, True
+            )
         return member is not None
 
-    def _on_stored(self, send: _Send, fields: dict[str, object], failure: Mq9Error | None, msg_id: int, duplicate: bool) -> None:
+    def _on_stored(
+        self,
+        send: _Send,
+        fields: dict[str, object],
+        failure: Mq9Error | None,
+        msg_id: int,
+        duplicate: bool,
+    ) -> None:
         fields.update(delay_fields(msg_id))
         if duplicate and failure is None:
-            named = str(fields.get("task", "")).encode() if send.message.options.task == NEW_TASK else send.message.options.task
+            named = (
+                str(fields.get("task", "")).encode()
+                if send.message.options.task == NEW_TASK
+                else send.message.options.task
+            )
             task_id = named or self._task_of(send.mailbox, send.message.options.tier, msg_id)
             head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
             fields["duplicate"] = True
             # also if it is evicted or deleted
             if head is not None or (task_id and send.message.options.task == NEW_TASK):
-                fields.update(task=task_id.decode(), generation=head.generation if head is not None else 0)
+                fields.update(
+                    task=task_id.decode(), generation=head.generation if head is not None else 0
+                )
             elif send.message.options.task == NEW_TASK and msg_id > 0:
-                failure = error("INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id")
+                failure = error(
+                    "INVALID_HEADER",
+                    name="mq9-msg-id",
+                    reason="a message without a task has this id",
+                )
         send.done(failure, fields)
 
     def _stage(self, send: _Send, on_stored: SendDone, fields: dict[str, object]) -> None:
         mailbox, options, message = send.mailbox, send.message.options, send.message
         is_new = options.task == NEW_TASK
         task_id = new_secret() if is_new else options.task
-        task = self._tasks.check_message(mailbox, task_id, message) if task_id and not is_new else None
+        task = (
+            self._tasks.check_message(mailbox, task_id, message) if task_id and not is_new else None
+        )
         if task is not None:
-            options, header = inherit(self._tasks.inputs.options_of(mailbox, task), options, message.header)
+            options, header = inherit(
+                self._tasks.inputs.options_of(mailbox, task), options, message.header
+            )
             message = replace(message, header=header, options=options)
         header, session = message.header, options.session
         if send.context:  # the copy for the session has none
@@ -288,14 +356,22 @@ class Sends:
         lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
         lines += OF_TASK_LINE % task_id if task_id else b""
         if session:
-            copy = admit(self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)).transfer()
+            copy = admit(
+                self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)
+            ).transfer()
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
-        if task is not None and task.head.opening.session not in (b"", session) and self._tasks.sessions.may_copy(mailbox, task):
+        if (
+            task is not None
+            and task.head.opening.session not in (b"", session)
+            and self._tasks.sessions.may_copy(mailbox, task)
+        ):
             opening = task.head.opening
             offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
             self._transfers.stage_later(replace(offer, author=opening.author))
         if task is not None:
-            generation = self._tasks.add_message(mailbox, task, options.tier, msg_id, if_generation=options.if_generation)
+            generation = self._tasks.add_message(
+                mailbox, task, options.tier, msg_id, if_generation=options.if_generation
+            )
             fields.update(task=task_id.decode(), generation=generation)
         elif is_new:
             fields.update(self._open(send, task_id, msg_id))
@@ -323,7 +399,9 @@ class Sends:
             self._tasks.add_files(mailbox, task_id, tuple(links))
         fields: dict[str, object] = {"task": task_id.decode(), "generation": generation}
         if send.signal is not None:
-            fields["signal"] = self._tasks.signals.add(mailbox, self._tasks.get(mailbox, task_id), send.signal)
+            fields["signal"] = self._tasks.signals.add(
+                mailbox, self._tasks.get(mailbox, task_id), send.signal
+            )
             self._mailboxes.counters.signals += 1
         if send.refusal:
             fields.update(state=TaskState.REJECTED, reason=send.refusal)
@@ -334,9 +412,13 @@ class Sends:
             return
         has_seal = is_sealed(send.message.header)
         if (send.context or has_seal) and self._mailboxes.owner.feature_level >= CONVERSATIONS:
-            self._tasks.turns.add(send.mailbox, self._tasks.get(send.mailbox, task_id), is_sealed=has_seal)
+            self._tasks.turns.add(
+                send.mailbox, self._tasks.get(send.mailbox, task_id), is_sealed=has_seal
+            )
 
-    def _stage_message(self, send: _Send, message: NewMessage, task: Task | None, on_stored: SendDone) -> int:
+    def _stage_message(
+        self, send: _Send, message: NewMessage, task: Task | None, on_stored: SendDone
+    ) -> int:
         """`task`: the open one that gets the message. Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""
         mailbox, options, header = send.mailbox, message.options, message.header
         if options.task_group:  # to make room, the broker can delete a group that has expired
@@ -349,15 +431,25 @@ class Sends:
             check_task_room(self._writer, mailbox, task, len(header) + len(message.payload))
         return self.stage(mailbox, message, on_stored, has_room=task is not None)
 
-    def stage(self, mailbox: Mailbox, message: NewMessage, done: SendDone, *, has_room: bool = False) -> int:
+    def stage(
+        self, mailbox: Mailbox, message: NewMessage, done: SendDone, *, has_room: bool = False
+    ) -> int:
         """Stage a message with its object, in an atomic block. Returns its msg_id or negative delay id; 0: a duplicate."""
         options = message.options
         if options.reference:
-            if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
+            if options.idempotency_id and self._tasks.delays.reply_if_duplicate(
+                mailbox, options.idempotency_id, done
+            ):
                 return 0
-            current = self._writer.current_for_key(mailbox, options.key) if options.key and not options.delay_ms else None
+            current = (
+                self._writer.current_for_key(mailbox, options.key)
+                if options.key and not options.delay_ms
+                else None
+            )
             if not has_room:  # first, because it can delete an expired upload
-                self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)
+                self._writer.check_room(
+                    mailbox, len(message.header) + len(message.payload), current
+                )
             self._check_upload(mailbox, message.link)
         if options.delay_ms:
             msg_id = self._tasks.delays.send(mailbox, message, done)
@@ -367,7 +459,9 @@ class Sends:
             store(mailbox, message, done)
             msg_id = mailbox.last_id if mailbox.last_id != last_id else 0
         if msg_id and message.link is not None:
-            self._mailboxes.large_objects.attach(mailbox, message_link_key(mailbox.id, msg_id), message.link)
+            self._mailboxes.large_objects.attach(
+                mailbox, message_link_key(mailbox.id, msg_id), message.link
+            )
         return msg_id
 
     def _check_upload(self, mailbox: Mailbox, link: Link | None) -> None:
@@ -382,7 +476,9 @@ class Sends:
             delay = self._tasks.delays.lookup(mailbox, -msg_id)
             return delay.task if delay is not None else b""
         try:
-            message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, self._writer.mailboxes.clock.wall_ms())
+            message = self._writer.fetcher.reader.read(
+                mailbox, tier, msg_id, self._writer.mailboxes.clock.wall_ms()
+            )
         except NotLoaded:  # messages of tasks are never archived
             return b""
         return task_in(message.header) if message is not None else remembered_task(mailbox, msg_id)
@@ -399,15 +495,26 @@ class Sends:
         """
         now_ms = self._mailboxes.clock.wall_ms()
         tiers = range(TIERS if 0 < msg_id <= mailbox.visible_id else 0)
-        letter = next(filter(None, (self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms) for tier in tiers)), None)
+        letter = next(
+            filter(
+                None,
+                (self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms) for tier in tiers),
+            ),
+            None,
+        )
         if letter is None:
             return sends
         headers = header_dict(letter.header)
         origin = headers.get("mq9-dead-letter-from", "").encode()
-        is_returned = any((each.address, each.payload) == (origin, letter.payload) for each in sends)
+        is_returned = any(
+            (each.address, each.payload) == (origin, letter.payload) for each in sends
+        )
         task = headers.get("mq9-dead-letter-task", "")
         if is_returned and "mq9-cleanup" in headers:
-            raise error("INVALID_REQUEST", reason=f"the dead letter belongs to compensation task {task}; retry this task instead")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the dead letter belongs to compensation task {task}; retry this task instead",
+            )
         if is_returned and "mq9-dead-letter-resume" in headers and not allows_new:
             reason = f"a new task would repeat the finished steps of {task}; retry this task instead, or set allow_new"
             raise error("INVALID_REQUEST", reason=reason)
@@ -420,8 +527,14 @@ class Sends:
         same = origin, letter.payload, stored_options(letter.header).session
         for index, each in enumerate(sends):
             if (each.address, each.payload, stored_options(each.header).session) == same:
-                header = with_lines(without_lines(each.header, SCHEDULE_LINES), lines) if lines else each.header
-                returned = replace(each, header=with_context(header, context) if context else header)
+                header = (
+                    with_lines(without_lines(each.header, SCHEDULE_LINES), lines)
+                    if lines
+                    else each.header
+                )
+                returned = replace(
+                    each, header=with_context(header, context) if context else header
+                )
                 return (*sends[:index], returned, *sends[index + 1 :])
         return sends
 
@@ -443,7 +556,9 @@ class Sends:
         if sends:
             run = partial(self._commit_with, mailbox, sends, request_id, change, done)
             addresses = dict.fromkeys(each.address for each in sends)
-            self._transfers.check(mailbox, addresses, run, account=sends[0].account, is_accepted=is_accepted)
+            self._transfers.check(
+                mailbox, addresses, run, account=sends[0].account, is_accepted=is_accepted
+            )
         else:
             self._commit_with(mailbox, sends, request_id, change, done, None)
 
@@ -459,12 +574,16 @@ class Sends:
         if failure is not None:
             done(failure)
             return
-        if request_id and self._writer.reply_if_duplicate(mailbox, request_id, lambda failed, *_: done(failed)):
+        if request_id and self._writer.reply_if_duplicate(
+            mailbox, request_id, lambda failed, *_: done(failed)
+        ):
             return
         try:
             with mailbox.backend.commit.atomic():
                 change(done)
-                for transfer in [self._transfers.hold(mailbox, each) for each in sends] if sends else ():
+                for transfer in (
+                    [self._transfers.hold(mailbox, each) for each in sends] if sends else ()
+                ):
                     self._transfers.stage(mailbox, transfer)
                 if request_id:
                     until_ms = self._writer.mailboxes.clock.wall_ms() + self._writer.dedup_window_ms

@@ -27,7 +27,9 @@ class SlotPair(NamedTuple):
 
 def waiting_pairs(backend: StorageBackend, source: int, targets: range) -> Iterator[SlotPair]:
     """Those that have OUT rows."""
-    start, stop = (SlotPair(backend, source, target).key(0) for target in (targets.start, targets.stop))
+    start, stop = (
+        SlotPair(backend, source, target).key(0) for target in (targets.start, targets.stop)
+    )
     while keys := backend.store.keys(Table.TRANSFER, start, stop, 1):
         target = unpack_transfer_key(keys[0])[2]
         yield SlotPair(backend, source, target)

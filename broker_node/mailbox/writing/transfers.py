@@ -49,7 +49,15 @@ from broker_node.mailbox.writing.transfer_queue import SlotPair, TransferQueue, 
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import Direction, pack_u64, slot_of, transfer_key, unpack_transfer_key, unpack_u64, without_owner
+from broker_node.storage.layout import (
+    Direction,
+    pack_u64,
+    slot_of,
+    transfer_key,
+    unpack_transfer_key,
+    unpack_u64,
+    without_owner,
+)
 from broker_node.storage.object_rows import Link, message_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
@@ -175,7 +183,9 @@ class Transfers:
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
         self._objects = self._mailboxes.large_objects
         if self._shard is not None:
-            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._shard)
+            self._mailboxes.timers.at(
+                self._mailboxes.clock.monotonic_s(), self._resume, self._shard
+            )
         else:
             RestoredTransfers(self._mailboxes, self._store).start()
 
@@ -185,7 +195,9 @@ class Transfers:
         if self.outbox is not None:
             self.outbox.close()
         for queue in list(self._queues.values()):
-            queue.notify(error("UNAVAILABLE", reason="the mailbox is moving to another broker"), queue.last)
+            queue.notify(
+                error("UNAVAILABLE", reason="the mailbox is moving to another broker"), queue.last
+            )
 
     # --- For handlers ---------------------------------------------------------------------------------------------
 
@@ -209,7 +221,11 @@ class Transfers:
             done = self._mailboxes.audit.bind(done)
         if self.outbox is not None:
             try:
-                addresses = [each for each in addresses if not self._check_remote(source, each, account, missing)]
+                addresses = [
+                    each
+                    for each in addresses
+                    if not self._check_remote(source, each, account, missing)
+                ]
             except Mq9Error as failure:
                 done(failure)
                 return
@@ -247,10 +263,14 @@ class Transfers:
         if self._mailboxes.audit is not None:
             transfer = msgspec.structs.replace(transfer, actor=self._mailboxes.audit.actor)
         if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
-            transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
+            transfer = msgspec.structs.replace(
+                transfer, idempotency_id=without_owner(transfer.idempotency_id)
+            )
         self._enqueue(pair, transfer, transfer.account or source.definition.account)
 
-    def send_note(self, backend: StorageBackend, source: bytes, address: bytes, note: msgspec.Struct) -> None:
+    def send_note(
+        self, backend: StorageBackend, source: bytes, address: bytes, note: msgspec.Struct
+    ) -> None:
         """Send a note (tasks/notes.py) with the open atomic block. Neither mailbox needs to exist."""
         transfer = Transfer(address, b"", b"", b"", note=msgspec.msgpack.encode(note))
         pair = self._pair(backend, backend.slot_of(source), address)
@@ -269,7 +289,9 @@ class Transfers:
         batch.put(Table.TRANSFER, row_key, seal(row_key, msgspec.msgpack.encode(transfer)))
         row_key = pair.key(0, Direction.LAST_OUT)
         batch.put(
-            Table.TRANSFER, row_key, seal(row_key, pack_u64(queue.last) + (pack_u64(queue.stream) if queue.stream else b""))
+            Table.TRANSFER,
+            row_key,
+            seal(row_key, pack_u64(queue.last) + (pack_u64(queue.stream) if queue.stream else b"")),
         )
         backend.commit.then(self._on_staged, queue, queue.last)
 
@@ -288,7 +310,10 @@ class Transfers:
 
         def on_committed(failure: Mq9Error | None) -> None:
             if failure is not None or self.is_closed:
-                done(failure or error("UNAVAILABLE", reason="the mailbox is moving to another broker"))
+                done(
+                    failure
+                    or error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+                )
                 return
             queue.watches.append((queue.committed, done))
             self._activate(queue)
@@ -306,29 +331,41 @@ class Transfers:
         if self._shard is None or source is None:
             return None
         pair = SlotPair(backend, source, self._slot_of(address))
-        return None if pair.target in self._shard and pair not in self._load_local_queues() else pair
+        return (
+            None if pair.target in self._shard and pair not in self._load_local_queues() else pair
+        )
 
     def _load_local_queues(self) -> set[SlotPair]:
         """The pairs inside this partition between which messages wait. Only the first call reads the store."""
         if self._local_queues is None:
             shard = self._shard or range(0)
             sources = [(backend, source) for backend in self._backends for source in shard]
-            self._local_queues = {pair for backend, source in sources for pair in waiting_pairs(backend, source, shard)}
+            self._local_queues = {
+                pair
+                for backend, source in sources
+                for pair in waiting_pairs(backend, source, shard)
+            }
         return self._local_queues
 
-    def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
+    def _check_remote(
+        self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None
+    ) -> bool:
         """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
         if self.outbox is None or not self.outbox.is_remote(address):
             return False
         if missing is not None:
-            raise error("INVALID_REQUEST", reason="a mailbox for dead letters must be in this cluster")
+            raise error(
+                "INVALID_REQUEST", reason="a mailbox for dead letters must be in this cluster"
+            )
         self.outbox.check(source.backend, address, account or source.definition.account)
         return True
 
     def _slot_of(self, address: bytes) -> int:
         return slot_of(address, self._mailboxes.slots)
 
-    def _check_here(self, backend: StorageBackend, addresses: list[bytes], inquiry: Inquiry, done: Done) -> None:
+    def _check_here(
+        self, backend: StorageBackend, addresses: list[bytes], inquiry: Inquiry, done: Done
+    ) -> None:
         """Check mailboxes of this partition. If one does not exist, ask the registry whether an agent has registered it."""
         for index, address in enumerate(addresses):
             try:
@@ -343,7 +380,12 @@ class Transfers:
         done(None)
 
     def _on_owner(
-        self, backend: StorageBackend, addresses: list[bytes], inquiry: Inquiry, done: Done, owner: MailboxOwner | None
+        self,
+        backend: StorageBackend,
+        addresses: list[bytes],
+        inquiry: Inquiry,
+        done: Done,
+        owner: MailboxOwner | None,
     ) -> None:
         """Create the first of these mailboxes, and check all of them."""
         definition = self._mailboxes.definition_for(owner) if owner is not None else inquiry.missing
@@ -355,8 +397,12 @@ class Transfers:
                 if definition is None:
                     raise error("MAILBOX_NOT_FOUND", name=addresses[0].decode("utf-8", "replace"))
                 if self._would_divert(addresses[0], definition):
-                    raise error("MAILBOX_EXISTS", name=f"{addresses[0].decode()} (the name of an agent)")
-                self._mailboxes.create(addresses[0], definition, ignore_result, Principal(definition.account))
+                    raise error(
+                        "MAILBOX_EXISTS", name=f"{addresses[0].decode()} (the name of an agent)"
+                    )
+                self._mailboxes.create(
+                    addresses[0], definition, ignore_result, Principal(definition.account)
+                )
         except Mq9Error as failure:
             done(failure)
         else:
@@ -367,7 +413,9 @@ class Transfers:
         if mailbox is None:
             return
         if mailbox.backend is not backend:
-            raise error("INVALID_REQUEST", reason="a mailbox in memory and a durable one cannot be combined")
+            raise error(
+                "INVALID_REQUEST", reason="a mailbox in memory and a durable one cannot be combined"
+            )
         mailbox.check_not_stream()
         if inquiry.is_accepted and mailbox.rules is None:
             self._writer.check_overdraft(mailbox, 0)
@@ -380,7 +428,9 @@ class Transfers:
         is_chosen = definition.is_for_dead_letters and not address.endswith(b".dead")
         return is_chosen and self._owner.is_name_of_agent(address.decode())
 
-    def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, inquiry: Inquiry) -> None:
+    def _check_others(
+        self, others: dict[SlotPair, list[bytes]], done: Done, inquiry: Inquiry
+    ) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""
         waiting = set(others)
 
@@ -396,14 +446,22 @@ class Transfers:
                 done(failure)
 
         for pair, addresses in others.items():
-            body = msgspec.msgpack.encode(msgspec.structs.replace(inquiry, addresses=tuple(addresses)))
+            body = msgspec.msgpack.encode(
+                msgspec.structs.replace(inquiry, addresses=tuple(addresses))
+            )
             self._owner.request_slot(pair.target, CHECK, body, partial(on_reply, pair))
 
     def _check_queue(self, pair: SlotPair, account: str) -> None:
         if self._owner.feature_level < TRANSFERS:
-            raise error("UNAVAILABLE", reason="messages to this mailbox need the newest release on all brokers")
+            raise error(
+                "UNAVAILABLE",
+                reason="messages to this mailbox need the newest release on all brokers",
+            )
         if not self._queue(pair).waiting.has_room(account):
-            raise error("UNAVAILABLE", reason="too many messages are on their way to the broker of this mailbox")
+            raise error(
+                "UNAVAILABLE",
+                reason="too many messages are on their way to the broker of this mailbox",
+            )
 
     # --- Objects --------------------------------------------------------------------------------------------------
 
@@ -417,7 +475,9 @@ class Transfers:
             return transfer
         # the session of a task; it cannot read objects
         if self.outbox is not None and self.outbox.is_remote(transfer.address):
-            return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
+            return msgspec.structs.replace(
+                transfer, header=without_object(transfer.header), link=None
+            )
         return msgspec.structs.replace(transfer, link=self._objects.hold(source, transfer.link))
 
     def send_hold(self, backend: StorageBackend, slot: int | None, link: Link, change: int) -> None:
@@ -426,17 +486,27 @@ class Transfers:
         if pair is None:
             self._objects.on_hold(backend, link, change)
         else:
-            self._enqueue(pair, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), "")
+            self._enqueue(
+                pair, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), ""
+            )
 
     def find_object(
-        self, backend: StorageBackend, inquiry: ObjectInquiry, done: Callable[[Mq9Error | None, ObjectReply], None]
+        self,
+        backend: StorageBackend,
+        inquiry: ObjectInquiry,
+        done: Callable[[Mq9Error | None, ObjectReply], None],
     ) -> None:
         """`find_object_here` in the slot of the object."""
 
         def on_reply(failure: Mq9Error | None, body: bytes) -> None:
             if self.is_closed:
                 failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
-            done(failure, ObjectReply() if failure is not None else msgspec.msgpack.decode(body, type=ObjectReply))
+            done(
+                failure,
+                ObjectReply()
+                if failure is not None
+                else msgspec.msgpack.decode(body, type=ObjectReply),
+            )
 
         slot = self._slot_of(inquiry.address)
         # If the message may wait in a queue, a request must keep the upload until then.
@@ -444,8 +514,13 @@ class Transfers:
         if is_here or (inquiry.link is not None and not inquiry.is_searched):
             done(None, self.find_object_here(backend, inquiry))
             return
-        audit, body = self._mailboxes.audit, msgspec.msgpack.encode(Inquiry((), backend.is_memory, about=inquiry))
-        self._owner.request_slot(slot, CHECK, body, on_reply if audit is None else audit.bind(on_reply))
+        audit, body = (
+            self._mailboxes.audit,
+            msgspec.msgpack.encode(Inquiry((), backend.is_memory, about=inquiry)),
+        )
+        self._owner.request_slot(
+            slot, CHECK, body, on_reply if audit is None else audit.bind(on_reply)
+        )
 
     def find_object_here(self, backend: StorageBackend, inquiry: ObjectInquiry) -> ObjectReply:
         """The object for a new message. Raises MAILBOX_NOT_FOUND or OBJECT_NOT_FOUND."""
@@ -454,12 +529,19 @@ class Transfers:
             link = self._objects.find_any(backend, inquiry.address, inquiry.digest, inquiry.parts)
         elif link is None:
             mailbox = self._mailboxes.find(inquiry.address, None)
-            if inquiry.idempotency_id and self._writer.ids.find(mailbox, inquiry.idempotency_id) is not None:
+            if (
+                inquiry.idempotency_id
+                and self._writer.ids.find(mailbox, inquiry.idempotency_id) is not None
+            ):
                 return ObjectReply()
             link = self._objects.find_upload(mailbox, inquiry.digest, inquiry.parts)
-        return ObjectReply(link, self._objects.beginning(backend, link) if inquiry.is_searched else b"")
+        return ObjectReply(
+            link, self._objects.beginning(backend, link) if inquiry.is_searched else b""
+        )
 
-    def _on_object_inquiry(self, backend: StorageBackend, inquiry: ObjectInquiry, done: ReplyDone) -> None:
+    def _on_object_inquiry(
+        self, backend: StorageBackend, inquiry: ObjectInquiry, done: ReplyDone
+    ) -> None:
         found = self.find_object_here(backend, inquiry)
         with backend.commit.atomic():
             if found.link is not None and inquiry.link is None and not inquiry.is_shared:
@@ -480,7 +562,14 @@ class Transfers:
             else:
                 value = unseal(row_key, row)
                 stored, stream = unpack_u64(value[:8]), int.from_bytes(value[8:])
-                waiting.add("", len(store.keys(Table.TRANSFER, pair.key(0), pair.key(stored + 1), TRANSFERS_WAITING_MAX)))
+                waiting.add(
+                    "",
+                    len(
+                        store.keys(
+                            Table.TRANSFER, pair.key(0), pair.key(stored + 1), TRANSFERS_WAITING_MAX
+                        )
+                    ),
+                )
             last = max(stored, self._mailboxes.clock.wall_ms() << _TIME_SHIFT)
             queue = self._queues[pair] = TransferQueue(pair, stream, last, last, waiting)
         return queue
@@ -488,7 +577,9 @@ class Transfers:
     def _resume(self, sources: range) -> None:
         """Send the messages that were left when the partition was opened. Each slot is a step."""
         if len(sources) > 1:
-            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, sources[1:])
+            self._mailboxes.timers.at(
+                self._mailboxes.clock.monotonic_s(), self._resume, sources[1:]
+            )
         for backend in self._backends:
             for pair in waiting_pairs(backend, sources[0], range(self._mailboxes.slots)):
                 self._activate(self._queue(pair))
@@ -521,15 +612,24 @@ class Transfers:
         transfers: list[tuple[int, msgspec.Raw]] = []
         for row_key, row in rows:
             try:
-                transfers.append((unpack_transfer_key(row_key)[3], msgspec.Raw(unseal(row_key, row))))
+                transfers.append(
+                    (unpack_transfer_key(row_key)[3], msgspec.Raw(unseal(row_key, row)))
+                )
             except StorageError as failure:
                 if self._is_intact_elsewhere(failure):
                     self._retry_later(queue, failure)
                     return
         body = msgspec.msgpack.encode((pair.source, queue.stream, transfers))
-        self._owner.request_slot(pair.target, STORE, body, partial(self._on_reply, queue, [row_key for row_key, _ in rows]))
+        self._owner.request_slot(
+            pair.target,
+            STORE,
+            body,
+            partial(self._on_reply, queue, [row_key for row_key, _ in rows]),
+        )
 
-    def _on_reply(self, queue: TransferQueue, keys: list[bytes], failure: Mq9Error | None, _: bytes) -> None:
+    def _on_reply(
+        self, queue: TransferQueue, keys: list[bytes], failure: Mq9Error | None, _: bytes
+    ) -> None:
         if self.is_closed:
             return
         if failure is not None:
@@ -548,11 +648,20 @@ class Transfers:
         queue.failures += 1
         if queue.failures == 1:
             log.warning(
-                "messages from slot %d to slot %d wait, will retry: %s", queue.pair.source, queue.pair.target, failure.code
+                "messages from slot %d to slot %d wait, will retry: %s",
+                queue.pair.source,
+                queue.pair.target,
+                failure.code,
             )
         pause_s = min(queue.failures * _RETRY_S, _RETRY_S_MAX)
         self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + pause_s, self._send, queue)
-        queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the other mailbox yet, retry"), queue.last)
+        queue.notify(
+            error(
+                "UNAVAILABLE",
+                reason="earlier messages have not reached the other mailbox yet, retry",
+            ),
+            queue.last,
+        )
 
     def _is_intact_elsewhere(self, failure: StorageError) -> bool:
         """A record cannot be read. If another broker has an intact copy, it will lead the slot; else a message is lost."""
@@ -585,14 +694,21 @@ class Transfers:
         """Messages from another slot: store those that are new, and reply when they are durable."""
         batch = _batches.decode(body)
         backend = self._mailboxes.memory if batch.stream else self._mailboxes.durable
-        has_space = backend.is_writable or self._mailboxes.room.has_storage_overdraft(backend, "", len(body))
+        has_space = backend.is_writable or self._mailboxes.room.has_storage_overdraft(
+            backend, "", len(body)
+        )
         # they can free space
         if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):
             raise error("STORAGE_FULL")
         if not batch.transfers:  # all rows were damaged
             done(None, b"")
             return
-        row_key = transfer_key(self._slot_of(batch.transfers[0][1].address), Direction.LAST_IN, batch.source, batch.stream)
+        row_key = transfer_key(
+            self._slot_of(batch.transfers[0][1].address),
+            Direction.LAST_IN,
+            batch.source,
+            batch.stream,
+        )
         last = known = self._read_last_in(backend, row_key)
         problem: StorageError | None = None
         with backend.commit.atomic():
@@ -614,10 +730,18 @@ class Transfers:
         last = self._last_in.get(row_key)
         if last is None:
             row = backend.store.get(Table.TRANSFER, row_key)
-            last = self._last_in[row_key] = unpack_u64(unseal(row_key, row)) if row is not None else 0
+            last = self._last_in[row_key] = (
+                unpack_u64(unseal(row_key, row)) if row is not None else 0
+            )
         return last
 
-    def _on_stored(self, failure: Mq9Error | None, row_key: bytes, problem: StorageError | None, done: ReplyDone) -> None:
+    def _on_stored(
+        self,
+        failure: Mq9Error | None,
+        row_key: bytes,
+        problem: StorageError | None,
+        done: ReplyDone,
+    ) -> None:
         if failure is not None:
             self._last_in.pop(row_key, None)  # the store has the number that is valid now
         done(failure or problem, b"")
@@ -652,18 +776,25 @@ class Transfers:
         accept = self.delay_queue.accept if transfer.delay_ms else self._writer.accept
         last_id = mailbox.last_id
         try:
-            if transfer.opening is not None and holder_of(mailbox, transfer.idempotency_id, self._mailboxes.clock.wall_ms()):
+            if transfer.opening is not None and holder_of(
+                mailbox, transfer.idempotency_id, self._mailboxes.clock.wall_ms()
+            ):
                 return False
             delayed = accept(mailbox, message)
         except StorageError as failure:  # the row of its key or its idempotency id is damaged
             self._mailboxes.report_damage(mailbox, failure)
-            delayed = accept(mailbox, from_transfer(msgspec.structs.replace(transfer, key=b"", idempotency_id=b"")))
+            delayed = accept(
+                mailbox,
+                from_transfer(msgspec.structs.replace(transfer, key=b"", idempotency_id=b"")),
+            )
         if self._mailboxes.audit is not None and mailbox.last_id != last_id:
             self._mailboxes.audit.add_transfer(mailbox, transfer)
         if not delayed and mailbox.last_id == last_id:
             return False
         if transfer.link is not None:
-            self._objects.attach(mailbox, message_link_key(mailbox.id, delayed or mailbox.last_id), transfer.link)
+            self._objects.attach(
+                mailbox, message_link_key(mailbox.id, delayed or mailbox.last_id), transfer.link
+            )
         if transfer.opening is not None or transfer.receipt is not None:
             self._on_task(transfer, mailbox, delayed or mailbox.last_id)
         return True

@@ -35,19 +35,26 @@ def unused_of(mailbox: Mailbox, account: str) -> Unused:
     return _decode(key, read_row(mailbox, Table.TASK_GROUP, key))
 
 
-def count_unused(mailbox: Mailbox, account: str | None, size: int, *, uploads: int = 0, task_groups: int = 0) -> None:
+def count_unused(
+    mailbox: Mailbox, account: str | None, size: int, *, uploads: int = 0, task_groups: int = 0
+) -> None:
     """Stage a change, in an atomic block. None: an earlier release has stored these things, or could still change them."""
     if account is None or mailbox.is_removed:
         return
     key, old = _key(mailbox, account), unused_of(mailbox, account)
     new = Unused(old.size + size, old.uploads + uploads, old.task_groups + task_groups)
-    stage_rows(mailbox, {(Table.TASK_GROUP, key): seal(key, msgspec.msgpack.encode(new)) if new.size > 0 else None})
+    stage_rows(
+        mailbox,
+        {(Table.TASK_GROUP, key): seal(key, msgspec.msgpack.encode(new)) if new.size > 0 else None},
+    )
 
 
 def read_unused(mailbox: Mailbox, limit: int) -> dict[str, Unused]:
     """The durable numbers of the first accounts."""
     start = _key(mailbox, "")
-    rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, task_range(mailbox.id, b"")[1], limit)
+    rows = mailbox.backend.store.scan(
+        Table.TASK_GROUP, start, task_range(mailbox.id, b"")[1], limit
+    )
     return {key[len(start) :].decode(errors="replace"): _decode(key, row) for key, row in rows}
 
 

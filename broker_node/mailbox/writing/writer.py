@@ -12,7 +12,12 @@ from typing import Final
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.base.loops import PLAIN_RECORD_BYTES, count_plain, pack_messages, pack_plain_message
+from broker_node.base.loops import (
+    PLAIN_RECORD_BYTES,
+    count_plain,
+    pack_messages,
+    pack_plain_message,
+)
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import KeyedMessage, Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_in, stage_key, stage_key_removal
@@ -34,7 +39,13 @@ from mq9.errors import Mq9Error, error
 from mq9.features import FAIR_KEYS
 from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import TASK_START, is_for_archive, lines, plain_idempotency_id, without_idempotency_id
+from mq9.protocol.headers import (
+    TASK_START,
+    is_for_archive,
+    lines,
+    plain_idempotency_id,
+    without_idempotency_id,
+)
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import NEW_TASK, Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
@@ -53,7 +64,9 @@ _names_storage_or_key: Final = lines("mq9-storage", "mq9-fair-key").search
 is_plain: Final = has_only_trait(Trait.PLAIN)
 
 
-def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> int:
+def stage_plain(
+    mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes
+) -> int:
     """Put a message without options into the open batch, and return its id. Its completion must decrement `staged_ops`."""
     mailbox.last_ms = create_ms
     mailbox.last_id = msg_id = mailbox.last_id + 1
@@ -62,7 +75,9 @@ def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, p
     if len(header) < LONG_HEADER:
         record = pack_plain_message(row_key, create_ms, header, reply, payload)
     else:
-        record = pack_message(row_key, StoredMessage(create_ms, 0, header, b"", b"", reply, payload))
+        record = pack_message(
+            row_key, StoredMessage(create_ms, 0, header, b"", b"", reply, payload)
+        )
     batch.tables[_MESSAGE][row_key] = record
     batch.bytes_staged += len(record)
     mailbox.size_bytes += len(record)
@@ -76,7 +91,9 @@ def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, p
 class MessageWriter:
     """Stores messages in the mailboxes of one partition."""
 
-    def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher, deleter: MessageDeleter, retention: Retention) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, fetcher: Fetcher, deleter: MessageDeleter, retention: Retention
+    ) -> None:
         self.mailboxes = mailboxes
         self.retention = retention
         self.room = mailboxes.room
@@ -93,20 +110,33 @@ class MessageWriter:
         `DelayQueue` handles `options.delay_ms`. Raises STORAGE_FULL, MAILBOX_FULL or UNAVAILABLE before any change.
         """
         options = message.options
-        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
+        if options.idempotency_id and self.reply_if_duplicate(
+            mailbox, options.idempotency_id, done
+        ):
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
-        self.check_room(mailbox, len(message.payload) + len(message.header), current, len(message.payload))
+        self.check_room(
+            mailbox, len(message.payload) + len(message.header), current, len(message.payload)
+        )
         self._store(mailbox, message, current, done)
 
     def accept(self, mailbox: Mailbox, message: NewMessage, done: SendDone = ignore_result) -> None:
         """Store the message of a transfer or of an open task, even if the mailbox has become full."""
         options = message.options
-        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
+        if options.idempotency_id and self.reply_if_duplicate(
+            mailbox, options.idempotency_id, done
+        ):
             return
-        self._store(mailbox, message, self.current_for_key(mailbox, options.key) if options.key else None, done)
+        self._store(
+            mailbox,
+            message,
+            self.current_for_key(mailbox, options.key) if options.key else None,
+            done,
+        )
 
-    def _store(self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage | None, done: SendDone) -> None:
+    def _store(
+        self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage | None, done: SendDone
+    ) -> None:
         """`current` is the message that has the key now."""
         options, replaced, now_ms = message.options, None, self.mailboxes.clock.wall_ms()
         if current is not None:
@@ -116,15 +146,21 @@ class MessageWriter:
         stored = self.stage(mailbox, message, now_ms)
         msg_id = mailbox.last_id
         if options.idempotency_id:
-            window_ms = self.task_dedup_window_ms if options.task == NEW_TASK else self.dedup_window_ms
+            window_ms = (
+                self.task_dedup_window_ms if options.task == NEW_TASK else self.dedup_window_ms
+            )
             self.ids.stage(mailbox, options.idempotency_id, msg_id, now_ms + window_ms)
         mailbox.staged_ops += 1  # as in `after_commit`, with one call less
         if mailbox.waiters.windows and is_plain(options):
             mailbox.backend.commit.then(self._on_stored_for_windows, mailbox, msg_id, stored, done)
         else:
-            mailbox.backend.commit.then(self._on_stored, mailbox, options.key, msg_id, replaced, done)
+            mailbox.backend.commit.then(
+                self._on_stored, mailbox, options.key, msg_id, replaced, done
+            )
 
-    def send_burst(self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, done: BurstDone) -> int:
+    def send_burst(
+        self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, done: BurstDone
+    ) -> int:
         """Store the first messages of `burst` together, which takes a fraction of the time. Returns how many. `id_owner`: to whom
         their idempotency ids belong.
 
@@ -133,7 +169,9 @@ class MessageWriter:
         """
         backend, commit = mailbox.backend, mailbox.backend.commit
         # Only a store in memory needs the size, and the sum takes time.
-        size = sum([len(message.payload) for message in burst]) if backend.in_memory is not None else 0
+        size = (
+            sum([len(message.payload) for message in burst]) if backend.in_memory is not None else 0
+        )
         if not self.room.is_open(mailbox, size):
             return 0
         now_ms = self.mailboxes.clock.wall_ms()
@@ -157,7 +195,9 @@ class MessageWriter:
                 commit.seal()
         return count
 
-    def _stage_ids(self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, until_ms: int) -> int:
+    def _stage_ids(
+        self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, until_ms: int
+    ) -> int:
         """How many messages at the start of `burst` are new, have room, and have no options except an idempotency id.
         Stages these ids."""
         room_messages, room_bytes = self.room.left(mailbox)
@@ -172,12 +212,18 @@ class MessageWriter:
             if not count:  # there may be other headers, for example of a trace
                 message = burst[position]
                 size = len(message.header) + len(message.payload)
-                idempotency_id = plain_idempotency_id(message.header) if size <= room_bytes else None
+                idempotency_id = (
+                    plain_idempotency_id(message.header) if size <= room_bytes else None
+                )
                 if idempotency_id is None:
                     break
                 count, start, ends = 1, idempotency_id[:-1], idempotency_id[-1:]
                 size += PLAIN_RECORD_BYTES + len(message.reply)
-            staged = self.ids.stage_new(mailbox, id_owner + start, ends, next_id + position, until_ms) if ends else count
+            staged = (
+                self.ids.stage_new(mailbox, id_owner + start, ends, next_id + position, until_ms)
+                if ends
+                else count
+            )
             position += staged
             room_bytes -= size
             if staged < count:
@@ -185,14 +231,21 @@ class MessageWriter:
         return position
 
     def _on_burst_stored(
-        self, failure: Mq9Error | None, mailbox: Mailbox, first_id: int, burst: list[Publish], done: BurstDone
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        first_id: int,
+        burst: list[Publish],
+        done: BurstDone,
     ) -> None:
         self.on_committed(failure, mailbox, b"", first_id + len(burst) - 1, None)
         if failure is None:
             self.counters.sends += len(burst)
         done(failure, first_id, burst)
 
-    def stage(self, mailbox: Mailbox, new: NewMessage, now_ms: int, age_ms: int = 0) -> StoredMessage:
+    def stage(
+        self, mailbox: Mailbox, new: NewMessage, now_ms: int, age_ms: int = 0
+    ) -> StoredMessage:
         """Put the rows of one message into the open batch. Its id is then `mailbox.last_id`.
 
         `age_ms` of its time to live are over. The caller passes `on_committed` to `mailbox.after_commit`.
@@ -201,7 +254,15 @@ class MessageWriter:
         tier, expires_ms = options.tier, options.ttl_ms and now_ms - age_ms + options.ttl_ms
         if expires_ms and mailbox.rules is not None and not header.startswith(TASK_START):
             expires_ms = 0
-        fields = max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
+        fields = (
+            max(mailbox.last_ms, now_ms),
+            expires_ms,
+            header,
+            options.key,
+            options.tags,
+            new.reply,
+            new.payload,
+        )
         message = tuple.__new__(StoredMessage, fields)  # in half of the time of its constructor
         has_lines = header and _names_storage_or_key(header)
         if has_lines and is_for_archive(header):
@@ -214,7 +275,11 @@ class MessageWriter:
         batch = mailbox.backend.commit.batch
         batch.tables[_MESSAGE][row_key] = record
         batch.bytes_staged += size
-        if has_lines and (digest := digest_in(header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
+        if (
+            has_lines
+            and (digest := digest_in(header))
+            and self.mailboxes.owner.feature_level >= FAIR_KEYS
+        ):
             stage_key(mailbox, tier, msg_id, digest)
         if message.expires_ms:
             mailbox.backend.put_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)
@@ -222,7 +287,10 @@ class MessageWriter:
             row = compaction_key(mailbox.id, message.key)
             batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
             mailbox.staged.keys[message.key] = KeyedMessage(
-                MessageRef(tier, msg_id, size, message.expires_ms), message.header, message.payload, staged=True
+                MessageRef(tier, msg_id, size, message.expires_ms),
+                message.header,
+                message.payload,
+                staged=True,
             )
         mailbox.counts[tier] += 1
         mailbox.size_bytes += size
@@ -238,7 +306,12 @@ class MessageWriter:
             self.mailboxes.stage_definition(mailbox)
 
     def on_committed(
-        self, failure: Mq9Error | None, mailbox: Mailbox, key: bytes, msg_id: int, replaced: MessageRef | None
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        key: bytes,
+        msg_id: int,
+        replaced: MessageRef | None,
     ) -> None:
         """The commit of a staged message has returned: make the message visible, unless the commit failed."""
         if failure is not None:
@@ -257,7 +330,13 @@ class MessageWriter:
             self.fetcher.wake(mailbox)
 
     def _on_stored(
-        self, failure: Mq9Error | None, mailbox: Mailbox, key: bytes, msg_id: int, replaced: MessageRef | None, done: SendDone
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        key: bytes,
+        msg_id: int,
+        replaced: MessageRef | None,
+        done: SendDone,
     ) -> None:
         mailbox.staged_ops -= 1
         self.on_committed(failure, mailbox, key, msg_id, replaced)
@@ -266,7 +345,12 @@ class MessageWriter:
         done(failure, msg_id, False)
 
     def _on_stored_for_windows(
-        self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, message: StoredMessage, done: SendDone
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        msg_id: int,
+        message: StoredMessage,
+        done: SendDone,
     ) -> None:
         """`_on_stored` for a message that waiting windows can get without a search."""
         mailbox.staged_ops -= 1
@@ -276,7 +360,13 @@ class MessageWriter:
             self.counters.sends += 1
         done(failure, msg_id, False)
 
-    def check_room(self, mailbox: Mailbox, size: int, replaced: KeyedMessage | None = None, payload_bytes: int = 0) -> None:
+    def check_room(
+        self,
+        mailbox: Mailbox,
+        size: int,
+        replaced: KeyedMessage | None = None,
+        payload_bytes: int = 0,
+    ) -> None:
         """Raise STORAGE_FULL, LIMIT_EXCEEDED or MAILBOX_FULL if `size` bytes have no room, even in place of `replaced`, and of
         messages that are not needed any more."""
         if self.room.fits(mailbox, size):
@@ -300,7 +390,11 @@ class MessageWriter:
         if self.room.fits_overdraft(mailbox, size, share) or self.retention.replace(mailbox, size):
             self.count_overdraft(mailbox, size)
             return
-        failure = self.retention.full(mailbox, size) if self.room.has_storage(mailbox, size) else self._no_storage(mailbox)
+        failure = (
+            self.retention.full(mailbox, size)
+            if self.room.has_storage(mailbox, size)
+            else self._no_storage(mailbox)
+        )
         failure.text += ". The overdraft for accepted tasks is used up too"
         raise failure
 
@@ -312,10 +406,21 @@ class MessageWriter:
     def _no_storage(self, mailbox: Mailbox) -> Mq9Error:
         """The error for a full disk or account."""
         account = mailbox.definition.account
-        code = self.mailboxes.full_accounts.get(account, "STORAGE_FULL") if mailbox.backend.is_writable else "STORAGE_FULL"
-        failure = error(code, reason=f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired")
+        code = (
+            self.mailboxes.full_accounts.get(account, "STORAGE_FULL")
+            if mailbox.backend.is_writable
+            else "STORAGE_FULL"
+        )
+        failure = error(
+            code,
+            reason=f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired",
+        )
         quota = self.room.of_quota(mailbox)
-        if code != "STORAGE_FULL" and quota is not None and mailbox.size_bytes < quota.used_bytes // 2:
+        if (
+            code != "STORAGE_FULL"
+            and quota is not None
+            and mailbox.size_bytes < quota.used_bytes // 2
+        ):
             failure.text += f". This mailbox has {mailbox.size_bytes} of {quota.used_bytes} bytes. {_OTHER_MAILBOXES}"
         elif tasks := self.retention.explain_tasks(mailbox):
             failure.text += f". This mailbox has {mailbox.size_bytes} bytes. {tasks}"
@@ -343,7 +448,9 @@ class MessageWriter:
         staged = mailbox.staged.keys.get(key)
         return staged if staged is not None else self.stored_for_key(mailbox, key)
 
-    def reply_if_unchanged(self, mailbox: Mailbox, current: KeyedMessage, message: NewMessage, done: SendDone) -> bool:
+    def reply_if_unchanged(
+        self, mailbox: Mailbox, current: KeyedMessage, message: NewMessage, done: SendDone
+    ) -> bool:
         """If the current message of the key has the same content, reply with its id and return True."""
         row, header, payload, staged = current
         if (
@@ -359,7 +466,9 @@ class MessageWriter:
             done(None, row.msg_id, True)
         return True
 
-    def stage_replacement(self, mailbox: Mailbox, current: KeyedMessage | None) -> MessageRef | None:
+    def stage_replacement(
+        self, mailbox: Mailbox, current: KeyedMessage | None
+    ) -> MessageRef | None:
         """Remove the current message of a key with the open batch, where the caller stages the new one. Running attempts
         continue: see replaced.py."""
         if current is None:

@@ -17,7 +17,14 @@ from broker_node.protocols.amqp.publishing import Publisher
 from broker_node.protocols.amqp.replies import REPLY_QUEUE
 from broker_node.protocols.amqp.transaction import Transaction
 from broker_node.protocols.amqp.unacked import Unacked
-from broker_node.protocols.amqp.wire.codec import Ack, Content, Method, close_frame, content_frames, method_frame
+from broker_node.protocols.amqp.wire.codec import (
+    Ack,
+    Content,
+    Method,
+    close_frame,
+    content_frames,
+    method_frame,
+)
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.connection import AmqpConnection
@@ -43,14 +50,23 @@ class Channel:
                 if self.is_open:
                     (self.transaction or self.publisher).add(item)
             elif isinstance(item, Ack):
-                (self.transaction or self.unacked).settle(item.tag, Outcome.DONE, is_multiple=bool(item.bits & 1))
+                (self.transaction or self.unacked).settle(
+                    item.tag, Outcome.DONE, is_multiple=bool(item.bits & 1)
+                )
             elif isinstance(item, commands.Channel.Close | commands.Channel.CloseOk):
                 self._on_close(item)
             elif self.is_open:
                 self._on_method(item)
         except AmqpError as failure:
             self.publisher.flush()
-            self.fail(failure, item if isinstance(item, Frame) else Basic.Ack if isinstance(item, Ack) else Basic.Publish)
+            self.fail(
+                failure,
+                item
+                if isinstance(item, Frame)
+                else Basic.Ack
+                if isinstance(item, Ack)
+                else Basic.Publish,
+            )
 
     def _on_method(self, method: Any) -> None:
         if _means_latest_queue(method):
@@ -68,7 +84,10 @@ class Channel:
                     self.reply(method, method.consumer_tag)
             case Basic.Qos(prefetch_size=0):
                 # Celery raises the count of a running consumer. Its client sets `global` for this only if the server is RabbitMQ.
-                self.deliveries.limit(method.prefetch_count, is_shared=method.global_ or self.connection.lang == "py-amqp")
+                self.deliveries.limit(
+                    method.prefetch_count,
+                    is_shared=method.global_ or self.connection.lang == "py-amqp",
+                )
                 self.reply(method)
             case Basic.Recover(requeue=True) | Basic.RecoverAsync(requeue=True):
                 (self.transaction or self.unacked).recover()
@@ -83,7 +102,9 @@ class Channel:
     def _reject(self, method: Basic.Nack | Basic.Reject) -> None:
         outcome = Outcome.RETRY if method.requeue else Outcome.DEAD
         is_multiple = getattr(method, "multiple", False)
-        (self.transaction or self.unacked).settle(method.delivery_tag or 0, outcome, is_multiple=is_multiple)
+        (self.transaction or self.unacked).settle(
+            method.delivery_tag or 0, outcome, is_multiple=is_multiple
+        )
 
     def _on_mode(self, method: Frame) -> None:
         """A channel has confirms, or transactions."""
@@ -115,9 +136,13 @@ class Channel:
         if isinstance(method, Queue.Declare) and method.queue.startswith(REPLY_QUEUE):
             self.reply(method, method.queue, 0, 1)
         elif method.index >> 16 in (Exchange.frame_id, Queue.frame_id) and method.synchronous:
-            self.connection.routing.run(method, self.awaited(method, partial(self._on_routed, method)))
+            self.connection.routing.run(
+                method, self.awaited(method, partial(self._on_routed, method))
+            )
         else:
-            numbers = ", ".join(f"{name}={value}" for name, value in method if isinstance(value, int))
+            numbers = ", ".join(
+                f"{name}={value}" for name, value in method if isinstance(value, int)
+            )
             raise AmqpError(Code.NOT_IMPLEMENTED, f"mq9 does not support {method.name}({numbers})")
 
     def _on_routed(self, method: Frame, reply: Frame) -> None:
@@ -150,7 +175,10 @@ class Channel:
     def send_message(self, method: bytes, properties: bytes, body: bytes) -> None:
         if self.is_open:
             self.connection.count_sent(1, len(body))
-            self.connection.link.send(method + content_frames(self.number, properties, body, self.connection.frame_bytes_max))
+            self.connection.link.send(
+                method
+                + content_frames(self.number, properties, body, self.connection.frame_bytes_max)
+            )
 
     def fail(self, failure: Failure, method: Frame | type[Frame]) -> None:
         """Close the channel or the connection, as the code demands."""

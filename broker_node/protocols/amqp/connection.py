@@ -21,7 +21,15 @@ from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
 from broker_node.core import Broker, Port, ServerHost, Timer
-from broker_node.core.listeners import BaseSession, Connection, ConnectOptions, GracefulClose, Refusal, TlsFirst, options_of
+from broker_node.core.listeners import (
+    BaseSession,
+    Connection,
+    ConnectOptions,
+    GracefulClose,
+    Refusal,
+    TlsFirst,
+    options_of,
+)
 from broker_node.protocols.amqp.channel import Channel
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.client import Routing
@@ -67,16 +75,26 @@ _CAPABILITIES: Final = (
     "per_consumer_qos",
     "direct_reply_to",
 )
-_SERVER: Final = {"product": "mq9", "version": __version__, "capabilities": dict.fromkeys(_CAPABILITIES, True)}
-_START: Final = method_frame(0, commands.Connection.Start, 0, 9, _SERVER, "PLAIN AMQPLAIN EXTERNAL", "en_US")
+_SERVER: Final = {
+    "product": "mq9",
+    "version": __version__,
+    "capabilities": dict.fromkeys(_CAPABILITIES, True),
+}
+_START: Final = method_frame(
+    0, commands.Connection.Start, 0, 9, _SERVER, "PLAIN AMQPLAIN EXTERNAL", "en_US"
+)
 _NAME_CHARACTERS: Final = 256  # in monitoring
 
 
 def accept(extension: AmqpExtension, server: ServerHost) -> asyncio.Protocol:
     """The protocol of a new socket."""
-    connect = partial(Connection, server.clients, make_session=partial(AmqpConnection, extension=extension))
+    connect = partial(
+        Connection, server.clients, make_session=partial(AmqpConnection, extension=extension)
+    )
     context = server.tls()
-    return connect() if context is None else TlsFirst(server.clients, context, AMQP_LOGIN_S, connect)
+    return (
+        connect() if context is None else TlsFirst(server.clients, context, AMQP_LOGIN_S, connect)
+    )
 
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
@@ -185,7 +203,9 @@ class AmqpConnection(BaseSession[Input]):
 
     def _on_method(self, method: Method) -> None:
         number, fields = method.channel, method.fields
-        if not isinstance(fields, commands.Basic.Nack | commands.Basic.Reject) and self.defer(method):
+        if not isinstance(fields, commands.Basic.Nack | commands.Basic.Reject) and self.defer(
+            method
+        ):
             return
         if not number:
             self._on_own_method(fields)
@@ -222,7 +242,9 @@ class AmqpConnection(BaseSession[Input]):
         elif self._waiting is not None and self._in_progress == change:
             self.holds += 1  # the method has not had its turn yet
         if self.graceful_close is not None:
-            (self.graceful_close.on_request if self._in_progress else self.graceful_close.on_reply)(0)
+            (self.graceful_close.on_request if self._in_progress else self.graceful_close.on_reply)(
+                0
+            )
 
     def release(self) -> None:
         """One reason to process no input has ended."""
@@ -233,10 +255,14 @@ class AmqpConnection(BaseSession[Input]):
     def take_place(self) -> bool:
         """Count a channel or a consumer like a subscription. False: the connection has ended."""
         places = self._manager.subscriptions
-        if self._places - len(self.channels) >= self._manager.settings.max_subscriptions or not places.has_room(
-            self.account.name
-        ):
-            self.end(AmqpError(Code.RESOURCE_ERROR, "too many channels and consumers; see --max-subscriptions"))
+        if self._places - len(
+            self.channels
+        ) >= self._manager.settings.max_subscriptions or not places.has_room(self.account.name):
+            self.end(
+                AmqpError(
+                    Code.RESOURCE_ERROR, "too many channels and consumers; see --max-subscriptions"
+                )
+            )
         if not self.has_ended:
             self._places += 1
             places.add(self.account.name)
@@ -268,22 +294,34 @@ class AmqpConnection(BaseSession[Input]):
             self._expected = commands.Connection.Open
             self.frame_bytes_max = method.frame_max or AMQP_FRAME_BYTES_MAX
             if not FRAME_MIN_SIZE <= self.frame_bytes_max <= AMQP_FRAME_BYTES_MAX:
-                raise AmqpError(Code.NOT_ALLOWED, f"frame_max must be {FRAME_MIN_SIZE} to {AMQP_FRAME_BYTES_MAX}")
+                raise AmqpError(
+                    Code.NOT_ALLOWED,
+                    f"frame_max must be {FRAME_MIN_SIZE} to {AMQP_FRAME_BYTES_MAX}",
+                )
             if method.heartbeat:
                 self._await_beat(method.heartbeat)
-        elif isinstance(method, commands.Connection.Open) and method.virtual_host in ("/", "", self.tenant):
+        elif isinstance(method, commands.Connection.Open) and method.virtual_host in (
+            "/",
+            "",
+            self.tenant,
+        ):
             self._expected, self._parser.channel_max = None, AMQP_CHANNELS_MAX
             self.link.send(method_frame(0, commands.Connection.OpenOk, ""))
         else:
-            raise AmqpError(Code.NOT_ALLOWED, "vhost not found: use '/', or the name of the tenant of this user")
+            raise AmqpError(
+                Code.NOT_ALLOWED, "vhost not found: use '/', or the name of the tenant of this user"
+            )
 
     def _introduce(self, client: dict[str, Any]) -> None:
         texts = (client.get(key) for key in ("connection_name", "product", "version"))
         self.name, self.lang, self.version = (
-            hide_owner_tokens(each[:_NAME_CHARACTERS]) if isinstance(each, str) else "" for each in texts
+            hide_owner_tokens(each[:_NAME_CHARACTERS]) if isinstance(each, str) else ""
+            for each in texts
         )
         self.caller.name, capabilities = self.name, client.get("capabilities")
-        self.accepts_cancel = isinstance(capabilities, dict) and bool(capabilities.get("consumer_cancel_notify"))
+        self.accepts_cancel = isinstance(capabilities, dict) and bool(
+            capabilities.get("consumer_cancel_notify")
+        )
 
     def _credentials(self, mechanism: str, response: str | bytes) -> ConnectOptions:
         """The password can also be an API key of this user."""
@@ -299,17 +337,37 @@ class AmqpConnection(BaseSession[Input]):
             raise AmqpError(Code.COMMAND_INVALID, "unknown authentication mechanism")
         self.user, password = (each.decode(errors="replace") for each in parts)
         as_key = ConnectOptions(auth_token=password)
-        owner = self._manager.auth.authenticate(as_key, "", None) if password.startswith(API_KEY_PREFIX) else None
-        return as_key if isinstance(owner, Identity) and owner.principal.name == self.user else options_of(self.user, password)
+        owner = (
+            self._manager.auth.authenticate(as_key, "", None)
+            if password.startswith(API_KEY_PREFIX)
+            else None
+        )
+        return (
+            as_key
+            if isinstance(owner, Identity) and owner.principal.name == self.user
+            else options_of(self.user, password)
+        )
 
     def _on_logged_in(self, options: ConnectOptions) -> None:
-        self.caller.access, self.caller.actor, self.caller.account = self.access, self.actor, self.account
+        self.caller.access, self.caller.actor, self.caller.account = (
+            self.access,
+            self.actor,
+            self.account,
+        )
         self.tenant = self.access.tenant if self.access is not None else ""
         self.names = self.broker.access.names_of(self.tenant)
         self.routing = Routing(self.broker, self.caller, self.names)
         self.extension.connections += 1
         self.link.probe_when_silent()
-        self.link.send(method_frame(0, commands.Connection.Tune, AMQP_CHANNELS_MAX, AMQP_FRAME_BYTES_MAX, AMQP_HEARTBEAT_S))
+        self.link.send(
+            method_frame(
+                0,
+                commands.Connection.Tune,
+                AMQP_CHANNELS_MAX,
+                AMQP_FRAME_BYTES_MAX,
+                AMQP_HEARTBEAT_S,
+            )
+        )
 
     def update_access(self) -> bool:
         is_open = BaseSession.update_access(self)
@@ -333,7 +391,9 @@ class AmqpConnection(BaseSession[Input]):
     # --- Deadlines and the end ------------------------------------------------------------------------------------
 
     def _await_beat(self, interval_s: int) -> None:
-        self._timer = self._manager.timers.at(self._manager.clock.monotonic_s() + interval_s / 2, self._beat, interval_s)
+        self._timer = self._manager.timers.at(
+            self._manager.clock.monotonic_s() + interval_s / 2, self._beat, interval_s
+        )
 
     def _beat(self, interval_s: int) -> None:
         now_s = self._manager.clock.monotonic_s()
@@ -341,7 +401,12 @@ class AmqpConnection(BaseSession[Input]):
             self._last_active_s = now_s  # the broker does not read
         if now_s > self._last_active_s + 2 * interval_s:
             self._manager.traffic.stale_connections += 1
-            self.end(AmqpError(Code.CONNECTION_FORCED, f"missed heartbeats from client, timeout: {interval_s} s"))
+            self.end(
+                AmqpError(
+                    Code.CONNECTION_FORCED,
+                    f"missed heartbeats from client, timeout: {interval_s} s",
+                )
+            )
         else:
             self._await_beat(interval_s)
             self.link.send(HEARTBEAT)
@@ -356,7 +421,10 @@ class AmqpConnection(BaseSession[Input]):
         self.end(AmqpError(Code.ACCESS_REFUSED, refusal.value))
 
     def close(self) -> None:
-        self.end(AmqpError(Code.CONNECTION_FORCED, "this broker stops serving clients; connect again"), level=logging.DEBUG)
+        self.end(
+            AmqpError(Code.CONNECTION_FORCED, "this broker stops serving clients; connect again"),
+            level=logging.DEBUG,
+        )
 
     def end(self, failure: AmqpError, index: int = 0, level: int = logging.INFO) -> None:
         """Close the connection. The log does not get the text, which can name a queue."""

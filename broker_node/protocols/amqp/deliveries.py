@@ -62,20 +62,34 @@ class Deliveries:
             raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{tag}'")
         options = {**method.arguments, "no-local": method.no_local}
         if names := [name for name, value in options.items() if value and name not in _ACCEPTED]:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"mq9 does not support '{names[0]}' for a consumer")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED, f"mq9 does not support '{names[0]}' for a consumer"
+            )
         if not isinstance(timeout_ms := method.arguments.get(_TIMEOUT, 0), int) or timeout_ms < 0:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg '{_TIMEOUT}': it must be a number of milliseconds")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"invalid arg '{_TIMEOUT}': it must be a number of milliseconds",
+            )
         if method.queue != REPLY_QUEUE:
             number = next(self._connection.numbers)
-            done = self._channel.awaited(method, partial(self._on_opened, method, tag, number, timeout_ms))
-            self._connection.routing.open(method.queue, done, consumes=True, exclusive=method.exclusive, number=number)
+            done = self._channel.awaited(
+                method, partial(self._on_opened, method, tag, number, timeout_ms)
+            )
+            self._connection.routing.open(
+                method.queue, done, consumes=True, exclusive=method.exclusive, number=number
+            )
         elif self.direct is not None or not method.no_ack:
-            raise AmqpError(Code.PRECONDITION_FAILED, "a channel has one reply consumer, which cannot acknowledge")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                "a channel has one reply consumer, which cannot acknowledge",
+            )
         else:
             self.direct = DirectConsumer(self._channel, tag)
             self._channel.reply(method, tag)
 
-    def _new_consumer(self, method: Basic.Consume | Basic.Get, tag: str, number: int, source: Source) -> Consumer:
+    def _new_consumer(
+        self, method: Basic.Consume | Basic.Get, tag: str, number: int, source: Source
+    ) -> Consumer:
         reader = self._connection.caller.reader(source.address, source.group, is_own=source.is_own)
         return Consumer(
             tag=tag,
@@ -88,7 +102,9 @@ class Deliveries:
             timeout_ms=source.opened.timeout_ms,
         )
 
-    def _on_opened(self, method: Basic.Consume, tag: str, number: int, timeout_ms: int, source: Source) -> None:
+    def _on_opened(
+        self, method: Basic.Consume, tag: str, number: int, timeout_ms: int, source: Source
+    ) -> None:
         if not (self._channel.is_open and self._connection.take_place()):
             self._leave(source, number)
             return
@@ -101,20 +117,31 @@ class Deliveries:
         """With a single active consumer, the others ask the queue again and again."""
         if self._consumers.get(consumer.tag) is not consumer:
             return
-        if isinstance(result, Source) and result.opened.mailbox_id == consumer.source.opened.mailbox_id:
+        if (
+            isinstance(result, Source)
+            and result.opened.mailbox_id == consumer.source.opened.mailbox_id
+        ):
             consumer.is_active = result.opened.is_active
         elif not (isinstance(result, Mq9Error) and result.retryable):
-            self._end(consumer, None if isinstance(result, Source) or result.code == Code.NOT_FOUND else result)
+            self._end(
+                consumer,
+                None if isinstance(result, Source) or result.code == Code.NOT_FOUND else result,
+            )
             return
         if consumer.is_active:
             self._ask(consumer)
         else:
-            self._connection.broker.hooks.call_later(AMQP_RETRY_S, partial(self._ask_for_turn, consumer))
+            self._connection.broker.hooks.call_later(
+                AMQP_RETRY_S, partial(self._ask_for_turn, consumer)
+            )
 
     def _ask_for_turn(self, consumer: Consumer) -> None:
         if self._consumers.get(consumer.tag) is consumer:
             self._connection.routing.open(
-                consumer.queue, partial(self._on_turn, consumer), consumes=False, number=consumer.number
+                consumer.queue,
+                partial(self._on_turn, consumer),
+                consumes=False,
+                number=consumer.number,
             )
 
     def cancel(self, tag: str) -> None:
@@ -133,12 +160,17 @@ class Deliveries:
     def _leave(self, source: Source, number: int) -> None:
         if not self._connection.has_ended:
             self._connection.add_progress(1)
-            self._connection.routing.cancel(source, lambda _: self._connection.add_progress(-1), number)
+            self._connection.routing.cancel(
+                source, lambda _: self._connection.add_progress(-1), number
+            )
 
     def get(self, method: Basic.Get) -> None:
         def on_opened(source: Source) -> None:
             consumer = self._new_consumer(method, "", 0, source)
-            consumer.fetch(FeedFetch(tiers=ALL_TIERS), self._channel.awaited(method, partial(on_fetched, consumer)))
+            consumer.fetch(
+                FeedFetch(tiers=ALL_TIERS),
+                self._channel.awaited(method, partial(on_fetched, consumer)),
+            )
 
         def on_fetched(consumer: Consumer, messages: list[Fetched]) -> None:
             if messages and self._channel.is_open:
@@ -148,18 +180,30 @@ class Deliveries:
                 self._channel.send(Basic.GetEmpty, "")
 
         if len(self._unacked) >= AMQP_UNACKED_MAX:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"{AMQP_UNACKED_MAX} messages of this channel are not acknowledged")
-        self._connection.routing.open(method.queue, self._channel.awaited(method, on_opened), consumes=False)
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"{AMQP_UNACKED_MAX} messages of this channel are not acknowledged",
+            )
+        self._connection.routing.open(
+            method.queue, self._channel.awaited(method, on_opened), consumes=False
+        )
 
     # --- Messages for the client ----------------------------------------------------------------------------------
 
     def _room(self, consumer: Consumer) -> int:
-        if not self._connection.is_ready() or self._connection.link.is_held or self._consumers.get(consumer.tag) is not consumer:
+        if (
+            not self._connection.is_ready()
+            or self._connection.link.is_held
+            or self._consumers.get(consumer.tag) is not consumer
+        ):
             return 0
         if not consumer.acknowledges:
             # it holds the tasks that have no result yet
             return AMQP_UNACKED_MAX - len(consumer.held)
-        return max(0, min(consumer.prefetch - len(consumer.held), self._shared_prefetch - len(self._unacked)))
+        return max(
+            0,
+            min(consumer.prefetch - len(consumer.held), self._shared_prefetch - len(self._unacked)),
+        )
 
     def ask_soon(self) -> None:
         """A consumer may have room."""
@@ -188,18 +232,26 @@ class Deliveries:
         consumer.is_asking = room > 0
         if room:
             request = FeedFetch(
-                consumer.number, tiers=ALL_TIERS, limit=min(room, AMQP_RUN_MAX), waits=not consumer.is_next, room=room
+                consumer.number,
+                tiers=ALL_TIERS,
+                limit=min(room, AMQP_RUN_MAX),
+                waits=not consumer.is_next,
+                room=room,
             )
             consumer.fetch(request, partial(self._on_fetched, consumer))
         elif not consumer.watch and self._consumers.get(consumer.tag) is consumer:
             consumer.watch = next(self._connection.numbers)
-            consumer.fetch(FeedFetch(consumer.watch, waits=True), partial(self._on_watched, consumer))
+            consumer.fetch(
+                FeedFetch(consumer.watch, waits=True), partial(self._on_watched, consumer)
+            )
 
     def catch_up(self) -> None:
         """Deliver what the queues have for the consumers now. Until then, the connection has work in progress."""
         for consumer in list(self._consumers.values()):
             if consumer.is_active and (room := self._room(consumer)):
-                request = FeedFetch(consumer.number, tiers=ALL_TIERS, limit=min(room, AMQP_RUN_MAX), room=room)
+                request = FeedFetch(
+                    consumer.number, tiers=ALL_TIERS, limit=min(room, AMQP_RUN_MAX), room=room
+                )
                 self._connection.add_progress(1)
                 consumer.fetch(request, partial(self._on_caught_up, consumer))
 
@@ -226,9 +278,16 @@ class Deliveries:
         consumer.is_asking, room = False, self._room(consumer)
         # A lease can end before its connection, for example with its leader. Only a task comes twice then, as a new attempt.
         messages = [
-            each for each in result if consumer.held.get(each.msg_id) != each.message.create_ms or task_in(each.message.header)
+            each
+            for each in result
+            if consumer.held.get(each.msg_id) != each.message.create_ms
+            or task_in(each.message.header)
         ]
-        if done := {each.msg_id for each in messages if consumer.done.get(each.msg_id) == each.message.create_ms}:
+        if done := {
+            each.msg_id
+            for each in messages
+            if consumer.done.get(each.msg_id) == each.message.create_ms
+        }:
             messages = [each for each in messages if each.msg_id not in done]
             self._unacked.report(consumer, Outcome.DONE, list(done))
         consumer.reader.release([each.msg_id for each in messages[room:]])
@@ -272,7 +331,15 @@ class Deliveries:
                 method = deliver_frame(channel.number, consumer.tag, tag, deliveries > 1, target)
             else:
                 left = max(consumer.source.opened.messages - 1, 0)
-                method = method_frame(channel.number, Basic.GetOk, tag, deliveries > 1, target.exchange, target.key, left)
+                method = method_frame(
+                    channel.number,
+                    Basic.GetOk,
+                    tag,
+                    deliveries > 1,
+                    target.exchange,
+                    target.key,
+                    left,
+                )
             channel.send_message(method, properties, message.payload)
         if finished and not self._connection.has_ended:
             self._unacked.report(consumer, Outcome.DONE, finished)
@@ -288,9 +355,13 @@ class Deliveries:
         key = ""
         task = task_in(item.message.header)
         if task and (attempt := value(item.message.header, "mq9-attempt")):
-            key = (RESULT_PREFIX if consumer.acknowledges else ONLY_RESULT_PREFIX) + secrets.token_hex(8)
+            key = (
+                RESULT_PREFIX if consumer.acknowledges else ONLY_RESULT_PREFIX
+            ) + secrets.token_hex(8)
             values = {b"correlation-id": task, **values, b"reply-to": key.encode()}
-            self._connection.attempts[key] = Attempt(b"%b.%b" % (consumer.source.address, task), int(attempt))
+            self._connection.attempts[key] = Attempt(
+                b"%b.%b" % (consumer.source.address, task), int(attempt)
+            )
         return target, write_properties(values), key
 
     def close(self) -> None:

@@ -48,4 +48,6 @@ def amqp_error(failure: Failure) -> AmqpError:
         return AmqpError(Code.ACCESS_REFUSED, str(failure))
     if failure.retryable:
         return AmqpError(Code.CONNECTION_FORCED, str(failure))
-    return AmqpError(Code.NOT_FOUND if isinstance(failure, NotFound) else Code.PRECONDITION_FAILED, str(failure))
+    return AmqpError(
+        Code.NOT_FOUND if isinstance(failure, NotFound) else Code.PRECONDITION_FAILED, str(failure)
+    )

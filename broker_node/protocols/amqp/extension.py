@@ -20,7 +20,9 @@ class AmqpExtension(RoutingExtension, ServerExtension):
         if server.settings.amqp_port >= 0:
             from broker_node.protocols.amqp.connection import accept  # noqa: PLC0415  # most brokers do not need it
 
-            await server.listen(partial(accept, self, server), server.settings.amqp_host, "amqp_port")
+            await server.listen(
+                partial(accept, self, server), server.settings.amqp_host, "amqp_port"
+            )
 
     @staticmethod
     def addresses(settings: Settings, ports: Mapping[str, int]) -> Iterator[str]:
@@ -28,10 +30,18 @@ class AmqpExtension(RoutingExtension, ServerExtension):
             yield f"amqp=amqp{'s' if settings.tls_cert else ''}://{url_address(settings.amqp_host, ports['amqp_port'])}"
 
     def metrics(self) -> Iterator[Measure]:
-        yield Measure("mq9_amqp_connections", "Connected AMQP clients. The metrics above count them too.", self.connections)
+        yield Measure(
+            "mq9_amqp_connections",
+            "Connected AMQP clients. The metrics above count them too.",
+            self.connections,
+        )
 
     def page_fields(self, server: Server, path: str) -> Page:
-        return {"amqp": {"port": server.ports.get("amqp_port", 0), "connections": self.connections}} if path == "/varz" else {}
+        return (
+            {"amqp": {"port": server.ports.get("amqp_port", 0), "connections": self.connections}}
+            if path == "/varz"
+            else {}
+        )
 
 
 EXTENSION: Final = AmqpExtension

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Final
 from pamqp.commands import Basic
 
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
-from broker_node.protocols.amqp.replies import ANSWER_PREFIX, DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
+from broker_node.protocols.amqp.replies import (
+    ANSWER_PREFIX,
+    DIRECT_PREFIX,
+    REPLY_QUEUE,
+    permitted_reply,
+    send_direct,
+)
 from broker_node.protocols.amqp.routing.model import is_overflow
 from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, send_answer, store_result
 from broker_node.protocols.amqp.wire.codec import Content, Target, ack_frame, method_frame
@@ -27,7 +33,11 @@ if TYPE_CHECKING:
 
 Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
 # By the beginning of their names, the queues that are no mailboxes.
-_REPLIES: Final = {DIRECT_PREFIX: send_direct, RESULT_PREFIX: store_result, ANSWER_PREFIX: send_answer}
+_REPLIES: Final = {
+    DIRECT_PREFIX: send_direct,
+    RESULT_PREFIX: store_result,
+    ANSWER_PREFIX: send_answer,
+}
 _REPLY_PREFIXES: Final = tuple(_REPLIES)
 # a large message counts as several, so that at most 16 MiB of one connection wait
 _WEIGHT_BYTES: Final = 4096
@@ -63,7 +73,10 @@ class Publisher:
     def add(self, content: Content) -> None:
         """Raises AmqpError."""
         if content.size != len(content.body):
-            raise AmqpError(Code.PRECONDITION_FAILED, f"message size {content.size} is larger than --max-payload")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"message size {content.size} is larger than --max-payload",
+            )
         burst = self._burst
         if (
             burst is None
@@ -76,7 +89,11 @@ class Publisher:
             self._reply = permitted_reply(self._channel.connection, values)
             are_calls = b"reply-to" in values and value(self._header, "mq9-task") == NEW_TASK
             way = content.target, are_calls, more_keys_in(values)
-            if burst is None or (burst.target, burst.are_calls, burst.more_keys) != way or burst.count >= AMQP_RUN_MAX:
+            if (
+                burst is None
+                or (burst.target, burst.are_calls, burst.more_keys) != way
+                or burst.count >= AMQP_RUN_MAX
+            ):
                 self.flush()
                 self._burst = burst = _Burst(*way, self._next_tag)
         done = partial(self._on_routed, burst, burst.first_tag + burst.count, content)
@@ -88,7 +105,10 @@ class Publisher:
         values, connection = read_properties(content.properties), self._channel.connection
         user = connection.user if connection.access is None else connection.actor.name
         if values.get(b"user-id", b"") not in (b"", user.encode()):
-            raise AmqpError(Code.PRECONDITION_FAILED, f"user_id property differs from the authenticated user '{user}'")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"user_id property differs from the authenticated user '{user}'",
+            )
         if values.get(b"reply-to") == REPLY_QUEUE.encode():
             if (direct := self._channel.deliveries.direct) is None:
                 raise AmqpError(Code.PRECONDITION_FAILED, "fast reply consumer does not exist")
@@ -128,9 +148,18 @@ class Publisher:
         channel, target = self._channel, burst.target
         if isinstance(result, bool):
             if not result and target.is_mandatory:
-                method = method_frame(channel.number, Basic.Return, Code.NO_ROUTE, "NO_ROUTE", target.exchange, target.key)
+                method = method_frame(
+                    channel.number,
+                    Basic.Return,
+                    Code.NO_ROUTE,
+                    "NO_ROUTE",
+                    target.exchange,
+                    target.key,
+                )
                 channel.send_message(method, content.properties, content.body)
-        elif self.confirms and isinstance(result, Mq9Error) and not isinstance(result, RequestError):
+        elif (
+            self.confirms and isinstance(result, Mq9Error) and not isinstance(result, RequestError)
+        ):
             burst.refused |= {tag}
         elif not is_overflow(result):
             channel.fail(result, Basic.Publish)

@@ -27,7 +27,10 @@ REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 DIRECT_PREFIX: Final = REPLY_QUEUE + "."
 _DIRECT: Final = re.compile(re.escape(DIRECT_PREFIX) + "([0-9a-f]{32})")
 ANSWER_PREFIX: Final = "amq.mq9.answer."
-_ANSWER: Final = re.compile(re.escape(ANSWER_PREFIX) + r"(?P<task>[0-9a-z]+)\.(?P<question>[0-9a-f]*\.[0-9]+)\.(?P<address>.+)")
+_ANSWER: Final = re.compile(
+    re.escape(ANSWER_PREFIX)
+    + r"(?P<task>[0-9a-z]+)\.(?P<question>[0-9a-f]*\.[0-9]+)\.(?P<address>.+)"
+)
 
 
 class Asked(NamedTuple):
@@ -49,7 +52,11 @@ def asked_in(connection: AmqpConnection, queue: str) -> Asked | None:
     if (found := _ANSWER.fullmatch(queue)) is None:
         return None
     address = connection.names.full(found["address"]).encode(errors="replace")
-    return Asked(address, found["task"].encode(), found["question"]) if is_valid_publication(address) else None
+    return (
+        Asked(address, found["task"].encode(), found["question"])
+        if is_valid_publication(address)
+        else None
+    )
 
 
 def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
@@ -66,7 +73,9 @@ def permitted_reply(connection: AmqpConnection, values: Values) -> bytes:
     if connection.broker.access.policy is None or not values.get(b"reply-to"):
         return b""
     subject = _subject_of(connection, values[b"reply-to"].decode(errors="replace"))
-    return subject if connection.broker.publisher.may_name_reply(connection.access, subject) else b""
+    return (
+        subject if connection.broker.publisher.may_name_reply(connection.access, subject) else b""
+    )
 
 
 def check_reply(connection: AmqpConnection, values: Values, subject: bytes) -> None:
@@ -87,7 +96,13 @@ def send_direct(connection: AmqpConnection, queue: str, message: Publish, done: 
         return
     try:
         connection.caller.publish(
-            Publish(_subject_of(connection, queue), message.reply, foreign_header(message.header), message.payload), Terms()
+            Publish(
+                _subject_of(connection, queue),
+                message.reply,
+                foreign_header(message.header),
+                message.payload,
+            ),
+            Terms(),
         )
     except Mq9Error as failure:
         done(failure)
@@ -102,13 +117,21 @@ class DirectConsumer:
         self.tag, self.name = tag, DIRECT_PREFIX + secrets.token_hex(16)
         self._channel = channel
         self.port = Port(channel.connection.broker, "amqp")
-        self.port.subscribe(Subscription(self.port, _subject_of(channel.connection, self.name), b"", b""), self)
+        self.port.subscribe(
+            Subscription(self.port, _subject_of(channel.connection, self.name), b"", b""), self
+        )
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
-        self.deliver(Publish(subject, reply, foreign_header(header[:AMQP_HEADERS_BYTES_MAX]), payload))
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
+        self.deliver(
+            Publish(subject, reply, foreign_header(header[:AMQP_HEADERS_BYTES_MAX]), payload)
+        )
 
     def deliver(self, message: Publish) -> None:
         channel, (target, values) = self._channel, delivery_of(message.header, NORMAL, self.name)
         check_reply(channel.connection, values, message.reply)
-        method = deliver_frame(channel.number, self.tag, next(channel.deliveries.tags), False, target)
+        method = deliver_frame(
+            channel.number, self.tag, next(channel.deliveries.tags), False, target
+        )
         channel.send_message(method, write_properties(values), message.payload)

@@ -97,7 +97,9 @@ def send_answer(connection: AmqpConnection, reply_to: str, message: Publish, don
         else:
             done(outcome if isinstance(outcome, Mq9Error) else True)
 
-    connection.caller.call(b"TASK.ANSWER.%b.%b" % (asked.address, asked.task), fields, Sent, on_answered)
+    connection.caller.call(
+        b"TASK.ANSWER.%b.%b" % (asked.address, asked.task), fields, Sent, on_answered
+    )
 
 
 def store_result(connection: AmqpConnection, reply_to: str, message: Publish, done: Routed) -> None:
@@ -114,9 +116,15 @@ def store_result(connection: AmqpConnection, reply_to: str, message: Publish, do
         return
 
     def on_task(task: _Task | Mq9Error) -> None:
-        if isinstance(task, _Task) and (task.state, task.attempt) == (TaskState.WORKING, attempt.number):
+        if isinstance(task, _Task) and (task.state, task.attempt) == (
+            TaskState.WORKING,
+            attempt.number,
+        ):
             connection.caller.call(
-                b"TASK.UPDATE." + attempt.path, {"if_generation": task.generation, "result": result}, Sent, on_stored
+                b"TASK.UPDATE." + attempt.path,
+                {"if_generation": task.generation, "result": result},
+                Sent,
+                on_stored,
             )
         else:
             on_stored(task if isinstance(task, Mq9Error) else None)
@@ -155,20 +163,33 @@ class AwaitedTask:
 
     def submit(self, target: Target, message: Publish, done: Routed) -> None:
         if target.exchange:
-            done(AmqpError(Code.PRECONDITION_FAILED, "a task with reply_to needs the default exchange"))
+            done(
+                AmqpError(
+                    Code.PRECONDITION_FAILED, "a task with reply_to needs the default exchange"
+                )
+            )
         elif self._connection.awaited_tasks >= AMQP_AWAITED_TASKS_MAX:
             self._refuse(done)
         else:
             self._connection.awaited_tasks += 1
-            self._connection.routing.find(target.key, partial(self._send, message, partial(self._on_submitted, done)))
+            self._connection.routing.find(
+                target.key, partial(self._send, message, partial(self._on_submitted, done))
+            )
 
     def _refuse(self, done: Routed) -> None:
         """The end of the connection would lose the results of the other tasks. So without confirms, the caller gets a reply."""
-        failure = error("LIMIT_EXCEEDED", reason=f"{AMQP_AWAITED_TASKS_MAX} open tasks of one connection")
+        failure = error(
+            "LIMIT_EXCEEDED", reason=f"{AMQP_AWAITED_TASKS_MAX} open tasks of one connection"
+        )
         if self._channel.publisher.confirms:
             done(failure)
         else:
-            self._reply(self._message(b"null", {b"task-state": TaskState.REJECTED, b"task-reason": failure.text}), done)
+            self._reply(
+                self._message(
+                    b"null", {b"task-state": TaskState.REJECTED, b"task-reason": failure.text}
+                ),
+                done,
+            )
 
     def _on_submitted(self, done: Routed, result: bool | Failure) -> None:
         done(result)
@@ -182,7 +203,12 @@ class AwaitedTask:
             done(address)
         else:
             self._address = address
-            self._connection.caller.relay(b"MSG.SEND." + address, message.header, message.payload, partial(self._on_sent, done))
+            self._connection.caller.relay(
+                b"MSG.SEND." + address,
+                message.header,
+                message.payload,
+                partial(self._on_sent, done),
+            )
 
     def _on_sent(self, done: Routed, _: bytes, reply: bytes) -> None:
         if (failure := failure_in(reply)) is not None:
@@ -195,7 +221,9 @@ class AwaitedTask:
     def ask(self) -> None:
         if not self._connection.has_ended:
             fields = {**_UNTIL_END, "questions_mark": self._questions_mark}
-            self._connection.caller.call(b"TASK.GET.%b.%b" % (self._address, self._task), fields, _Task, self._on_task)
+            self._connection.caller.call(
+                b"TASK.GET.%b.%b" % (self._address, self._task), fields, _Task, self._on_task
+            )
 
     def _on_task(self, task: _Task | Mq9Error) -> None:
         if isinstance(task, Mq9Error):
@@ -229,18 +257,31 @@ class AwaitedTask:
 
         question.agent = self._connection.names.short(question.agent)
         reply_to = answer_queue(self._connection, Asked(self._address, self._task, question.id))
-        self._reply(self._message(msgspec.json.encode(question), {b"task-state": question.state}, reply_to), on_passed)
+        self._reply(
+            self._message(msgspec.json.encode(question), {b"task-state": question.state}, reply_to),
+            on_passed,
+        )
 
     def _message(self, body: bytes, headers: dict[bytes, str], reply_to: str = "") -> Publish:
-        entries = {b"task-id": self._task} | {name: text.encode() for name, text in headers.items() if text}
+        entries = {b"task-id": self._task} | {
+            name: text.encode() for name, text in headers.items() if text
+        }
         table = write_table({name: text_entry(text) for name, text in entries.items()})
-        values = {b"content-type": b"application/json", b"correlation-id": self._correlation_id or self._task, b"headers": table}
+        values = {
+            b"content-type": b"application/json",
+            b"correlation-id": self._correlation_id or self._task,
+            b"headers": table,
+        }
         if reply_to:
             values[b"reply-to"] = reply_to.encode()
-        return Publish(b"", permitted_reply(self._connection, values), header_of(self._target, values), body)
+        return Publish(
+            b"", permitted_reply(self._connection, values), header_of(self._target, values), body
+        )
 
     def _reply(self, message: Publish, done: Routed) -> None:
-        if (direct := self._channel.deliveries.direct) is not None and direct.name == self._target.key:
+        if (
+            direct := self._channel.deliveries.direct
+        ) is not None and direct.name == self._target.key:
             direct.deliver(message)
             done(True)
         else:

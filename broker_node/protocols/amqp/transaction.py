@@ -37,9 +37,14 @@ class Transaction:
         self._outcomes: dict[int, Outcome] = {}  # by delivery tag
 
     def add(self, content: Content) -> None:
-        bytes_max = AMQP_TRANSACTION_BYTES_MAX + self._channel.connection.broker.settings.max_payload
+        bytes_max = (
+            AMQP_TRANSACTION_BYTES_MAX + self._channel.connection.broker.settings.max_payload
+        )
         if self._size_bytes + _size_of(content) > bytes_max:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"a transaction may have {AMQP_TRANSACTION_BYTES_MAX} bytes")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"a transaction may have {AMQP_TRANSACTION_BYTES_MAX} bytes",
+            )
         self._contents.append(content)
         self._count(_size_of(content))
 

@@ -82,7 +82,9 @@ class Unacked:
             return
         self._held[tag] = held
         if consumer.timeout_ms:
-            self._deadlines_s[tag] = self._connection.broker.clock.monotonic_s() + consumer.timeout_ms / 1000
+            self._deadlines_s[tag] = (
+                self._connection.broker.clock.monotonic_s() + consumer.timeout_ms / 1000
+            )
             self._check_later()
 
     def _check_later(self) -> None:
@@ -92,7 +94,10 @@ class Unacked:
 
     def _check(self) -> None:
         self._will_check = False
-        if self._deadlines_s and min(self._deadlines_s.values()) <= self._connection.broker.clock.monotonic_s():
+        if (
+            self._deadlines_s
+            and min(self._deadlines_s.values()) <= self._connection.broker.clock.monotonic_s()
+        ):
             text = f"delivery acknowledgement on channel {self._channel.number} timed out; see x-consumer-timeout"
             self._channel.fail(AmqpError(Code.PRECONDITION_FAILED, text), Basic.Ack)
         self._check_later()
@@ -101,7 +106,11 @@ class Unacked:
         """Those that an acknowledgement means. With `is_multiple`, also all earlier deliveries; 0 then means all."""
         if tag not in self._held and (tag or not is_multiple):
             raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {tag}")
-        return list(itertools.takewhile(lambda other: other <= tag or not tag, self._held)) if is_multiple else [tag]
+        return (
+            list(itertools.takewhile(lambda other: other <= tag or not tag, self._held))
+            if is_multiple
+            else [tag]
+        )
 
     def settle(self, tag: int, outcome: Outcome, *, is_multiple: bool) -> None:
         if self._connection.attempts:
@@ -144,13 +153,17 @@ class Unacked:
                 for msg_id in msg_ids:
                     consumer.done.pop(msg_id, None)
             elif failure.retryable:
-                self._connection.broker.hooks.call_later(AMQP_RETRY_S, partial(self.report, consumer, outcome, msg_ids))
+                self._connection.broker.hooks.call_later(
+                    AMQP_RETRY_S, partial(self.report, consumer, outcome, msg_ids)
+                )
 
         if self._connection.caller.presence.is_connected and not consumer.is_deleted:
             self._connection.add_progress(1)
             is_requeued = outcome is Outcome.RETRY  # as a nack, it has no pause
             fields = {"nack": is_requeued, "outcome": None if is_requeued else outcome}
-            consumer.reader.report(msg_ids, done, mailbox_id=consumer.source.opened.mailbox_id, **fields)
+            consumer.reader.report(
+                msg_ids, done, mailbox_id=consumer.source.opened.mailbox_id, **fields
+            )
 
     def close(self) -> None:
         """Return the messages. The end of a connection ends its leases anyway."""

@@ -21,7 +21,11 @@ from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.task_names import quote_msg_id
 from mq9.shares import Shares
 
-HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Cross-Origin-Resource-Policy": "same-origin"}
+HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "Cross-Origin-Resource-Policy": "same-origin",
+}
 _looks_like_address: Final = re.compile(r"[a-z0-9.]++(?:[~@].*)?").fullmatch
 _WAITING: Final = ("MSG.FETCH", "TASK.GET", "TASK.STREAM", "TASK.SIGNALS")
 
@@ -29,7 +33,9 @@ _WAITING: Final = ("MSG.FETCH", "TASK.GET", "TASK.STREAM", "TASK.SIGNALS")
 class HttpCaller:
     """For the core, each request is a connection of its own."""
 
-    def __init__(self, server: ServerHost, request: web.Request, identity: Identity, memory: Shares) -> None:
+    def __init__(
+        self, server: ServerHost, request: web.Request, identity: Identity, memory: Shares
+    ) -> None:
         self.request, self.identity = request, identity
         self.connection = cast(HttpConnection, request.protocol)
         # or the name of an agent, until a command has succeeded
@@ -71,7 +77,11 @@ class HttpCaller:
         try:
             reply = await self.run(command, payload, header, b"." + argument)
         except Mq9Error as failure:
-            if self._is_address or failure.code not in ("MAILBOX_NOT_FOUND", "FORBIDDEN") or not await self._resolve():
+            if (
+                self._is_address
+                or failure.code not in ("MAILBOX_NOT_FOUND", "FORBIDDEN")
+                or not await self._resolve()
+            ):
                 raise
             return await self.on_mailbox(command, payload, header)
         self._is_address = True
@@ -91,7 +101,9 @@ class HttpCaller:
                 return str(msgspec.json.decode(reply)["mail_address"])
         return name
 
-    async def run(self, command: str, payload: bytes, header: bytes = b"", argument: bytes = b"") -> bytes:
+    async def run(
+        self, command: str, payload: bytes, header: bytes = b"", argument: bytes = b""
+    ) -> bytes:
         """Return the reply to a command, or raise its error."""
         self._check_identity()
         if (size := len(header) + len(payload)) > self.broker.settings.max_payload:
@@ -103,7 +115,13 @@ class HttpCaller:
         try:
             async with self.broker.intake.admission(self.connection.usage, size):
                 self._check_identity()  # again, because the intake can take long
-                self.port.relay(subject, header, payload, lambda _, reply: replies.put_nowait(reply), self._tenant)
+                self.port.relay(
+                    subject,
+                    header,
+                    payload,
+                    lambda _, reply: replies.put_nowait(reply),
+                    self._tenant,
+                )
             reply = await replies.get()
         finally:
             self._waits.pop(replies, None)
@@ -112,7 +130,10 @@ class HttpCaller:
         if (failure := failure_in(reply)) is not None:
             # a CREATE with `public` has the errors of the v1 dialect
             if not isinstance(cast(object, failure.code), str):
-                failure.status, failure.code = int(failure.code), failure.fields.pop("error_code", "INVALID_REQUEST")
+                failure.status, failure.code = (
+                    int(failure.code),
+                    failure.fields.pop("error_code", "INVALID_REQUEST"),
+                )
             raise failure
         return reply
 
@@ -124,7 +145,10 @@ class HttpCaller:
 
     def is_current(self) -> bool:
         """Whether the client could still log in."""
-        return not 0 < self.identity.expires_ms <= self.broker.clock.real_ms() and self.broker.access.is_current(self.identity)
+        return (
+            not 0 < self.identity.expires_ms <= self.broker.clock.real_ms()
+            and self.broker.access.is_current(self.identity)
+        )
 
     def update_access(self) -> None:
         """End the waits for which the client has lost its right, so that they lease no messages."""

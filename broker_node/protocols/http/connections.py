@@ -10,7 +10,13 @@ from aiohttp import StreamReader, web
 
 from broker_node.core.listeners import Arrival, Usage
 from mq9.clock import Clock
-from mq9.limits import CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
+from mq9.limits import (
+    CONTROL_LINE_BYTES_MAX,
+    HEADERS_BYTES_MAX,
+    HTTP_CONNECTIONS_MAX,
+    HTTP_HEAD_BYTES_MAX,
+    HTTP_IDLE_S,
+)
 
 _START_S: Final = 1.0  # from the arrival of a request until its handler runs, on a busy broker
 _silent: Final = logging.getLogger("mq9.http.parser")

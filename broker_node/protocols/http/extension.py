@@ -44,8 +44,16 @@ class HttpExtension(ServerExtension):
 
     def metrics(self) -> Iterator[Measure]:
         server = self._server
-        yield Measure("mq9_http_connections", "Connected HTTP clients.", len(server.connections.open) if server else 0)
-        yield Measure("mq9_http_open_requests", "HTTP requests and streams in progress.", len(server.callers) if server else 0)
+        yield Measure(
+            "mq9_http_connections",
+            "Connected HTTP clients.",
+            len(server.connections.open) if server else 0,
+        )
+        yield Measure(
+            "mq9_http_open_requests",
+            "HTTP requests and streams in progress.",
+            len(server.callers) if server else 0,
+        )
 
     async def close_connections(self, wait_s: float) -> None:
         if self._server is not None:

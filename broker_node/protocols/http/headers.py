@@ -44,7 +44,9 @@ def _with_id(signal: bytes, event: str) -> bytes:
         fields = decode(_fields, signal)
     except Mq9Error:
         return signal  # the command explains what is wrong
-    return msgspec.json.encode({"id": event.strip('" \t').encode(errors="replace").decode(), **fields})
+    return msgspec.json.encode(
+        {"id": event.strip('" \t').encode(errors="replace").decode(), **fields}
+    )
 
 
 def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
@@ -52,7 +54,10 @@ def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
     request = caller.request
     if lines and ("mq9-task" in request.headers or "mq9-header-mq9-task" in request.headers):
         raise error("INVALID_HEADER", name="mq9-task", reason="this path always opens a new task")
-    is_json = request.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "application/json"
+    is_json = (
+        request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+        == "application/json"
+    )
     if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
         lines += b"mq9-type: json\r\n"
     has_other_id = "mq9-msg-id" in request.headers or "mq9-signal" in request.headers
@@ -70,5 +75,9 @@ def capability_lines(caller: HttpCaller, wanted: Capability) -> bytes:
     """The same as header lines."""
     headers = capability_headers(wanted)
     if FILTER in headers and FILTER in caller.request.headers:
-        raise error("INVALID_HEADER", name=FILTER, reason="put all options either into this header or into the URL")
+        raise error(
+            "INVALID_HEADER",
+            name=FILTER,
+            reason="put all options either into this header or into the URL",
+        )
     return "".join(f"{name}: {text}\r\n" for name, text in headers.items()).encode(errors="replace")

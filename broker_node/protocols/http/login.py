@@ -33,23 +33,32 @@ async def identify(server: ServerHost, request: web.Request) -> Identity:
     headers, settings = request.headers, server.settings
     # A browser adds certificates and remembered passwords by itself. It names the page in each request that is no GET.
     if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
-        raise error("FORBIDDEN", reason="web pages cannot use this path; they use the token of a task, or connect to --ws-port")
+        raise error(
+            "FORBIDDEN",
+            reason="web pages cannot use this path; they use the token of a task, or connect to --ws-port",
+        )
     identity = await _authenticate(server, request)
     # DNS rebinding gives a page neither credentials nor the certificate
     if identity == ANONYMOUS and not settings.tls_cert:
         names = split_list(f"{settings.http_host},{settings.http_allowed_hosts}".lower())
         if not is_own_host(url_host(f"//{headers.get('Host', 'localhost')}"), names):
-            raise error("FORBIDDEN", reason="the host name of this URL is not in --http-allowed-hosts")
+            raise error(
+                "FORBIDDEN", reason="the host name of this URL is not in --http-allowed-hosts"
+            )
     return identity
 
 
 async def _authenticate(server: ServerHost, request: web.Request) -> Identity:
     broker, clients, address = server.broker, server.clients, request.remote or ""
     authorization = request.headers.get("Authorization", "")
-    result = clients.auth.authenticate(_credentials(authorization), "", request.get_extra_info("peercert"))
+    result = clients.auth.authenticate(
+        _credentials(authorization), "", request.get_extra_info("peercert")
+    )
     if isinstance(result, PasswordCheck):
         results: asyncio.Queue[Identity | None] = asyncio.Queue()
-        broker.access.verify_password(result, network_of(address), results.put_nowait, lambda: request.transport is not None)
+        broker.access.verify_password(
+            result, network_of(address), results.put_nowait, lambda: request.transport is not None
+        )
         result = await results.get()
     if result is not None:
         return result
@@ -71,6 +80,10 @@ def _credentials(authorization: str) -> ConnectOptions:
         return ConnectOptions(auth_token=value.strip())
     if scheme.lower() == "basic":
         with suppress(ValueError):
-            user, _, password = base64.b64decode(value.strip(), validate=True).decode().partition(":")
+            user, _, password = (
+                base64.b64decode(value.strip(), validate=True).decode().partition(":")
+            )
             return options_of(user, password)
-    raise unauthorized("Authorization needs Bearer and a token, or Basic and USER:PASSWORD in base64")
+    raise unauthorized(
+        "Authorization needs Bearer and a token, or Basic and USER:PASSWORD in base64"
+    )

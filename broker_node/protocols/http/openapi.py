@@ -25,23 +25,49 @@ _OF_MESSAGES: Final = {
     "mq9-tags": "Tags, separated by commas.",
 }
 _FILE: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "page_answer", "signal", "retry", "delete")
+_WITH_KEY: Final = (
+    "send",
+    "submit",
+    "delegate",
+    "ack",
+    "update",
+    "answer",
+    "page_answer",
+    "signal",
+    "retry",
+    "delete",
+)
 
 
 @cache
 def description() -> bytes:
     """The document, as JSON."""
-    kinds = [kind for each in OPERATIONS for kind in (each.body, each.reply) if kind not in (None, bytes, msgspec.Raw)]
-    return msgspec.json.encode({
-        "openapi": "3.1.0",
-        "info": {"title": "mq9", "version": "1", "description": "Messages and tasks for agents."},
-        "paths": {each.path: {each.method.lower(): _operation(each)} for each in OPERATIONS},
-        "security": [{"bearer": []}, {"basic": []}, {}],
-        "components": {
-            "schemas": _with_items(msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1]),
-            "securitySchemes": {name: {"type": "http", "scheme": name} for name in ("bearer", "basic")},
-        },
-    })
+    kinds = [
+        kind
+        for each in OPERATIONS
+        for kind in (each.body, each.reply)
+        if kind not in (None, bytes, msgspec.Raw)
+    ]
+    return msgspec.json.encode(
+        {
+            "openapi": "3.1.0",
+            "info": {
+                "title": "mq9",
+                "version": "1",
+                "description": "Messages and tasks for agents.",
+            },
+            "paths": {each.path: {each.method.lower(): _operation(each)} for each in OPERATIONS},
+            "security": [{"bearer": []}, {"basic": []}, {}],
+            "components": {
+                "schemas": _with_items(
+                    msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1]
+                ),
+                "securitySchemes": {
+                    name: {"type": "http", "scheme": name} for name in ("bearer", "basic")
+                },
+            },
+        }
+    )
 
 
 def _with_items(schema: Any) -> Any:
@@ -56,8 +82,14 @@ def _with_items(schema: Any) -> Any:
 
 def _operation(operation: Operation) -> dict[str, Any]:
     responses = {
-        "200": {"description": "Success.", "content": _FILE if operation.reply is bytes else _content(operation.reply)},
-        "default": {"description": "An error. After 429 and 503, repeat the request.", "content": _content(Failure)},
+        "200": {
+            "description": "Success.",
+            "content": _FILE if operation.reply is bytes else _content(operation.reply),
+        },
+        "default": {
+            "description": "An error. After 429 and 503, repeat the request.",
+            "content": _content(Failure),
+        },
     }
     headers = dict(_OF_MESSAGES) if operation.body is bytes else {}
     if operation.name in _WITH_KEY:
@@ -67,16 +99,39 @@ def _operation(operation: Operation) -> dict[str, Any]:
         responses["204"] = {"description": "The client already has the event `end`."}
     query = msgspec.json.schema_components([operation.query])[1][operation.query.__name__]
     parameters = [
-        *(_text(name, "path", text) for name, text in _IN_PATH.items() if f"{{{name}}}" in operation.path),
+        *(
+            _text(name, "path", text)
+            for name, text in _IN_PATH.items()
+            if f"{{{name}}}" in operation.path
+        ),
         *(_text(name, "header", text) for name, text in headers.items()),
-        *({"name": k, "in": "query", "required": k in query["required"], "schema": v} for k, v in query["properties"].items()),
+        *(
+            {"name": k, "in": "query", "required": k in query["required"], "schema": v}
+            for k, v in query["properties"].items()
+        ),
     ]
-    body = {"requestBody": {"required": True, "content": _content(operation.body)}} if operation.body else {}
-    return {"operationId": operation.name, "summary": operation.summary, "parameters": parameters, **body, "responses": responses}
+    body = (
+        {"requestBody": {"required": True, "content": _content(operation.body)}}
+        if operation.body
+        else {}
+    )
+    return {
+        "operationId": operation.name,
+        "summary": operation.summary,
+        "parameters": parameters,
+        **body,
+        "responses": responses,
+    }
 
 
 def _text(name: str, place: str, text: str) -> dict[str, Any]:
-    return {"name": name, "in": place, "required": place == "path", "description": text, "schema": {"type": "string"}}
+    return {
+        "name": name,
+        "in": place,
+        "required": place == "path",
+        "description": text,
+        "schema": {"type": "string"},
+    }
 
 
 def _content(kind: type | None) -> dict[str, Any]:
@@ -85,5 +140,9 @@ def _content(kind: type | None) -> dict[str, Any]:
     if kind is msgspec.Raw:
         return {"application/json": {"schema": {}}}
     if kind is bytes:
-        return {"application/json": {"schema": {}}, "text/plain": {"schema": {"type": "string"}}, "application/octet-stream": {}}
+        return {
+            "application/json": {"schema": {}},
+            "text/plain": {"schema": {"type": "string"}},
+            "application/octet-stream": {},
+        }
     return {"application/json": {"schema": {"$ref": _REFERENCE.format(name=kind.__name__)}}}

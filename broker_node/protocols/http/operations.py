@@ -47,7 +47,11 @@ class Operation(NamedTuple):
             query = msgspec.convert(dict(caller.request.query), self.query, strict=False)
         except (msgspec.ValidationError, UnicodeError) as failure:
             raise error("INVALID_REQUEST", reason=f"the query of the URL: {failure}") from None
-        return query if self.body in (None, bytes, msgspec.Raw) else decode(_decoder(self.body), caller.body)
+        return (
+            query
+            if self.body in (None, bytes, msgspec.Raw)
+            else decode(_decoder(self.body), caller.body)
+        )
 
 
 async def _create(caller: HttpCaller, _: object) -> bytes:
@@ -59,15 +63,23 @@ async def _send(caller: HttpCaller, _: object) -> bytes:
 
 
 async def _submit(caller: HttpCaller, _: object) -> bytes:
-    return with_address(caller, await caller.on_mailbox("MSG.SEND", caller.body, message_header(caller, _NEW_TASK)))
+    return with_address(
+        caller, await caller.on_mailbox("MSG.SEND", caller.body, message_header(caller, _NEW_TASK))
+    )
 
 
 async def _submit_to_best(caller: HttpCaller, query: shapes.Capability) -> bytes:
-    return await caller.run("AGENT.SEND", caller.body, message_header(caller, _NEW_TASK + capability_lines(caller, query)))
+    return await caller.run(
+        "AGENT.SEND",
+        caller.body,
+        message_header(caller, _NEW_TASK + capability_lines(caller, query)),
+    )
 
 
 async def _route(caller: HttpCaller, query: shapes.Capability) -> bytes:
-    return await caller.run("AGENT.ROUTE", b"", command_header(caller, capability_lines(caller, query)))
+    return await caller.run(
+        "AGENT.ROUTE", b"", command_header(caller, capability_lines(caller, query))
+    )
 
 
 class _Messages(msgspec.Struct, omit_defaults=True):
@@ -78,9 +90,13 @@ class _Messages(msgspec.Struct, omit_defaults=True):
 
 async def _fetch(caller: HttpCaller, body: shapes.Fetch) -> bytes:
     fields = msgspec.structs.asdict(body)
-    config = {name: fields.pop(name) for name in ("num_msgs", "max_wait_ms", "ack_wait_ms", "worker")}
+    config = {
+        name: fields.pop(name) for name in ("num_msgs", "max_wait_ms", "ack_wait_ms", "worker")
+    }
     fields["config"] = config | {"fence": True, "lasting": True}
-    reply = _decoder(_Messages).decode(await caller.on_mailbox("MSG.FETCH", msgspec.json.encode(fields)))
+    reply = _decoder(_Messages).decode(
+        await caller.on_mailbox("MSG.FETCH", msgspec.json.encode(fields))
+    )
     for message in reply.messages:
         message.pop("header", None)  # it repeats `headers` as a list of numbers
     return msgspec.json.encode(reply)
@@ -109,10 +125,25 @@ async def _file(caller: HttpCaller, query: shapes.Parts) -> web.StreamResponse:
 _BOX: Final = "/v1/mailboxes/{address}"
 _TASK: Final = _BOX + "/tasks/{task}"
 OPERATIONS: Final = (
-    Operation("create", "/v1/mailboxes", "Create a mailbox", _create, shapes.Create, shapes.Mailbox),
+    Operation(
+        "create", "/v1/mailboxes", "Create a mailbox", _create, shapes.Create, shapes.Mailbox
+    ),
     Operation("send", f"{_BOX}/messages", "Send a message", _send, bytes, shapes.Sent),
-    Operation("fetch", f"{_BOX}/fetch", "Lease the next messages or tasks", _fetch, shapes.Fetch, shapes.Fetched),
-    Operation("ack", f"{_BOX}/ack", "Acknowledge or return messages", partial(_relay, "MSG.ACK"), shapes.Ack),
+    Operation(
+        "fetch",
+        f"{_BOX}/fetch",
+        "Lease the next messages or tasks",
+        _fetch,
+        shapes.Fetch,
+        shapes.Fetched,
+    ),
+    Operation(
+        "ack",
+        f"{_BOX}/ack",
+        "Acknowledge or return messages",
+        partial(_relay, "MSG.ACK"),
+        shapes.Ack,
+    ),
     Operation(
         "download",
         _BOX + "/objects/{id}",
@@ -133,15 +164,50 @@ OPERATIONS: Final = (
         query=shapes.Capability,
     ),
     Operation(
-        "route", "/v1/route", "Show which agent would get a task", _route, body=None, reply=Routing, query=shapes.Capability
+        "route",
+        "/v1/route",
+        "Show which agent would get a task",
+        _route,
+        body=None,
+        reply=Routing,
+        query=shapes.Capability,
     ),
     Operation(
-        "read", _TASK, "Read the state and the result of a task", read_task, body=None, reply=shapes.Task, query=shapes.Wait
+        "read",
+        _TASK,
+        "Read the state and the result of a task",
+        read_task,
+        body=None,
+        reply=shapes.Task,
+        query=shapes.Wait,
     ),
-    Operation("follow", f"{_TASK}/events", "Follow a task with server-sent events", follow, None, None, shapes.Follow),
-    Operation("answer", f"{_TASK}/answer", "Answer a question of a task", partial(_relay, "TASK.ANSWER"), shapes.Answer),
-    Operation("cancel", f"{_TASK}/cancel", "Cancel a task", partial(_relay, "TASK.CANCEL"), shapes.Cancel),
-    Operation("signal", _TASK + "/signals/{name}", "Send a signal to a task", steps.send_signal, msgspec.Raw, shapes.Signaled),
+    Operation(
+        "follow",
+        f"{_TASK}/events",
+        "Follow a task with server-sent events",
+        follow,
+        None,
+        None,
+        shapes.Follow,
+    ),
+    Operation(
+        "answer",
+        f"{_TASK}/answer",
+        "Answer a question of a task",
+        partial(_relay, "TASK.ANSWER"),
+        shapes.Answer,
+    ),
+    Operation(
+        "cancel", f"{_TASK}/cancel", "Cancel a task", partial(_relay, "TASK.CANCEL"), shapes.Cancel
+    ),
+    Operation(
+        "signal",
+        _TASK + "/signals/{name}",
+        "Send a signal to a task",
+        steps.send_signal,
+        msgspec.Raw,
+        shapes.Signaled,
+    ),
     Operation(
         "signals",
         f"{_TASK}/signals",
@@ -152,23 +218,97 @@ OPERATIONS: Final = (
         query=shapes.SignalsAfter,
     ),
     Operation(
-        "steps", f"{_TASK}/steps", "Read the steps of a task", steps.read_steps, body=None, reply=shapes.Steps, query=shapes.Page
+        "steps",
+        f"{_TASK}/steps",
+        "Read the steps of a task",
+        steps.read_steps,
+        body=None,
+        reply=shapes.Steps,
+        query=shapes.Page,
     ),
     Operation("retry", f"{_TASK}/retry", "Run a task again", steps.retry, shapes.Retry),
     Operation("resume", f"{_TASK}/resume", "Resume a paused task", steps.resume, shapes.Strict),
-    Operation("delete", f"{_TASK}/delete", "Delete a task with all its data", _delete, shapes.Strict),
-    Operation("search", f"{_BOX}/task-search", "List the tasks that match a filter", search, shapes.Search, shapes.Found),
-    Operation("count", f"{_BOX}/task-count", "Count them", partial(_relay, "TASK.COUNT"), TaskCountRequest, shapes.Totals),
-    Operation("bulk", f"{_BOX}/task-bulk", "Change all of them", partial(_relay, "TASK.BULK"), TaskBulkRequest, shapes.Progress),
-    Operation("update", f"{_TASK}/update", "End a fetched task, store steps, wait, report, or ask", steps.update, shapes.Update),
-    Operation("subtask", f"{_TASK}/subtasks", "Start or find a subtask", steps.start_subtask, shapes.Subtask, shapes.Started),
-    Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),
-    Operation("token", f"{_TASK}/token", "Get a token for a web page", _token, shapes.NewToken, shapes.Token),
     Operation(
-        "page_read", pages.PATH, "Read the task of a token", read_task, body=None, reply=shapes.PageTask, query=shapes.Wait
+        "delete", f"{_TASK}/delete", "Delete a task with all its data", _delete, shapes.Strict
     ),
-    Operation("page_follow", f"{pages.PATH}/events", "Follow it with server-sent events", pages.events, None, None),
-    Operation("page_answer", f"{pages.PATH}/answer", "Answer one of its questions", pages.answer, shapes.Answer),
+    Operation(
+        "search",
+        f"{_BOX}/task-search",
+        "List the tasks that match a filter",
+        search,
+        shapes.Search,
+        shapes.Found,
+    ),
+    Operation(
+        "count",
+        f"{_BOX}/task-count",
+        "Count them",
+        partial(_relay, "TASK.COUNT"),
+        TaskCountRequest,
+        shapes.Totals,
+    ),
+    Operation(
+        "bulk",
+        f"{_BOX}/task-bulk",
+        "Change all of them",
+        partial(_relay, "TASK.BULK"),
+        TaskBulkRequest,
+        shapes.Progress,
+    ),
+    Operation(
+        "update",
+        f"{_TASK}/update",
+        "End a fetched task, store steps, wait, report, or ask",
+        steps.update,
+        shapes.Update,
+    ),
+    Operation(
+        "subtask",
+        f"{_TASK}/subtasks",
+        "Start or find a subtask",
+        steps.start_subtask,
+        shapes.Subtask,
+        shapes.Started,
+    ),
+    Operation(
+        "emit",
+        f"{_TASK}/output",
+        "Add live output to a fetched task",
+        partial(_relay, "TASK.EMIT"),
+        shapes.Output,
+    ),
+    Operation(
+        "token",
+        f"{_TASK}/token",
+        "Get a token for a web page",
+        _token,
+        shapes.NewToken,
+        shapes.Token,
+    ),
+    Operation(
+        "page_read",
+        pages.PATH,
+        "Read the task of a token",
+        read_task,
+        body=None,
+        reply=shapes.PageTask,
+        query=shapes.Wait,
+    ),
+    Operation(
+        "page_follow",
+        f"{pages.PATH}/events",
+        "Follow it with server-sent events",
+        pages.events,
+        None,
+        None,
+    ),
+    Operation(
+        "page_answer",
+        f"{pages.PATH}/answer",
+        "Answer one of its questions",
+        pages.answer,
+        shapes.Answer,
+    ),
     Operation(
         "page_download",
         pages.PATH + "/objects/{id}",

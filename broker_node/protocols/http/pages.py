@@ -60,7 +60,9 @@ async def preflight(_: web.Request) -> web.Response:
 
 def try_again() -> web.Response:
     """An EventSource connects again only after the status 200."""
-    return web.Response(body=b"retry: 1000\n\n", headers=HEADERS | {"Content-Type": "text/event-stream"})
+    return web.Response(
+        body=b"retry: 1000\n\n", headers=HEADERS | {"Content-Type": "text/event-stream"}
+    )
 
 
 async def log_in(server: ServerHost, request: web.Request, memory: Shares) -> PageCaller:
@@ -86,17 +88,23 @@ async def log_in(server: ServerHost, request: web.Request, memory: Shares) -> Pa
 class PageCaller(HttpCaller):
     """It has the present rights of the user that has made the token, but its operations reach only one task."""
 
-    def __init__(self, server: ServerHost, request: web.Request, memory: Shares, address: str, permit: Permit) -> None:
+    def __init__(
+        self, server: ServerHost, request: web.Request, memory: Shares, address: str, permit: Permit
+    ) -> None:
         self.permit = permit
         author = permit.author
         principal = ANONYMOUS.principal if author is None else Principal(author.name, author.groups)
-        super().__init__(server, request, Identity(principal, _METHOD, "", permit.expires_ms), memory)
+        super().__init__(
+            server, request, Identity(principal, _METHOD, "", permit.expires_ms), memory
+        )
         self.address = address if self._tenant is None else self._tenant.names.short(address)
         self.task, self._is_address = permit.task, True
 
     def _log_in(self) -> None:
         author = self.permit.author
-        self._rights.log_in(ANONYMOUS if author is None else self.identity, self.request.remote or "")
+        self._rights.log_in(
+            ANONYMOUS if author is None else self.identity, self.request.remote or ""
+        )
         if author is not None:
             self._rights.access = self.broker.access.access_of_author(author)
 
@@ -109,7 +117,9 @@ class PageCaller(HttpCaller):
         return bytes(_shown(Raw(json)))
 
     def shown_error(self, failure: Mq9Error) -> Mq9Error:
-        is_refused = failure.code == "FORBIDDEN" and failure.status != web.HTTPUnauthorized.status_code
+        is_refused = (
+            failure.code == "FORBIDDEN" and failure.status != web.HTTPUnauthorized.status_code
+        )
         if is_refused:  # its text names the user
             return error("FORBIDDEN", reason="the token does not permit this")
         shown = from_reply(failure.code, failure.text.replace(self.task, HIDDEN))
@@ -120,7 +130,9 @@ class PageCaller(HttpCaller):
 def _shown(value: Raw) -> Raw:
     fields = {name: each for name, each in _objects.decode(value).items() if name in _SHOWN}
     for name in fields.keys() & {"events", "questions"}:
-        fields[name] = Raw(msgspec.json.encode([_shown(each) for each in _lists.decode(fields[name])]))
+        fields[name] = Raw(
+            msgspec.json.encode([_shown(each) for each in _lists.decode(fields[name])])
+        )
     if bytes(fields.get("kind", b"")) == b'"question"':
         fields["value"] = _shown(fields["value"])
     return Raw(msgspec.json.encode(fields))
@@ -128,7 +140,9 @@ def _shown(value: Raw) -> Raw:
 
 async def events(caller: HttpCaller, _: object) -> web.StreamResponse:
     """The token decides about the types of parts, because the results of tools can be confidential."""
-    return await follow(caller, Follow(typed=isinstance(caller, PageCaller) and caller.permit.is_typed))
+    return await follow(
+        caller, Follow(typed=isinstance(caller, PageCaller) and caller.permit.is_typed)
+    )
 
 
 async def answer(caller: HttpCaller, _: object) -> bytes:

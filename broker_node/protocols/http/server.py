@@ -28,7 +28,12 @@ from mq9.shares import Shares
 
 log = logging.getLogger("mq9.http")
 
-_STATUSES: Final = {"PAYLOAD_TOO_LARGE": 413, "STORAGE_FAILED": 500, "DATA_DAMAGED": 500, "INTERNAL": 500}
+_STATUSES: Final = {
+    "PAYLOAD_TOO_LARGE": 413,
+    "STORAGE_FAILED": 500,
+    "DATA_DAMAGED": 500,
+    "INTERNAL": 500,
+}
 
 
 @holds(for_clients="callers _places _memory")
@@ -42,25 +47,35 @@ class HttpServer:
         self._places = Shares(HTTP_REQUESTS_MAX)
         # JSON is longer than its payloads
         largest = 4 * max(FETCH_BYTES_MAX, server.settings.max_payload)
-        self._memory = Shares(max(largest, (server.settings.max_memory or available_bytes()) * HTTP_MEMORY_SHARE))
+        self._memory = Shares(
+            max(largest, (server.settings.max_memory or available_bytes()) * HTTP_MEMORY_SHARE)
+        )
         self._is_closing = False
 
     async def listen(self) -> None:
         """Bind the port. Raises OSError."""
         app = web.Application(middlewares=[self._middleware])
         app.router.add_get("/openapi.json", self._describe)
-        app.add_routes(web.route(each.method, each.path, partial(self._serve, each)) for each in OPERATIONS)
+        app.add_routes(
+            web.route(each.method, each.path, partial(self._serve, each)) for each in OPERATIONS
+        )
         app.router.add_options(pages.PATH + "{rest:(/.*)?}", pages.preflight)
         app.on_response_prepare.append(self._add_origin)
         # a client that has gone must not get a lease
         runner = web.AppRunner(app, handler_cancellation=True)
         await runner.setup()
         assert runner.server is not None
-        await self._server.listen(partial(self._accept, runner.server), self._server.settings.http_host, "http_port")
+        await self._server.listen(
+            partial(self._accept, runner.server), self._server.settings.http_host, "http_port"
+        )
         self._broker.access.watchers.add(self._on_access_changed)
 
     def _accept(self, server: web.Server) -> asyncio.Protocol:
-        make, tls, clients = partial(HttpConnection, self.connections, server), self._server.tls(), self._server.clients
+        make, tls, clients = (
+            partial(HttpConnection, self.connections, server),
+            self._server.tls(),
+            self._server.clients,
+        )
         return make() if tls is None else TlsFirst(clients, tls, clients.timing.handshake_s, make)
 
     @web.middleware
@@ -79,9 +94,15 @@ class HttpServer:
             return self._error(failure.with_traceback(None))  # its frames are a cycle with the body
         except web.HTTPMethodNotAllowed as wrong:
             allowed = wrong.headers["Allow"]
-            return self._json(error_body(error("INVALID_REQUEST", reason=f"use the method {allowed}")), 405, {"Allow": allowed})
+            return self._json(
+                error_body(error("INVALID_REQUEST", reason=f"use the method {allowed}")),
+                405,
+                {"Allow": allowed},
+            )
         except web.HTTPNotFound:
-            return self._error(error("UNKNOWN_COMMAND", subject="this path is not in /openapi.json"))
+            return self._error(
+                error("UNKNOWN_COMMAND", subject="this path is not in /openapi.json")
+            )
         except (OSError, web.RequestPayloadError, HttpProcessingError):
             return self._error(error("INVALID_REQUEST", reason="the body is incomplete"))
         except Exception:  # the log of aiohttp is off
@@ -101,7 +122,8 @@ class HttpServer:
         if pages.is_of_page(request):
             return await self._serve_page(operation, request)
         return await self._serve_caller(
-            operation, HttpCaller(self._server, request, await identify(self._server, request), self._memory)
+            operation,
+            HttpCaller(self._server, request, await identify(self._server, request), self._memory),
         )
 
     async def _serve_page(self, operation: Operation, request: web.Request) -> web.StreamResponse:
@@ -147,13 +169,19 @@ class HttpServer:
         quota = self._broker.access.quota_of(account).connections if account.name else math.inf
         if self._places.of(account.name) >= quota or not self._places.has_room(account.name):
             if self._broker.audit is not None:
-                self._broker.audit.add_refusal(caller.port.actor, "CONNECT", result="LIMIT_EXCEEDED")
+                self._broker.audit.add_refusal(
+                    caller.port.actor, "CONNECT", result="LIMIT_EXCEEDED"
+                )
             raise error("LIMIT_EXCEEDED", reason="HTTP requests at the same time")
 
     async def _run(self, caller: HttpCaller, operation: Operation) -> bytes | web.StreamResponse:
         request, limit = caller.request, self._server.settings.max_payload
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            raise error("INVALID_HEADER", name="Content-Encoding", reason="send the body without compression")
+            raise error(
+                "INVALID_HEADER",
+                name="Content-Encoding",
+                reason="send the body without compression",
+            )
         size = request.content_length or (limit if request.body_exists else 0)
         if size > limit:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
@@ -170,15 +198,25 @@ class HttpServer:
 
     def _error(self, failure: Mq9Error) -> web.Response:
         if failure.retryable:
-            return self._json(error_body(failure), 429 if isinstance(failure, CapacityError) else 503, {"Retry-After": "1"})
+            return self._json(
+                error_body(failure),
+                429 if isinstance(failure, CapacityError) else 503,
+                {"Retry-After": "1"},
+            )
         status = _STATUSES.get(failure.code, failure.status)
         # With `Basic`, a browser would ask for a password, and remember it.
-        return self._json(error_body(failure), status, {"WWW-Authenticate": "Bearer"} if status == 401 else None)
+        return self._json(
+            error_body(failure), status, {"WWW-Authenticate": "Bearer"} if status == 401 else None
+        )
 
-    def _json(self, body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    def _json(
+        self, body: bytes, status: int = 200, headers: dict[str, str] | None = None
+    ) -> web.Response:
         headers = HEADERS | (headers or {})
         return self._last_if_stopping(
-            web.Response(body=body + b"\n", status=status, headers=headers, content_type="application/json")
+            web.Response(
+                body=body + b"\n", status=status, headers=headers, content_type="application/json"
+            )
         )
 
     def _last_if_stopping(self, response: web.Response) -> web.Response:

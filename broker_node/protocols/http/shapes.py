@@ -60,7 +60,18 @@ class NewStep(Strict):
     """`value` is the result. If the task ends without a result, a row of the kind `cleanup` causes a clean-up task."""
 
     name: Text
-    kind: Literal["step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", "cleanup"] = "step"
+    kind: Literal[
+        "step",
+        "failure",
+        "sleep",
+        "wait",
+        "signal",
+        "answer",
+        "subtask",
+        "result",
+        "send",
+        "cleanup",
+    ] = "step"
     value: Raw | UnsetType = UNSET
     key: str | UnsetType = UNSET
     error: str | UnsetType = UNSET
@@ -91,7 +102,10 @@ class Update(Strict):
     """
 
     fence: Text
-    state: Literal["working", "input-required", "auth-required", "completed", "failed", "rejected"] | None = None
+    state: (
+        Literal["working", "input-required", "auth-required", "completed", "failed", "rejected"]
+        | None
+    ) = None
     steps: list[NewStep] | None = None
     wait: WaitFor | None = None
     running: list[Text] | None = None
@@ -115,9 +129,17 @@ class Output(Strict):
 
 class Capability(Strict):
     capability: Annotated[Text, Meta(description="What the agent must be able to do.")]
-    tags: Annotated[str, Meta(description="Tags that the agent must have, with commas between them.")] | UnsetType = UNSET
-    min_confidence: Annotated[float, Meta(ge=0, le=1, description="No agent with a lower confidence fits.")] | UnsetType = UNSET
-    wait_for_offline: Annotated[bool, Meta(description="An offline agent can get the task.")] | UnsetType = UNSET
+    tags: (
+        Annotated[str, Meta(description="Tags that the agent must have, with commas between them.")]
+        | UnsetType
+    ) = UNSET
+    min_confidence: (
+        Annotated[float, Meta(ge=0, le=1, description="No agent with a lower confidence fits.")]
+        | UnsetType
+    ) = UNSET
+    wait_for_offline: (
+        Annotated[bool, Meta(description="An offline agent can get the task.")] | UnsetType
+    ) = UNSET
 
 
 class Subtask(Strict):
@@ -158,7 +180,9 @@ class NewToken(Strict):
 
 
 class Follow(Strict):
-    typed: Annotated[bool, Meta(description="Also send reasoning, tool calls, their results and custom events.")] = False
+    typed: Annotated[
+        bool, Meta(description="Also send reasoning, tool calls, their results and custom events.")
+    ] = False
 
 
 class Cancel(Strict):
@@ -166,12 +190,22 @@ class Cancel(Strict):
 
 
 class Wait(Strict):
-    max_wait_ms: Annotated[Count, Meta(description="Wait until the task ends, or it or a subtask asks, for up to 60000 ms.")] = 0
-    after: Annotated[Count, Meta(description="Return only events with a higher generation, and wait for any such event.")] = 0
+    max_wait_ms: Annotated[
+        Count,
+        Meta(description="Wait until the task ends, or it or a subtask asks, for up to 60000 ms."),
+    ] = 0
+    after: Annotated[
+        Count,
+        Meta(
+            description="Return only events with a higher generation, and wait for any such event."
+        ),
+    ] = 0
 
 
 class Parts(Strict):
-    parts: Annotated[int, Meta(ge=1, le=OBJECT_PARTS_MAX, description="The `parts` of the reference.")]
+    parts: Annotated[
+        int, Meta(ge=1, le=OBJECT_PARTS_MAX, description="The `parts` of the reference.")
+    ]
 
 
 class Page(Strict):
@@ -181,7 +215,9 @@ class Page(Strict):
 
 class SignalsAfter(Strict):
     after: Annotated[Count, Meta(description="Return only signals with a higher number.")] = 0
-    max_wait_ms: Annotated[Count, Meta(description="Wait for such a signal, for up to 60000 ms.")] = 0
+    max_wait_ms: Annotated[
+        Count, Meta(description="Wait for such a signal, for up to 60000 ms.")
+    ] = 0
 
 
 class Reply(Struct):

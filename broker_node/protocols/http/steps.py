@@ -36,7 +36,9 @@ def _wait_fields(caller: HttpCaller, wait: shapes.WaitFor) -> dict[str, object]:
     fields, clock = asdict(wait), caller.broker.clock
     if (delay_ms := fields.pop("delay_ms")) is not None:
         if wait.until_ms is not None:
-            raise error("INVALID_REQUEST", reason="in wait, use only one of `delay_ms` and `until_ms`")
+            raise error(
+                "INVALID_REQUEST", reason="in wait, use only one of `delay_ms` and `until_ms`"
+            )
         fields["until_ms"] = shown_ms(clock, clock.wall_ms() + delay_ms)
     return {name: value for name, value in fields.items() if value is not None}
 
@@ -50,7 +52,9 @@ async def start_subtask(caller: HttpCaller, body: shapes.Subtask) -> bytes:
         message = {"to": await caller.address_of(body.to), "payload": payload, "headers": headers}
     else:
         message = {"to": "", "payload": payload, "headers": headers | capability_headers(body.to)}
-    return await caller.on_mailbox("TASK.SUBMIT", encode({"fence": body.fence, "key": body.key, "sends": [message]}))
+    return await caller.on_mailbox(
+        "TASK.SUBMIT", encode({"fence": body.fence, "key": body.key, "sends": [message]})
+    )
 
 
 async def read_steps(caller: HttpCaller, query: shapes.Page) -> bytes:
@@ -68,7 +72,12 @@ async def read_signals(caller: HttpCaller, query: shapes.SignalsAfter) -> bytes:
 async def send_signal(caller: HttpCaller, _: object) -> bytes:
     """The body is the value. The URL of a webhook cannot change, so the signal follows the task to its next agent."""
     value = decode(_value, caller.body) if caller.body.strip() else True
-    payload = encode({"name": caller.request.match_info["name"].encode(errors="replace").decode(), "value": value})
+    payload = encode(
+        {
+            "name": caller.request.match_info["name"].encode(errors="replace").decode(),
+            "value": value,
+        }
+    )
     header = command_header(caller, other_key=WEBHOOK_ID)
     try:
         return await caller.on_mailbox("TASK.SIGNAL", payload, header)

@@ -86,17 +86,28 @@ def handle(request: Request) -> None:
     partition.check_level(TASK_TOKENS, "tokens of tasks")
     ttl_ms = TOKEN_TTL_S * 1000 if body.ttl_ms is None else body.ttl_ms
     if not 1 <= ttl_ms <= TOKEN_TTL_S_MAX * 1000:
-        raise error("INVALID_REQUEST", reason=f"ttl_ms must be from 1 to {TOKEN_TTL_S_MAX * 1000}; it is {ttl_ms}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"ttl_ms must be from 1 to {TOKEN_TTL_S_MAX * 1000}; it is {ttl_ms}",
+        )
     partition.tasks.get(mailbox, task)
-    if (refusal := request.broker.access.refusal(request.author, [Need("send", mailbox.address)])) is not None:
+    if (
+        refusal := request.broker.access.refusal(request.author, [Need("send", mailbox.address)])
+    ) is not None:
         raise error("FORBIDDEN", reason=f"{refusal.reason}; a page does not get the owner token")
     permit = Permit(
-        task.decode(), bool(body.may_answer), partition.clock.real_ms() + ttl_ms, request.author, is_typed=bool(body.typed)
+        task.decode(),
+        bool(body.may_answer),
+        partition.clock.real_ms() + ttl_ms,
+        request.author,
+        is_typed=bool(body.typed),
     )
     if _cipher_of(mailbox) is None:
         key = _row_key(mailbox)
         stage_rows(mailbox, {(Table.STEP, key): seal(key, secrets.token_bytes(_KEY_BYTES))})
-    partition.run_after_commit(mailbox, partial(_respond_with_token, request, mailbox, permit), request.fail)
+    partition.run_after_commit(
+        mailbox, partial(_respond_with_token, request, mailbox, permit), request.fail
+    )
 
 
 def _respond_with_token(request: Request, mailbox: Mailbox, permit: Permit) -> None:
@@ -104,7 +115,11 @@ def _respond_with_token(request: Request, mailbox: Mailbox, permit: Permit) -> N
     if cipher is None:
         raise error("UNAVAILABLE", reason="the key for the token is not stored")
     encrypted = nonce + cipher.encrypt(nonce, msgspec.msgpack.encode(permit), mailbox.address)
-    request.respond(success(token=f"{_text_of(mailbox.address)}.{_text_of(encrypted)}", expires_ms=permit.expires_ms))
+    request.respond(
+        success(
+            token=f"{_text_of(mailbox.address)}.{_text_of(encrypted)}", expires_ms=permit.expires_ms
+        )
+    )
 
 
 def opening_request(token: str) -> tuple[str, Publish]:
@@ -123,7 +138,9 @@ def _open(request: Request) -> None:
         mailbox = request.mailbox()
         if (cipher := _cipher_of(mailbox)) is None:
             raise invalid_token()
-        content = cipher.decrypt(request.payload[:_NONCE_BYTES], request.payload[_NONCE_BYTES:], mailbox.address)
+        content = cipher.decrypt(
+            request.payload[:_NONCE_BYTES], request.payload[_NONCE_BYTES:], mailbox.address
+        )
     except (NotFound, InvalidTag, ValueError):
         raise invalid_token() from None
     request.respond(success(permit=msgspec.msgpack.decode(content, type=Permit)))
@@ -153,4 +170,8 @@ _OPEN_COMMAND: Final = Command(_open, Scope.ADDRESS, None, repeat=Repeat.ALWAYS,
 
 def resolve(subject: bytes) -> Route | None:
     """See `Extension.resolve`."""
-    return Route(subject, _OPEN_COMMAND, subject.removeprefix(_OPEN)) if subject.startswith(_OPEN) else None
+    return (
+        Route(subject, _OPEN_COMMAND, subject.removeprefix(_OPEN))
+        if subject.startswith(_OPEN)
+        else None
+    )

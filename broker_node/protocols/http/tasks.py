@@ -90,11 +90,15 @@ async def read_task(caller: HttpCaller, query: Wait) -> bytes:
             task, _ = await _get(caller, questions_mark=mark)
         elif has_news or task.state in ENDED or left_ms <= 0:
             first = after or max(0, task.generation - _EVENTS_SHOWN)
-            task, reply = await _get(caller, _EVENTS_SHOWN, after=first, questions_mark="", why=True)
+            task, reply = await _get(
+                caller, _EVENTS_SHOWN, after=first, questions_mark="", why=True
+            )
             if not task.moved_to:
                 return caller.shown(with_address(caller, reply))
         else:
-            task, _ = await _get(caller, after=task.generation, max_wait_ms=left_ms, questions_mark=mark)
+            task, _ = await _get(
+                caller, after=task.generation, max_wait_ms=left_ms, questions_mark=mark
+            )
 
 
 async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
@@ -103,7 +107,9 @@ async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
     if last == _END:
         return web.Response(status=204, headers=HEADERS)  # an EventSource then connects no more
     if (found := _EVENT_ID.fullmatch(last)) is None:
-        raise error("INVALID_HEADER", name="Last-Event-ID", reason="needs the id of an event of this task")
+        raise error(
+            "INVALID_HEADER", name="Last-Event-ID", reason="needs the id of an event of this task"
+        )
     moves = 0
     # an error still gets its status
     while (task := (await _get(caller))[0]).moved_to and moves < int(found[1]):
@@ -114,11 +120,15 @@ async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
 class _Stream:
     """Two commands wait at the same time: for the events of the task, and for its output and questions."""
 
-    def __init__(self, caller: HttpCaller, moves: int, generation: int, cursor: str, *, typed: bool) -> None:
+    def __init__(
+        self, caller: HttpCaller, moves: int, generation: int, cursor: str, *, typed: bool
+    ) -> None:
         self._typed = typed
         self._caller = caller
         self._moves, self._generation, self._cursor = moves, generation, cursor
-        self._response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+        self._response = web.StreamResponse(
+            headers=HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+        )
 
     async def run(self) -> web.StreamResponse:
         await self._response.prepare(self._caller.request)
@@ -129,30 +139,47 @@ class _Stream:
                     group.create_task(self._send_output())
                 task, reply = await _get(self._caller)
                 if task.moved_to:
-                    self._moves, self._generation, self._cursor = _move(self._caller, task, self._moves), 0, ""
+                    self._moves, self._generation, self._cursor = (
+                        _move(self._caller, task, self._moves),
+                        0,
+                        "",
+                    )
                 elif task.state in ENDED:  # else it runs again
                     await self._write([self._event(_END, with_address(self._caller, reply))])
                     break
         except* Mq9Error as failures:
             first = failures.exceptions[0]
             assert isinstance(first, Mq9Error), "the task groups are not nested"
-            await self._write([b"event: error\ndata: %b\n\n" % error_body(self._caller.shown_error(first))])
+            await self._write(
+                [b"event: error\ndata: %b\n\n" % error_body(self._caller.shown_error(first))]
+            )
         except* OSError:
             self._caller.connection.abort()
         return self._response
 
     async def _send_states(self) -> None:
         while True:
-            task, _ = await _get(self._caller, _EVENTS_SHOWN, after=self._generation, max_wait_ms=HTTP_HEARTBEAT_MS)
+            task, _ = await _get(
+                self._caller, _EVENTS_SHOWN, after=self._generation, max_wait_ms=HTTP_HEARTBEAT_MS
+            )
             await self._write([self._next(each) for each in task.events] or [b":\n\n"])
-            if (task.moved_to or task.state in ENDED) and (self._generation >= task.generation or not task.events):
+            if (task.moved_to or task.state in ENDED) and (
+                self._generation >= task.generation or not task.events
+            ):
                 return
 
     async def _send_output(self) -> None:
         while True:
-            body = {"after": self._cursor, "max_wait_ms": FETCH_WAIT_MS_MAX, "questions": True, "typed": self._typed}
+            body = {
+                "after": self._cursor,
+                "max_wait_ms": FETCH_WAIT_MS_MAX,
+                "questions": True,
+                "typed": self._typed,
+            }
             try:
-                output = decode(await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output)
+                output = decode(
+                    await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output
+                )
             except Mq9Error as failure:
                 if failure.code != "TASK_EVICTED":
                     raise
@@ -166,7 +193,10 @@ class _Stream:
 
     def _next(self, data: msgspec.Raw) -> bytes:
         item = decode(data, type=_Item)
-        self._generation, self._cursor = item.generation or self._generation, item.cursor or self._cursor
+        self._generation, self._cursor = (
+            item.generation or self._generation,
+            item.cursor or self._cursor,
+        )
         return self._event(item.kind or "state", bytes(data))
 
     def _event(self, kind: str, data: bytes) -> bytes:

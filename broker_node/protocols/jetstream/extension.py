@@ -40,12 +40,16 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
     """Each partition has its streams. The broker knows the subjects of all streams."""
 
     info: ClassVar = {"jetstream": True, "api_lvl": API_LEVEL}
-    pages: ClassVar = {"/jsz": JoinedPage(monitoring.own_query, monitoring.own_streams, monitoring.jsz)}
+    pages: ClassVar = {
+        "/jsz": JoinedPage(monitoring.own_query, monitoring.own_streams, monitoring.jsz)
+    }
     _copies: DirectoryCopies  # only in a cluster
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
-        steps, republishing = (Steps(broker.clock, broker.hooks, STREAM_BATCH_BYTES_MAX) for _ in range(2))
+        steps, republishing = (
+            Steps(broker.clock, broker.hooks, STREAM_BATCH_BYTES_MAX) for _ in range(2)
+        )
         directory = broker.parts.add(Directory(broker.hooks, broker.scans, steps))
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
         outlet = Outlet(broker.core.sublist, broker.hooks, entrance.on_message)
@@ -90,10 +94,14 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
             copy_reads.on_read(router.partition(slot).parts[Streams], body, done)
 
         broker = self.broker
-        self._copies = directory_copies.DirectoryCopies(self._host.directory, view, router, broker.clock)
+        self._copies = directory_copies.DirectoryCopies(
+            self._host.directory, view, router, broker.clock
+        )
         router.internal_handlers.update({copy_reads.READ: on_read, **self._copies.handlers})
         if isinstance(broker.core, ClusterRouter):
-            self._deliveries = deliveries.RemoteDeliveries(self._host.outlet, broker.core.interest, broker.hooks)
+            self._deliveries = deliveries.RemoteDeliveries(
+                self._host.outlet, broker.core.interest, broker.hooks
+            )
             router.notices.update(self._deliveries.notices)
 
     def on_leader(self, slot: int) -> None:
@@ -113,7 +121,11 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
 
     def on_clients_leaving(self, sessions: Collection[AnySession], *, can_move: bool) -> None:
         """Tell these clients that their requests to consumers have ended. nats-py ignores this, so its requests follow it."""
-        leaving: set[object] = {each for each in sessions if not (can_move and isinstance(each, Session) and each.is_nats_py)}
+        leaving: set[object] = {
+            each
+            for each in sessions
+            if not (can_move and isinstance(each, Session) and each.is_nats_py)
+        }
 
         def is_leaving(reply_to: bytes) -> bool:
             match = self.broker.core.sublist.match(reply_to)

@@ -24,13 +24,33 @@ PUBLIC: Final = "mq9.public"  # the key in the metadata of a stream; its value i
 _ACCOUNT: Final = "$G"  # the name that nats-server gives to its default account
 _SUMS: Final = ("streams", "consumers", "messages", "bytes", "memory", "storage")
 _ROWS: Final = 5  # describing a stream or a consumer takes as long as reading this many rows
-_STREAM_CONFIG: Final = ("name", "subjects", "retention", "storage", "discard", "max_msgs", "max_bytes", "max_age")
-_CONSUMER_CONFIG: Final = ("durable_name", "deliver_policy", "ack_policy", "ack_wait", "max_deliver", "max_ack_pending")
+_STREAM_CONFIG: Final = (
+    "name",
+    "subjects",
+    "retention",
+    "storage",
+    "discard",
+    "max_msgs",
+    "max_bytes",
+    "max_age",
+)
+_CONSUMER_CONFIG: Final = (
+    "durable_name",
+    "deliver_policy",
+    "ack_policy",
+    "ack_wait",
+    "max_deliver",
+    "max_ack_pending",
+)
 
 
 def served_streams(broker: Broker) -> list[Stream]:
     """The streams of all partitions."""
-    return [stream for partition in broker.cluster.partitions() for stream in partition.parts[Streams].streams.values()]
+    return [
+        stream
+        for partition in broker.cluster.partitions()
+        for stream in partition.parts[Streams].streams.values()
+    ]
 
 
 def consumer_metrics(broker: Broker) -> Iterator[Measure]:
@@ -42,11 +62,21 @@ def consumer_metrics(broker: Broker) -> Iterator[Measure]:
                 pending += consumer.backlog.count
                 unacked += len(consumer.unacked.open)
                 lag_max = max(lag_max, consumer.backlog.count + len(consumer.unacked.open))
-    yield Measure("mq9_consumer_pending_messages", "Messages of streams that wait for a durable consumer.", pending)
     yield Measure(
-        "mq9_consumer_unacked_messages", "Messages that durable consumers have delivered, without an ACK so far.", unacked
+        "mq9_consumer_pending_messages",
+        "Messages of streams that wait for a durable consumer.",
+        pending,
     )
-    yield Measure("mq9_consumer_lag_max", "Pending and unacknowledged messages of the durable consumer that has most.", lag_max)
+    yield Measure(
+        "mq9_consumer_unacked_messages",
+        "Messages that durable consumers have delivered, without an ACK so far.",
+        unacked,
+    )
+    yield Measure(
+        "mq9_consumer_lag_max",
+        "Pending and unacknowledged messages of the durable consumer that has most.",
+        lag_max,
+    )
 
 
 def own_query(server: Server, query: Query) -> Query:
@@ -76,7 +106,9 @@ def _rows(streams: list[Stream], query: Query, cluster: Page) -> Iterator[Page |
             for name in sorted(stream.consumers.by_name):
                 consumer = stream.consumers.by_name.get(name)
                 if consumer is not None and not stream.is_closed:  # both can end between two turns
-                    found.append(_shown(consumer.info(), query, _CONSUMER_CONFIG) | {"cluster": cluster})
+                    found.append(
+                        _shown(consumer.info(), query, _CONSUMER_CONFIG) | {"cluster": cluster}
+                    )
                 rows += _ROWS
                 if rows >= SCAN_ROWS:
                     rows = 0
@@ -95,11 +127,20 @@ def _row(stream: Stream, query: Query, cluster: Page) -> Page | None:
     except StorageError:  # the next request for the damaged stream reports it
         return None
     state, place = info["state"], "memory" if stream.config.storage == "memory" else "storage"
-    row: Page = {"streams": 1, "consumers": state["consumer_count"], "messages": state["messages"], "bytes": state["bytes"]}
+    row: Page = {
+        "streams": 1,
+        "consumers": state["consumer_count"],
+        "messages": state["messages"],
+        "bytes": state["bytes"],
+    }
     row[place] = state["bytes"]
     is_named = is_set(query, "private") or stream.config.metadata.get(PUBLIC) == "true"
     if is_named and (is_set(query, "streams") or is_set(query, "consumers")):
-        row["detail"] = {"name": stream.name, **_shown(info, query, _STREAM_CONFIG), "cluster": cluster}
+        row["detail"] = {
+            "name": stream.name,
+            **_shown(info, query, _STREAM_CONFIG),
+            "cluster": cluster,
+        }
     return row
 
 
@@ -107,7 +148,9 @@ def _shown(info: Page, query: Query, config_fields: tuple[str, ...]) -> Page:
     """`info` without its configuration; with `config=true`, with these fields of it."""
     shown = {name: value for name, value in info.items() if name != "config"}
     if is_set(query, "config"):
-        shown["config"] = {name: info["config"][name] for name in config_fields if name in info["config"]}
+        shown["config"] = {
+            name: info["config"][name] for name in config_fields if name in info["config"]
+        }
     return shown
 
 
@@ -123,9 +166,16 @@ def jsz(server: Server, query: Query, brokers: dict[str, Page | None]) -> Page:
     if has_streams or is_set(query, "accounts") or query.get("acc"):
         # mq9 has one set of streams, whatever account a tool asks for
         name = query.get("acc") or _ACCOUNT
-        account: Page = {"name": name, "id": name, "memory": sums["memory"], "storage": sums["storage"]}
+        account: Page = {
+            "name": name,
+            "id": name,
+            "memory": sums["memory"],
+            "storage": sums["storage"],
+        }
         if has_streams:
-            account["stream_detail"] = sorted((row["detail"] for row in rows if "detail" in row), key=itemgetter("name"))
+            account["stream_detail"] = sorted(
+                (row["detail"] for row in rows if "detail" in row), key=itemgetter("name")
+            )
             page["hidden_streams"] = len(rows) - len(account["stream_detail"])
         page["account_details"] = [account]
     return page | {"missing": sorted(name for name, each in brokers.items() if not each)}

@@ -48,16 +48,24 @@ def head_of(data: bytes) -> Batch | None:
     if len(data) < HEAD_BYTES:
         return None
     _, version, _, _, producer, epoch, sequence, length = _HEADER.unpack_from(data)
-    return Batch(producer, epoch, sequence, length, b"") if version == 2 and producer >= 0 and length > 0 else None
+    return (
+        Batch(producer, epoch, sequence, length, b"")
+        if version == 2 and producer >= 0 and length > 0
+        else None
+    )
 
 
 def parse_batch(data: bytes, bytes_max: int) -> Batch:
     """`bytes_max` limits the output of the decompression."""
     if len(data) < _HEADER.size:
         raise invalid("the batch is incomplete")
-    size, version, checksum, attributes, producer, epoch, sequence, length = _HEADER.unpack_from(data)
+    size, version, checksum, attributes, producer, epoch, sequence, length = _HEADER.unpack_from(
+        data
+    )
     if version == 2 and len(data) == HEAD_BYTES < size + _LENGTH_END:  # see long_requests.py
-        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the batches of a request may have {bytes_max} bytes")
+        raise Refusal(
+            ErrorCode.MESSAGE_TOO_LARGE, f"the batches of a request may have {bytes_max} bytes"
+        )
     if version != 2 or size != len(data) - _LENGTH_END or length < 1:
         raise invalid("a partition needs one batch of format 2 with records")
     if checksum != crc32c(memoryview(data)[_CHECKSUM_END:]):
@@ -65,9 +73,17 @@ def parse_batch(data: bytes, bytes_max: int) -> Batch:
     if attributes & _TRANSACTION:
         raise Refusal(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
     if length > KAFKA_BATCH_RECORDS_MAX:
-        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"more than {KAFKA_BATCH_RECORDS_MAX} records in a batch")
+        raise Refusal(
+            ErrorCode.MESSAGE_TOO_LARGE, f"more than {KAFKA_BATCH_RECORDS_MAX} records in a batch"
+        )
     content, kind = data[_HEADER.size :], attributes & _COMPRESSION
-    return Batch(producer, epoch, sequence, length, _decompress(kind, content, bytes_max) if kind else content)
+    return Batch(
+        producer,
+        epoch,
+        sequence,
+        length,
+        _decompress(kind, content, bytes_max) if kind else content,
+    )
 
 
 def invalid(text: str) -> Refusal:
@@ -79,8 +95,10 @@ def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
     import cramjam  # noqa: PLC0415  # a large library, and clients do not compress by default
 
     kinds: dict[int, _Decompress] = {
-        1: cramjam.gzip.decompress_into, 2: partial(_snappy, cramjam.snappy.decompress_raw_into),
-        3: cramjam.lz4.decompress_into, 4: cramjam.zstd.decompress_into,
+        1: cramjam.gzip.decompress_into,
+        2: partial(_snappy, cramjam.snappy.decompress_raw_into),
+        3: cramjam.lz4.decompress_into,
+        4: cramjam.zstd.decompress_into,
     }
     if kind not in kinds:
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, "use gzip, snappy, lz4 or zstd")
@@ -88,7 +106,10 @@ def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
     try:
         return bytes(output[: kinds[kind](data, output)])
     except cramjam.DecompressionError:
-        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the batch expands to more than {bytes_max} bytes, or is damaged") from None
+        raise Refusal(
+            ErrorCode.MESSAGE_TOO_LARGE,
+            f"the batch expands to more than {bytes_max} bytes, or is damaged",
+        ) from None
 
 
 def _snappy(block: _Decompress, data: bytes, output: Any) -> int:

@@ -79,7 +79,9 @@ class Brokers:
 
     def addresses(self) -> list[BrokerAddress]:
         """All brokers."""
-        addresses = self._node.advertised(ADDRESS_FIELD) if self._node is not None else {"": self._address}
+        addresses = (
+            self._node.advertised(ADDRESS_FIELD) if self._node is not None else {"": self._address}
+        )
         return [_parse_address(node, address) for node, address in sorted(addresses.items())]
 
     def leader(self, slot: int) -> int:

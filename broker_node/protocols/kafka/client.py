@@ -9,7 +9,19 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from broker_node.core import COMMAND_PREFIX, NO_SLOT, STREAM_PREFIX, AuditEvent, Client, Done, Port, Request, Route, Scan, wait
+from broker_node.core import (
+    COMMAND_PREFIX,
+    NO_SLOT,
+    STREAM_PREFIX,
+    AuditEvent,
+    Client,
+    Done,
+    Port,
+    Request,
+    Route,
+    Scan,
+    wait,
+)
 from broker_node.core.listeners import Usage
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
@@ -69,18 +81,26 @@ class KafkaClient:
         """The client has authenticated."""
         self.identity, self._policy = identity, self._broker.access.policy
         self.port.log_in(identity, self.address)
-        names = self._broker.access.names_of(self.port.access.tenant if self.port.access is not None else "")
+        names = self._broker.access.names_of(
+            self.port.access.tenant if self.port.access is not None else ""
+        )
         # the consumers of other tenants subscribe to full names
         self.names = names if names.is_exact else NO_TENANT
 
     def state(self, broker: int, group: str) -> ClientState:
         """For a request that another broker processes. `broker`: the number of this one."""
         tokens = {group: self._tokens[group]} if group in self._tokens else {}
-        return ClientState(broker << 32 ^ self.id, self.address, self.identity, tokens, self.has_read_audit)
+        return ClientState(
+            broker << 32 ^ self.id, self.address, self.identity, tokens, self.has_read_audit
+        )
 
     def resume(self, state: ClientState) -> None:
         """The client has authenticated at another broker."""
-        self.connection, self._tokens, self.has_read_audit = state.connection, state.tokens, state.has_read_audit
+        self.connection, self._tokens, self.has_read_audit = (
+            state.connection,
+            state.tokens,
+            state.has_read_audit,
+        )
         self.begin(state.identity)
 
     def is_current(self) -> bool:
@@ -108,11 +128,15 @@ class KafkaClient:
 
         One member of a group sees the complete addresses of all topics, and assigns them to the others.
         """
-        return self.user if self.user and self.identity != ANONYMOUS else self._tokens.get(group, "")
+        return (
+            self.user if self.user and self.identity != ANONYMOUS else self._tokens.get(group, "")
+        )
 
     def may_read_audit(self) -> bool:
         """Whether the client may read the audit log. This needs access control, or the operator key."""
-        return self.port.access is not None and self.port.access.decide("receive", _AUDIT).is_permitted
+        return (
+            self.port.access is not None and self.port.access.decide("receive", _AUDIT).is_permitted
+        )
 
     def on_audit_read(self) -> None:
         """The client reads the audit log. Only the first time is an event: else a client that follows the log never ends."""
@@ -120,7 +144,9 @@ class KafkaClient:
             self.has_read_audit = True
             self._broker.audit.add(AuditEvent(self.port.actor, "AUDIT.READ", detail=_DETAIL))
 
-    def on_mailbox_read(self, request: Request, partition: Partition, records: Sequence[Record]) -> None:
+    def on_mailbox_read(
+        self, request: Request, partition: Partition, records: Sequence[Record]
+    ) -> None:
         """The client gets these messages of a mailbox."""
         if self._broker.audit is not None:
             event = request.new_event()
@@ -130,7 +156,10 @@ class KafkaClient:
 
     def may_read(self, topic: str) -> bool:
         """Whether a grant permits the client to read a public mailbox."""
-        return self.port.access is None or self.port.access.decide("receive", self.address_of(topic)).is_permitted
+        return (
+            self.port.access is None
+            or self.port.access.decide("receive", self.address_of(topic)).is_permitted
+        )
 
     def may_write(self, topic: str) -> bool:
         """Whether some record for this topic can be permitted. The `Port` decides about each one."""
@@ -139,14 +168,19 @@ class KafkaClient:
             return access is None or any(not line.is_never for line in access.lines("publish"))
         if route.command.name != "MSG.SEND" or route.argument.startswith(b"$"):
             return False
-        return access is None or access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted
+        return (
+            access is None
+            or access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted
+        )
 
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
     async def resolve_topics(self, body: object) -> None:
         """Call it with each request, before `address_of` gets its topics. Raises ProtocolError."""
         topics = getattr(body, "topics", None) or ()
-        await self.topic_names.resolve(self.names, (each if isinstance(each, str) else each.name for each in topics))
+        await self.topic_names.resolve(
+            self.names, (each if isinstance(each, str) else each.name for each in topics)
+        )
 
     def address_of(self, topic: str) -> bytes:
         """The full address of its mailbox. Streams have their full names in a tenant too."""
@@ -181,13 +215,17 @@ class KafkaClient:
             # otherwise the client learns it from the reply to its first batch
             await self.find(topic)
 
-    async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
+    async def scan(
+        self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]
+    ) -> T:
         """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""
 
         def run(done: Callable[[T | Mq9Error], None]) -> Scan:
             done((yield from scan))
 
-        result: T = await wait(lambda done: partition.run_scan(_Scan(self.port, done), mailbox, run(done)))
+        result: T = await wait(
+            lambda done: partition.run_scan(_Scan(self.port, done), mailbox, run(done))
+        )
         return result
 
 

@@ -107,7 +107,9 @@ def _exists(kind: Any, version: int) -> bool:
 
 
 def _unused_bytes(kind: Any, version: int) -> int:
-    return sum(mark.size for mark in get_args(kind) if isinstance(mark, Unused) and mark.version <= version)
+    return sum(
+        mark.size for mark in get_args(kind) if isinstance(mark, Unused) and mark.version <= version
+    )
 
 
 def _parse_annotation(kind: Any) -> tuple[Any, struct.Struct | None, bool]:
@@ -186,7 +188,9 @@ def _writer(kind: Any, version: int) -> Write:
     if hasattr(base, "_fields"):
         hints = enumerate(_fields(base).values())
         fields = [
-            (at, bytes(_unused_bytes(hint, version)), _writer(hint, version)) for at, hint in hints if _exists(hint, version)
+            (at, bytes(_unused_bytes(hint, version)), _writer(hint, version))
+            for at, hint in hints
+            if _exists(hint, version)
         ]
 
         def write_message(parts: list[bytes], message: tuple[Any, ...]) -> None:

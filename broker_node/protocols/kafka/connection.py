@@ -37,7 +37,13 @@ from broker_node.protocols.kafka.messages import (
 )
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Identity
-from mq9.limits import KAFKA_IDLE_S, KAFKA_LOGIN_BYTES_MAX, KAFKA_LOGIN_S, KAFKA_REQUEST_BYTES_MAX, KAFKA_TRANSFER_S
+from mq9.limits import (
+    KAFKA_IDLE_S,
+    KAFKA_LOGIN_BYTES_MAX,
+    KAFKA_LOGIN_S,
+    KAFKA_REQUEST_BYTES_MAX,
+    KAFKA_TRANSFER_S,
+)
 
 if TYPE_CHECKING:
     from broker_node.protocols.kafka.server import KafkaServer
@@ -52,7 +58,11 @@ class Connection:
     """The requests of one client. `held_bytes` is the size of the request or the reply that is in memory."""
 
     def __init__(
-        self, server: KafkaServer, client: KafkaClient, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        server: KafkaServer,
+        client: KafkaClient,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
         self.client = client
         self.held_bytes = 0
@@ -145,9 +155,13 @@ class Connection:
         options = _parse_credentials(self._mechanism, request.body.credentials)
         identity = await self._verify(options)
         if identity is None:
-            await self._server.delay_error(self.client, hash((options.user, options.password, options.auth_token)))
+            await self._server.delay_error(
+                self.client, hash((options.user, options.password, options.auth_token))
+            )
             log.warning("a Kafka client from %s sent wrong credentials", self.client.address)
-            failed = SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, "wrong credentials")
+            failed = SaslAuthenticateResponse(
+                ErrorCode.SASL_AUTHENTICATION_FAILED, "wrong credentials"
+            )
             await self._write(encode_reply(request, failed))
             raise ProtocolError("wrong credentials")
         await self._write(encode_reply(request, SaslAuthenticateResponse(ErrorCode.NONE, None)))
@@ -155,7 +169,9 @@ class Connection:
 
     async def _verify(self, options: ConnectOptions) -> Identity | None:
         """Who the client is. None: its credentials are wrong."""
-        result = self._server.auth.authenticate(options, "", self._writer.get_extra_info("peercert"))
+        result = self._server.auth.authenticate(
+            options, "", self._writer.get_extra_info("peercert")
+        )
         if not isinstance(result, PasswordCheck):
             return result
         verified: asyncio.Future[Identity | None] = asyncio.get_running_loop().create_future()
@@ -164,7 +180,9 @@ class Connection:
             if not verified.done():
                 verified.set_result(identity)
 
-        self._server.broker.access.verify_password(result, self.client.network, on_verified, lambda: not verified.done())
+        self._server.broker.access.verify_password(
+            result, self.client.network, on_verified, lambda: not verified.done()
+        )
         return await verified
 
     # --- Requests -------------------------------------------------------------------------------------------------
@@ -173,8 +191,14 @@ class Connection:
         """The encoded reply of this broker, or of another one with the same address."""
         await self.client.resolve_topics(request.body)
         relay = self._server.relay
-        relayed = await relay.ask(self, request.body, frame) if relay is not None and self.is_open else None
-        return relayed if relayed is not None else encode_reply(request, await self._process(request))
+        relayed = (
+            await relay.ask(self, request.body, frame)
+            if relay is not None and self.is_open
+            else None
+        )
+        return (
+            relayed if relayed is not None else encode_reply(request, await self._process(request))
+        )
 
     async def _process(self, request: Request) -> tuple[Any, ...]:
         """The reply to a request."""
@@ -184,7 +208,9 @@ class Connection:
         if isinstance(body, SaslHandshakeRequest):
             self._mechanism = body.mechanism
             is_known = body.mechanism in _MECHANISMS
-            return SaslHandshakeResponse(ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM, _MECHANISMS)
+            return SaslHandshakeResponse(
+                ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM, _MECHANISMS
+            )
         if not self.is_open:
             raise ProtocolError("a request without authentication")
         return await process(self._server, self.client, body)

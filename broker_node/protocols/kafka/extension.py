@@ -72,7 +72,9 @@ class KafkaExtension(ServerExtension):
         if self._address:
             from broker_node.protocols.kafka.server import KafkaServer  # noqa: PLC0415  # see the class
 
-            self._server = KafkaServer(self.broker, server.clients, server.node, self._address, server.tls)
+            self._server = KafkaServer(
+                self.broker, server.clients, server.node, self._address, server.tls
+            )
 
     def _accept(self) -> asyncio.Protocol:
         assert self._server is not None, "no client is accepted before the end of the start"

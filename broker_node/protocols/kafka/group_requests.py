@@ -67,7 +67,10 @@ class GroupRequests:
     def tick(self) -> None:
         """Called a few times a second: ends the sessions of silent members, and deletes the unused offsets of one slot."""
         self._groups.expire(
-            lambda partition: self._brokers.partition(partition.shard.start if partition.shard else 0) is partition
+            lambda partition: (
+                self._brokers.partition(partition.shard.start if partition.shard else 0)
+                is partition
+            )
         )
         slot, self._next_slot = self._next_slot, (self._next_slot + 1) % self._brokers.slots
         partition = self._brokers.partition(slot)
@@ -80,14 +83,20 @@ class GroupRequests:
     def find_coordinator(self, request: FindCoordinatorRequest) -> FindCoordinatorResponse:
         """The broker that coordinates a group. No other reply about groups or topics has a text for the cause of an error."""
         if request.kind != _GROUP:
-            return FindCoordinatorResponse(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS, NO_BROKER, "", -1)
+            return FindCoordinatorResponse(
+                ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS, NO_BROKER, "", -1
+            )
         slot = self._brokers.slot_of_group(request.key)
         shortage = self._brokers.shortage(slot)
         number = self._brokers.leader(slot) if not shortage else NO_BROKER
         for broker in self._brokers.addresses():
             if broker.node == number:
-                return FindCoordinatorResponse(ErrorCode.NONE, None, number, broker.host, broker.port)
-        return FindCoordinatorResponse(ErrorCode.COORDINATOR_NOT_AVAILABLE, shortage or None, NO_BROKER, "", -1)
+                return FindCoordinatorResponse(
+                    ErrorCode.NONE, None, number, broker.host, broker.port
+                )
+        return FindCoordinatorResponse(
+            ErrorCode.COORDINATOR_NOT_AVAILABLE, shortage or None, NO_BROKER, "", -1
+        )
 
     # --- Members --------------------------------------------------------------------------------------------------
 
@@ -99,8 +108,15 @@ class GroupRequests:
         except Mq9Error as failure:
             return JoinGroupResponse(_error_code(failure), member=request.member)
         name, is_first = (client.circle(request.group), request.group), not group.members
-        reply = self._groups.join(name, group, request, Owner(client.connection, client.port.account.name))
-        if is_first and not reply.done() and await _has_only_missing_topics(client, request) and not reply.done():
+        reply = self._groups.join(
+            name, group, request, Owner(client.connection, client.port.account.name)
+        )
+        if (
+            is_first
+            and not reply.done()
+            and await _has_only_missing_topics(client, request)
+            and not reply.done()
+        ):
             group.end_first_wait()
         return await reply
 
@@ -131,7 +147,9 @@ class GroupRequests:
 
     # --- Offsets --------------------------------------------------------------------------------------------------
 
-    async def commit_offsets(self, client: KafkaClient, request: OffsetCommitRequest) -> OffsetCommitResponse:
+    async def commit_offsets(
+        self, client: KafkaClient, request: OffsetCommitRequest
+    ) -> OffsetCommitResponse:
         """Store the offsets of the topics that the client may read."""
         errors: dict[Place, ErrorCode] = {}
         offsets: dict[Place, Offset] = {}
@@ -140,17 +158,25 @@ class GroupRequests:
             _check_count(request.topics)
             for topic in request.topics:
                 for number, offset, _, metadata in topic.partitions:
-                    errors[topic.name, number] = failure = _reject_offset(client, topic.name, number, metadata or "")
+                    errors[topic.name, number] = failure = _reject_offset(
+                        client, topic.name, number, metadata or ""
+                    )
                     if not failure:
-                        offsets[_stored_name(client, topic.name), number] = Offset(offset, metadata or "")
+                        offsets[_stored_name(client, topic.name), number] = Offset(
+                            offset, metadata or ""
+                        )
             failure = group.check_commit(request.member, request.generation, request.instance)
             if offsets and not failure:
                 await stored.commit(offsets)
         except Mq9Error as raised:
             failure = _error_code(raised)
-        return OffsetCommitResponse([_topic_errors(topic, failure, errors) for topic in request.topics])
+        return OffsetCommitResponse(
+            [_topic_errors(topic, failure, errors) for topic in request.topics]
+        )
 
-    def fetch_offsets(self, client: KafkaClient, request: OffsetFetchRequest) -> OffsetFetchResponse:
+    def fetch_offsets(
+        self, client: KafkaClient, request: OffsetFetchRequest
+    ) -> OffsetFetchResponse:
         """The stored offsets of a group, for the topics that the client may read."""
         topics = request.topics or []
         offsets: dict[Place, Offset] = {}
@@ -166,15 +192,25 @@ class GroupRequests:
             _check_count(topics)
             places = [(topic.name, number) for topic in topics for number in topic.partitions]
             permitted = [place for place in places if not _reject_offset(client, *place)]
-            offsets = stored.find((_stored_name(client, name), number) for name, number in permitted)
+            offsets = stored.find(
+                (_stored_name(client, name), number) for name, number in permitted
+            )
         except Mq9Error as raised:
             failure = _error_code(raised)
         found = []
         for topic in topics:
             name = _stored_name(client, topic.name)
-            rows = [(number, offsets.get((name, number), _NO_OFFSET)) for number in topic.partitions]
+            rows = [
+                (number, offsets.get((name, number), _NO_OFFSET)) for number in topic.partitions
+            ]
             found.append(
-                GroupOffsets(topic.name, [GroupOffset(number, row.offset, row.metadata, failure) for number, row in rows])
+                GroupOffsets(
+                    topic.name,
+                    [
+                        GroupOffset(number, row.offset, row.metadata, failure)
+                        for number, row in rows
+                    ],
+                )
             )
         return OffsetFetchResponse(found, failure)
 
@@ -184,7 +220,10 @@ class GroupRequests:
         The groups of different circles have nothing in common, also if their names are equal: see `KafkaClient.circle`.
         """
         if not 0 < len(name.encode()) <= GROUP_NAME_BYTES_MAX:
-            raise error("INVALID_REQUEST", reason=f"the name of a group has 1 to {GROUP_NAME_BYTES_MAX} bytes")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the name of a group has 1 to {GROUP_NAME_BYTES_MAX} bytes",
+            )
         slot = self._brokers.slot_of_group(name)
         partition: Partition | None = self._brokers.partition(slot)
         if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
@@ -221,28 +260,47 @@ def _error_code(failure: Mq9Error) -> ErrorCode:
     """The Kafka error for a group."""
     if isinstance(failure, UnavailableError):
         return ErrorCode.NOT_COORDINATOR
-    return ErrorCode.INVALID_GROUP_ID if failure.code == "INVALID_REQUEST" else ErrorCode.COORDINATOR_NOT_AVAILABLE
+    return (
+        ErrorCode.INVALID_GROUP_ID
+        if failure.code == "INVALID_REQUEST"
+        else ErrorCode.COORDINATOR_NOT_AVAILABLE
+    )
 
 
 def _check_count(topics: Sequence[CommittedTopic | OffsetFetchTopic]) -> None:
     """Raise LIMIT_EXCEEDED for more offsets than a group can have."""
     if sum(len(topic.partitions) for topic in topics) > KAFKA_OFFSETS_PER_GROUP_MAX:
-        raise error("LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets in one request")
+        raise error(
+            "LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets in one request"
+        )
 
 
-def _topic_errors(topic: CommittedTopic, failure: ErrorCode, errors: Mapping[Place, ErrorCode]) -> TopicErrors:
+def _topic_errors(
+    topic: CommittedTopic, failure: ErrorCode, errors: Mapping[Place, ErrorCode]
+) -> TopicErrors:
     """The result of a commit: the failure of the whole request, or the errors of its partitions."""
     numbers = [number for number, *_ in topic.partitions]
-    return TopicErrors(topic.name, [PartitionError(number, failure or errors[topic.name, number]) for number in numbers])
+    return TopicErrors(
+        topic.name,
+        [PartitionError(number, failure or errors[topic.name, number]) for number in numbers],
+    )
 
 
 def _reject_offset(client: KafkaClient, topic: str, number: int, metadata: str = "") -> ErrorCode:
     """The reason why a client may not have an offset for a partition; NONE if it may."""
-    if number < 0 or len(topic.encode()) > ADDRESS_BYTES_MAX_EXTENDED or (topic == AUDIT and not client.may_read_audit()):
+    if (
+        number < 0
+        or len(topic.encode()) > ADDRESS_BYTES_MAX_EXTENDED
+        or (topic == AUDIT and not client.may_read_audit())
+    ):
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     try:
         if topic != AUDIT:
             client.query(topic)
     except Mq9Error:
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    return ErrorCode.OFFSET_METADATA_TOO_LARGE if len(metadata.encode()) > KAFKA_OFFSET_METADATA_BYTES_MAX else ErrorCode.NONE
+    return (
+        ErrorCode.OFFSET_METADATA_TOO_LARGE
+        if len(metadata.encode()) > KAFKA_OFFSET_METADATA_BYTES_MAX
+        else ErrorCode.NONE
+    )

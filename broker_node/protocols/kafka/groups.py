@@ -90,7 +90,11 @@ class Group:
     def join(self, request: JoinGroupRequest, owner: Owner) -> asyncio.Future[JoinGroupResponse]:
         """The reply comes when all members have joined, or when the others have had enough time."""
         protocols = {protocol.name: protocol.metadata for protocol in request.protocols}
-        member, former, leader = self.members.get(request.member), self.find_instance(request.instance), ""
+        member, former, leader = (
+            self.members.get(request.member),
+            self.find_instance(request.instance),
+            "",
+        )
         if not self.members:
             self.is_joining = self.is_new = True
             self.deadline_s = self.now_s() + KAFKA_FIRST_JOIN_S
@@ -108,9 +112,17 @@ class Group:
                 leader = self._replace(former, member)
             self.members[member.id] = member
         member.session_s = request.session_ms / 1000
-        member.rebalance_s = min(max(request.rebalance_ms / 1000, member.session_s), KAFKA_SESSION_S_MAX)
+        member.rebalance_s = min(
+            max(request.rebalance_ms / 1000, member.session_s), KAFKA_SESSION_S_MAX
+        )
         member.protocols = protocols
-        if leader and former is not None and former.protocols == protocols and self.is_assigned and not self.is_joining:
+        if (
+            leader
+            and former is not None
+            and former.protocols == protocols
+            and self.is_assigned
+            and not self.is_joining
+        ):
             return self._continue(member, leader)
         self.kind = request.kind
         self._stop_waiting(member, ErrorCode.REBALANCE_IN_PROGRESS)
@@ -132,7 +144,9 @@ class Group:
         if not KAFKA_SESSION_S_MIN <= request.session_ms / 1000 <= KAFKA_SESSION_S_MAX:
             return ErrorCode.INVALID_SESSION_TIMEOUT
         others = [
-            member.protocols.keys() for member in self.members.values() if member.id != request.member and member is not former
+            member.protocols.keys()
+            for member in self.members.values()
+            if member.id != request.member and member is not former
         ]
         common = {protocol.name for protocol in request.protocols}.intersection(*others)
         if not common or (others and request.kind != self.kind):
@@ -169,13 +183,19 @@ class Group:
         """Whether a member may continue. Extends its session."""
         member = self.members.get(member_id)
         if member is None:  # if another client has taken over its instance, it must not join again
-            return ErrorCode.UNKNOWN_MEMBER_ID if self.find_instance(instance) is None else ErrorCode.FENCED_INSTANCE_ID
+            return (
+                ErrorCode.UNKNOWN_MEMBER_ID
+                if self.find_instance(instance) is None
+                else ErrorCode.FENCED_INSTANCE_ID
+            )
         member.deadline_s = self.now_s() + member.session_s
         if generation != self.generation:
             return ErrorCode.ILLEGAL_GENERATION
         return ErrorCode.REBALANCE_IN_PROGRESS if self.is_joining else ErrorCode.NONE
 
-    def check_commit(self, member_id: str, generation: int, instance: str | None = None) -> ErrorCode:
+    def check_commit(
+        self, member_id: str, generation: int, instance: str | None = None
+    ) -> ErrorCode:
         """Whether a client may commit offsets. A member may do it also before it joins again."""
         if generation == _NO_GENERATION and not member_id:
             return ErrorCode.UNKNOWN_MEMBER_ID if self.members else ErrorCode.NONE
@@ -195,13 +215,20 @@ class Group:
 
     def find_instance(self, instance: str | None) -> Member | None:
         """The member with this `group.instance.id`."""
-        return next((member for member in self.members.values() if member.instance == instance), None) if instance else None
+        return (
+            next((member for member in self.members.values() if member.instance == instance), None)
+            if instance
+            else None
+        )
 
     def _replace(self, former: Member, member: Member) -> str:
         """The same client has started again. Returns the id of the leader before."""
         leader = next(iter(self.members))
         member.assignment = former.assignment
-        self.members = {each.id: each for each in (member if each is former else each for each in self.members.values())}
+        self.members = {
+            each.id: each
+            for each in (member if each is former else each for each in self.members.values())
+        }
         self._stop_waiting(former, ErrorCode.FENCED_INSTANCE_ID)
         return leader
 
@@ -213,7 +240,9 @@ class Group:
         """
         member.deadline_s = self.now_s() + member.session_s
         reply: asyncio.Future[JoinGroupResponse] = asyncio.get_running_loop().create_future()
-        reply.set_result(JoinGroupResponse(ErrorCode.NONE, self.generation, self.protocol, leader, member.id))
+        reply.set_result(
+            JoinGroupResponse(ErrorCode.NONE, self.generation, self.protocol, leader, member.id)
+        )
         return reply
 
     # --- Time -----------------------------------------------------------------------------------------------------
@@ -228,7 +257,12 @@ class Group:
             for member in [each for each in self.members.values() if each.joining is None]:
                 del self.members[member.id]
             self._finish_join()
-        elif self.members and not self.is_joining and not self.is_assigned and self.deadline_s <= now_s:
+        elif (
+            self.members
+            and not self.is_joining
+            and not self.is_assigned
+            and self.deadline_s <= now_s
+        ):
             self.leave(next(iter(self.members)))
 
     def close(self) -> None:
@@ -243,7 +277,9 @@ class Group:
         """All members must join again."""
         if not self.is_joining:
             self.is_joining = True
-            self.deadline_s = self.now_s() + max((member.rebalance_s for member in self.members.values()), default=0)
+            self.deadline_s = self.now_s() + max(
+                (member.rebalance_s for member in self.members.values()), default=0
+            )
             for member in self.members.values():
                 if member.syncing is not None:
                     self._reply_sync(member, SyncGroupResponse(ErrorCode.REBALANCE_IN_PROGRESS))
@@ -257,12 +293,15 @@ class Group:
             return
         self.generation += 1
         leader = next(iter(self.members.values()))
-        common = set(leader.protocols).intersection(*(member.protocols for member in self.members.values()))
+        common = set(leader.protocols).intersection(
+            *(member.protocols for member in self.members.values())
+        )
         self.protocol = next(name for name in leader.protocols if name in common)
         now_s = self.now_s()
         self.deadline_s = now_s + leader.rebalance_s
         everybody = [
-            JoinedMember(member.id, member.instance or None, member.protocols[self.protocol]) for member in self.members.values()
+            JoinedMember(member.id, member.instance or None, member.protocols[self.protocol])
+            for member in self.members.values()
         ]
         for member in self.members.values():
             member.assignment = b""
@@ -270,7 +309,9 @@ class Group:
             reply, member.joining = member.joining, None
             if reply is not None and not reply.done():  # else its connection has closed
                 others = everybody if member is leader else []
-                joined = JoinGroupResponse(ErrorCode.NONE, self.generation, self.protocol, leader.id, member.id, others)
+                joined = JoinGroupResponse(
+                    ErrorCode.NONE, self.generation, self.protocol, leader.id, member.id, others
+                )
                 reply.set_result(joined)
 
     def _reply_sync(self, member: Member, reply: SyncGroupResponse) -> None:
@@ -301,13 +342,19 @@ class Groups:
             return group
         return Group(partition, self._now_s)
 
-    def join(self, name: GroupName, group: Group, request: JoinGroupRequest, owner: Owner) -> asyncio.Future[JoinGroupResponse]:
+    def join(
+        self, name: GroupName, group: Group, request: JoinGroupRequest, owner: Owner
+    ) -> asyncio.Future[JoinGroupResponse]:
         """Join a group that `find` has returned, unless a limit forbids it."""
         failure = group.reject_join(request)
         if not failure and not request.member and group.find_instance(request.instance) is None:
-            owners = [member.owner for each in self._groups.values() for member in each.members.values()]
+            owners = [
+                member.owner for each in self._groups.values() for member in each.members.values()
+            ]
             of_connection = sum(each.connection == owner.connection for each in owners)
-            is_full = not has_room(owner.account, KAFKA_MEMBERS_MAX, len(owners), (each.account for each in owners))
+            is_full = not has_room(
+                owner.account, KAFKA_MEMBERS_MAX, len(owners), (each.account for each in owners)
+            )
             if is_full or of_connection >= KAFKA_MEMBERS_PER_CONNECTION_MAX:
                 failure = ErrorCode.GROUP_MAX_SIZE_REACHED
         if failure:

@@ -31,7 +31,10 @@ def lines_of(record: Record) -> bytes:
     lines = [] if record.key is None else [b"kafka-key: %b\r\n" % _quote(record.key)]
     if record.value is None:
         lines.append(b"kafka-null: value\r\n")
-    if record.headers and sum(len(name) + len(value or b"") for name, value in record.headers) > HEADERS_BYTES_MAX:
+    if (
+        record.headers
+        and sum(len(name) + len(value or b"") for name, value in record.headers) > HEADERS_BYTES_MAX
+    ):
         raise invalid(f"the headers have more than {HEADERS_BYTES_MAX} bytes")
     for name, value in record.headers:
         if value is not None and _is_plain_name(name) and _is_text(value):
@@ -39,7 +42,10 @@ def lines_of(record: Record) -> bytes:
         elif _is_reserved(name):
             raise invalid(f"the header {name[:40]!r} needs a line of text")
         else:
-            lines.append(b"kafka-header: %b%b\r\n" % (_quote(name.encode()), b"" if value is None else b"=" + _quote(value)))
+            lines.append(
+                b"kafka-header: %b%b\r\n"
+                % (_quote(name.encode()), b"" if value is None else b"=" + _quote(value))
+            )
     return b"".join(lines)
 
 

@@ -479,7 +479,9 @@ def parse_request(frame: bytes) -> Request:
 def api_versions(request: Request) -> ApiVersionsResponse:
     """The reply to ApiVersions. Its body is None if the version is unknown."""
     error = ErrorCode.UNSUPPORTED_VERSION if request.body is None else ErrorCode.NONE
-    return ApiVersionsResponse(error, [ApiVersion(key, api.first, api.last) for key, api in APIS.items()])
+    return ApiVersionsResponse(
+        error, [ApiVersion(key, api.first, api.last) for key, api in APIS.items()]
+    )
 
 
 def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
@@ -488,7 +490,11 @@ def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
         return b""
     if isinstance(reply, ApiVersionsResponse) and request.version >= 3:
         rows = b"".join(_COMPACT_ROW.pack(*row) for row in reply.apis)
-        body = struct.pack(">hB", reply.error, len(reply.apis) + 1) + rows + struct.pack(">ix", reply.throttle_ms)
+        body = (
+            struct.pack(">hB", reply.error, len(reply.apis) + 1)
+            + rows
+            + struct.pack(">ix", reply.throttle_ms)
+        )
     else:
         body = encode(reply, request.version)
     if request.version >= APIS[request.api].throttle_since:

@@ -23,7 +23,9 @@ def _digest_of_user(user: bytes) -> bytes:
     return blake2b(user, digest_size=_U32.size).digest() if user else b""
 
 
-def kafka_offset_key(slot: int, group: bytes, topic: bytes, partition: int, user: bytes = b"") -> bytes:
+def kafka_offset_key(
+    slot: int, group: bytes, topic: bytes, partition: int, user: bytes = b""
+) -> bytes:
     """KAFKA_OFFSET key."""
     return kafka_group_key(slot, group, user) + _U32.pack(partition) + topic
 

@@ -40,7 +40,12 @@ from broker_node.protocols.kafka.offset_keys import (
 )
 from mq9.access.tenants import stream_prefixes
 from mq9.errors import error
-from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
+from mq9.limits import (
+    KAFKA_GROUPS_PER_SLOT_MAX,
+    KAFKA_GROUPS_PER_USER_MAX,
+    KAFKA_OFFSETS_KEPT_DAYS,
+    KAFKA_OFFSETS_PER_GROUP_MAX,
+)
 from mq9.shares import has_room
 
 _DAY_MS: Final = 86_400_000
@@ -66,7 +71,9 @@ class StoredOffsets:
     Earlier releases stored them without the user. A group continues from these offsets until it has committed its own.
     """
 
-    def __init__(self, partition: Partition, slot: int, group: str, user: str, account: str = "") -> None:
+    def __init__(
+        self, partition: Partition, slot: int, group: str, user: str, account: str = ""
+    ) -> None:
         """`account`: who pays for the group if it is new."""
         self._partition = partition
         self._slot = slot
@@ -89,12 +96,18 @@ class StoredOffsets:
 
     def all(self) -> dict[Place, Offset]:
         """All offsets of the group."""
-        return {place: offset for user in dict.fromkeys((b"", self._user)) for place, offset in self._of_user(user).items()}
+        return {
+            place: offset
+            for user in dict.fromkeys((b"", self._user))
+            for place, offset in self._of_user(user).items()
+        }
 
     def _of_user(self, user: bytes) -> dict[Place, Offset]:
         start_stop = kafka_group_range(self._slot, self._group, user)
         offsets = {}
-        for key, row in self._store.scan(Table.KAFKA_OFFSET, *start_stop, KAFKA_OFFSETS_PER_GROUP_MAX):
+        for key, row in self._store.scan(
+            Table.KAFKA_OFFSET, *start_stop, KAFKA_OFFSETS_PER_GROUP_MAX
+        ):
             topic, number = unpack_kafka_offset_key(key)
             offsets[topic.decode(), number] = _offsets.decode(unseal(key, row))
         return offsets
@@ -118,7 +131,13 @@ class StoredOffsets:
             self._partition.durable.commit.then(ignore_result)
 
     def _key(self, place: Place, user: bytes | None = None) -> bytes:
-        return kafka_offset_key(self._slot, self._group, place[0].encode(), place[1], self._user if user is None else user)
+        return kafka_offset_key(
+            self._slot,
+            self._group,
+            place[0].encode(),
+            place[1],
+            self._user if user is None else user,
+        )
 
     def _make_room(self, offsets: Mapping[Place, Offset]) -> None:
         """Raise LIMIT_EXCEEDED if there are too many groups or offsets. New offsets replace old ones, for example those of
@@ -131,9 +150,15 @@ class StoredOffsets:
         if len(known.keys() | offsets.keys()) <= KAFKA_OFFSETS_PER_GROUP_MAX:
             return
         oldest_day = self._today() - KAFKA_OFFSETS_KEPT_DAYS
-        old = [place for place, offset in known.items() if offset.day < oldest_day and place not in offsets]
+        old = [
+            place
+            for place, offset in known.items()
+            if offset.day < oldest_day and place not in offsets
+        ]
         if len(known.keys() | offsets.keys()) - len(old) > KAFKA_OFFSETS_PER_GROUP_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets of one group")
+            raise error(
+                "LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets of one group"
+            )
         for place in old:
             self._partition.durable.commit.batch.delete(Table.KAFKA_OFFSET, self._key(place))
 
@@ -142,13 +167,19 @@ class StoredOffsets:
         keys, limit = self._store.keys, KAFKA_GROUPS_PER_SLOT_MAX
         of_user = KAFKA_GROUPS_PER_USER_MAX if self._user else limit
         used = len(keys(Table.KAFKA_OFFSET, *kafka_use_range(self._slot), limit))
-        used_by_user = len(keys(Table.KAFKA_OFFSET, *kafka_use_range(self._slot, self._user), of_user))
-        if used_by_user >= of_user or not has_room(_digest(self._account), limit, used, self._payers()):
+        used_by_user = len(
+            keys(Table.KAFKA_OFFSET, *kafka_use_range(self._slot, self._user), of_user)
+        )
+        if used_by_user >= of_user or not has_room(
+            _digest(self._account), limit, used, self._payers()
+        ):
             raise error("LIMIT_EXCEEDED", reason="groups of Kafka clients")
 
     def _payers(self) -> Iterator[str]:
         """The accounts that have created the groups in the slot."""
-        for key, row in self._store.scan(Table.KAFKA_OFFSET, *kafka_use_range(self._slot), KAFKA_GROUPS_PER_SLOT_MAX):
+        for key, row in self._store.scan(
+            Table.KAFKA_OFFSET, *kafka_use_range(self._slot), KAFKA_GROUPS_PER_SLOT_MAX
+        ):
             yield _unpack_use(unseal(key, row))[1]
 
     def _today(self) -> int:
@@ -159,7 +190,9 @@ class StoredOffsets:
         key = kafka_use_key(kafka_group_key(self._slot, self._group, self._user))
         row = self._store.get(Table.KAFKA_OFFSET, key)
         today = self._today()
-        day, payer = _unpack_use(unseal(key, row)) if row is not None else (0, _digest(self._account))
+        day, payer = (
+            _unpack_use(unseal(key, row)) if row is not None else (0, _digest(self._account))
+        )
         is_due = is_new if row is None else day < today
         if is_due:
             use = pack_u64(int(payer or "0", 16) << _DAY_BITS | today)
@@ -183,7 +216,9 @@ def delete_unused(partition: Partition, slot: int) -> None:
     """Delete the offsets of the groups of a slot that nobody has used for some days."""
     durable = partition.durable
     oldest_day = partition.clock.wall_ms() // _DAY_MS - KAFKA_OFFSETS_KEPT_DAYS
-    for use_key, row in durable.store.scan(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
+    for use_key, row in durable.store.scan(
+        Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX
+    ):
         if _unpack_use(unseal(use_key, row))[0] >= oldest_day:
             continue
         _delete(partition, [*_offset_keys(partition, use_key), use_key], ignore_result)
@@ -192,19 +227,30 @@ def delete_unused(partition: Partition, slot: int) -> None:
 def state_of(partition: Partition, tenant: Owner) -> State:
     """The offsets for the mailboxes and streams of a tenant, by group."""
     store = partition.durable.store
-    topics = (tenant.prefix.encode(), *(STREAM_PREFIX + each.encode() for each in stream_prefixes(tenant.name)))
+    topics = (
+        tenant.prefix.encode(),
+        *(STREAM_PREFIX + each.encode() for each in stream_prefixes(tenant.name)),
+    )
     for slot in slots_of(partition):
-        for use_key in store.keys(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
+        for use_key in store.keys(
+            Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX
+        ):
             keys = _offset_keys(partition, use_key)
             owned = [key for key in keys if unpack_kafka_offset_key(key)[0].startswith(topics)]
             ended = [use_key] if owned == keys else []
-            yield Owned("Kafka groups", partial(_delete, partition, [*owned, *ended])) if owned else None
+            yield (
+                Owned("Kafka groups", partial(_delete, partition, [*owned, *ended]))
+                if owned
+                else None
+            )
         yield None
 
 
 def _offset_keys(partition: Partition, use_key: bytes) -> list[bytes]:
     start = use_key[:2] + use_key[-16:]
-    return partition.durable.store.keys(Table.KAFKA_OFFSET, start, start + b"\xff" * 5, KAFKA_OFFSETS_PER_GROUP_MAX)
+    return partition.durable.store.keys(
+        Table.KAFKA_OFFSET, start, start + b"\xff" * 5, KAFKA_OFFSETS_PER_GROUP_MAX
+    )
 
 
 def _delete(partition: Partition, keys: list[bytes], done: Done) -> None:

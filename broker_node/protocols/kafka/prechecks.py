@@ -13,30 +13,56 @@ from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 
 # The records count for the rate limits when they are sent.
-_TO_MAILBOX: Final = Origin(name="a SEND", permits=ALL_USES, grant="send", policy=None, is_counted=True, is_for_source=True)
-_TO_STREAM: Final = Origin(name="a publication", permits=None, grant="publish", policy=None, is_counted=True, is_clean=True)
+_TO_MAILBOX: Final = Origin(
+    name="a SEND", permits=ALL_USES, grant="send", policy=None, is_counted=True, is_for_source=True
+)
+_TO_STREAM: Final = Origin(
+    name="a publication", permits=None, grant="publish", policy=None, is_counted=True, is_clean=True
+)
 _EMPTY_BYTES: Final = message_size(
     StoredMessage(create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b"")
 )
 
 
 def check_grants(
-    partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], author: Author | None, *, is_owner: bool
+    partition: Partition,
+    mailbox: Mailbox,
+    messages: Sequence[Publish],
+    author: Author | None,
+    *,
+    is_owner: bool,
 ) -> None:
     """Raise an Mq9Error unless the options and the grants permit each record."""
     origin = _TO_STREAM if mailbox.definition.stream else _TO_MAILBOX
     for each in messages:
-        offer = Offer(origin, mailbox, mailbox.address, header=each.header, reply=b"", payload=each.payload, author=author)
+        offer = Offer(
+            origin,
+            mailbox,
+            mailbox.address,
+            header=each.header,
+            reply=b"",
+            payload=each.payload,
+            author=author,
+        )
         offer.subject, offer.is_owner = each.subject, is_owner
         prepare(partition.mailboxes, offer)
 
 
-def make_room(partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], id_bytes: int) -> None:
+def make_room(
+    partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], id_bytes: int
+) -> None:
     """Raise an error unless the limits of the mailbox permit all records. Each of them gets `id_bytes` more."""
     writer, count = partition.writer, len(messages)
-    size = sum([len(each.header) + len(each.payload) for each in messages]) + count * (_EMPTY_BYTES + id_bytes)
+    size = sum([len(each.header) + len(each.payload) for each in messages]) + count * (
+        _EMPTY_BYTES + id_bytes
+    )
     if count > writer.room.messages_max or size > writer.room.bytes_max:
         limits = f"{writer.room.messages_max} messages and {writer.room.bytes_max} bytes"
-        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the mailbox takes only {limits}: send smaller batches")
-    if mailbox.limited_messages + count > writer.room.messages_max or mailbox.size_bytes + size > writer.room.bytes_max:
+        raise Refusal(
+            ErrorCode.MESSAGE_TOO_LARGE, f"the mailbox takes only {limits}: send smaller batches"
+        )
+    if (
+        mailbox.limited_messages + count > writer.room.messages_max
+        or mailbox.size_bytes + size > writer.room.bytes_max
+    ):
         writer.retention.make_room(mailbox, count, size)

@@ -9,9 +9,28 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from broker_node.core import CLIENT, STREAM_PREFIX, Broker, Mailbox, Partition, Sent, Terms, id_owner, ignore_result, wait
+from broker_node.core import (
+    CLIENT,
+    STREAM_PREFIX,
+    Broker,
+    Mailbox,
+    Partition,
+    Sent,
+    Terms,
+    id_owner,
+    ignore_result,
+    wait,
+)
 from broker_node.protocols.kafka import prechecks
-from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, head_of, invalid, parse_batch, records_of
+from broker_node.protocols.kafka.batches import (
+    NO_TRANSACTIONS,
+    Batch,
+    Refusal,
+    head_of,
+    invalid,
+    parse_batch,
+    records_of,
+)
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.headers import lines_of
@@ -31,7 +50,12 @@ from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Gaps, Sequence, 
 from broker_node.protocols.kafka.topics import AUDIT
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
-from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS
+from mq9.limits import (
+    HEADERS_BYTES_MAX,
+    KAFKA_BATCH_BYTES_MAX,
+    KAFKA_BATCHES_BYTES_MAX,
+    KAFKA_STEP_RECORDS,
+)
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication, matches
 from mq9.protocol.headers import with_lines
@@ -43,7 +67,11 @@ _CODES: Final = {
     "POLICY_VIOLATION": ErrorCode.POLICY_VIOLATION,
     "PAYLOAD_TOO_LARGE": ErrorCode.MESSAGE_TOO_LARGE,
 }
-_FINAL_CODES: Final = (ErrorCode.POLICY_VIOLATION, ErrorCode.INVALID_RECORD, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+_FINAL_CODES: Final = (
+    ErrorCode.POLICY_VIOLATION,
+    ErrorCode.INVALID_RECORD,
+    ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+)
 # by whether the topic is a stream
 _ID_LINES: Final = {False: b"mq9-msg-id: %b\r\n", True: b"Nats-Msg-Id: %b\r\n"}
 _TOPICS_AT_ONCE: Final = 16  # of one request; they share commits
@@ -76,21 +104,42 @@ class Producers:
         results: list[ProduceResult] = []
         for start in range(0, len(places), _TOPICS_AT_ONCE):
             some = places[start : start + _TOPICS_AT_ONCE]
-            results += await asyncio.gather(*[self._store(client, request, *place) for place in some])
+            results += await asyncio.gather(
+                *[self._store(client, request, *place) for place in some]
+            )
         if not request.acks and (code := max((each.error for each in results), default=0)):
             raise ProtocolError(f"{ErrorCode(code).name} for a producer with acks=0")
         rest = iter(results)
-        return ProduceResponse([ProduceResults(topic.name, [next(rest) for _ in topic.partitions]) for topic in request.topics])
+        return ProduceResponse(
+            [
+                ProduceResults(topic.name, [next(rest) for _ in topic.partitions])
+                for topic in request.topics
+            ]
+        )
 
-    async def _store(self, client: KafkaClient, request: ProduceRequest, topic: str, place: ProducedPartition) -> ProduceResult:
+    async def _store(
+        self, client: KafkaClient, request: ProduceRequest, topic: str, place: ProducedPartition
+    ) -> ProduceResult:
         if request.transaction is not None:
-            return ProduceResult(place.partition, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, text=NO_TRANSACTIONS)
+            return ProduceResult(
+                place.partition,
+                ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+                text=NO_TRANSACTIONS,
+            )
         if place.partition:
-            return ProduceResult(place.partition, _CODES["FORBIDDEN" if topic == AUDIT else "MAILBOX_NOT_FOUND"])
+            return ProduceResult(
+                place.partition, _CODES["FORBIDDEN" if topic == AUDIT else "MAILBOX_NOT_FOUND"]
+            )
         data = place.records or b""
         try:
-            async with nullcontext() if client.usage is None else self.broker.intake.admission(client.usage, len(data)):
-                return ProduceResult(0, ErrorCode.NONE, await _Append(self, client, topic).run(data))
+            async with (
+                nullcontext()
+                if client.usage is None
+                else self.broker.intake.admission(client.usage, len(data))
+            ):
+                return ProduceResult(
+                    0, ErrorCode.NONE, await _Append(self, client, topic).run(data)
+                )
         except Refusal as refusal:
             return ProduceResult(0, refusal.code, text=str(refusal))
         except Mq9Error as failure:
@@ -100,7 +149,11 @@ class Producers:
 def _code_of(failure: Mq9Error) -> ErrorCode:
     if isinstance(failure, RequestError):
         return _CODES.get(failure.code, ErrorCode.INVALID_RECORD)
-    return ErrorCode.NOT_LEADER_OR_FOLLOWER if isinstance(failure, UnavailableError) else ErrorCode.KAFKA_STORAGE_ERROR
+    return (
+        ErrorCode.NOT_LEADER_OR_FOLLOWER
+        if isinstance(failure, UnavailableError)
+        else ErrorCode.KAFKA_STORAGE_ERROR
+    )
 
 
 def _is_given_up(failure: Refusal | Mq9Error, batch: Batch) -> bool:
@@ -113,7 +166,12 @@ class _Append:
     """One batch on its way to a mailbox or a stream. The methods raise Refusal or an Mq9Error."""
 
     def __init__(self, producers: Producers, client: KafkaClient, topic: str) -> None:
-        self._producers, self._broker, self._client, self._topic = producers, producers.broker, client, topic
+        self._producers, self._broker, self._client, self._topic = (
+            producers,
+            producers.broker,
+            client,
+            topic,
+        )
         self._account = client.port.account.name
         self._held_bytes = 0
         self._has_options = False
@@ -145,7 +203,11 @@ class _Append:
             await self._check_all(messages)
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
             await self._take_turn()
-            if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
+            if (
+                stream
+                and (barrier := self._broker.publisher.barrier) is not None
+                and not barrier.is_current
+            ):
                 # otherwise the step would see no results
                 await wait(partial(barrier.hold, messages[start]))
             self._step(batch, start, messages)
@@ -158,9 +220,14 @@ class _Append:
 
     async def _check_all(self, messages: list[Publish]) -> None:
         """Raise an error if the grants or the content policy refuse one of the records."""
-        policy, has_policy = Screening(self._broker, self._client.port), self._broker.access.checks is not None
+        policy, has_policy = (
+            Screening(self._broker, self._client.port),
+            self._broker.access.checks is not None,
+        )
         needs_grants = self._has_options or self._has_conditions(self._open()[1])
-        for start in range(0, len(messages) if needs_grants or has_policy else 0, KAFKA_STEP_RECORDS):
+        for start in range(
+            0, len(messages) if needs_grants or has_policy else 0, KAFKA_STEP_RECORDS
+        ):
             await self._take_turn()
             some = messages[start : start + KAFKA_STEP_RECORDS]
             if needs_grants:
@@ -171,15 +238,21 @@ class _Append:
     def _has_conditions(self, mailbox: Mailbox) -> bool:
         """Whether the grants can permit one record, and refuse another one."""
         access = self._client.port.access
-        return access is not None and (bool(mailbox.definition.stream) or access.decide("send", mailbox.address).is_conditional)
+        return access is not None and (
+            bool(mailbox.definition.stream) or access.decide("send", mailbox.address).is_conditional
+        )
 
     def _check_grants(self, messages: list[Publish], author: Author | None) -> None:
         (partition, mailbox), route = self._open(), self._client.send_route(self._topic)
         try:
-            prechecks.check_grants(partition, mailbox, messages, author, is_owner=bool(route.owner_hash))
+            prechecks.check_grants(
+                partition, mailbox, messages, author, is_owner=bool(route.owner_hash)
+            )
         except Mq9Error as failure:
             if failure.code == "FORBIDDEN" and self._broker.audit is not None:
-                self._broker.audit.add_refusal(self._client.port.actor, "MSG.SEND", mailbox.address, failure.code)
+                self._broker.audit.add_refusal(
+                    self._client.port.actor, "MSG.SEND", mailbox.address, failure.code
+                )
             raise
 
     async def _pass_over(self, batch: Batch) -> None:
@@ -192,7 +265,13 @@ class _Append:
 
     def _sequence(self, partition: Partition, mailbox: Mailbox, batch: Batch) -> Sequence:
         access = self._client.port.access
-        return Sequence(partition, mailbox, id_owner(None if access is None else access.author), batch, self._producers.gaps)
+        return Sequence(
+            partition,
+            mailbox,
+            id_owner(None if access is None else access.author),
+            batch,
+            self._producers.gaps,
+        )
 
     async def _take_turn(self) -> None:
         async with self._producers.turn:
@@ -224,8 +303,15 @@ class _Append:
     async def _convert(self, batch: Batch, stream: dict[str, Any] | None) -> list[Publish]:
         """`stream`: its configuration, if the topic is one."""
         messages, header_bytes, counted_bytes = [], 0, 0
-        limit, id_bytes = self._broker.settings.max_payload, ID_BYTES_MAX if batch.producer >= 0 else 0
-        subjects = None if stream is None else [subject.encode() for subject in stream.get("subjects") or ()]
+        limit, id_bytes = (
+            self._broker.settings.max_payload,
+            ID_BYTES_MAX if batch.producer >= 0 else 0,
+        )
+        subjects = (
+            None
+            if stream is None
+            else [subject.encode() for subject in stream.get("subjects") or ()]
+        )
         if stream is not None and stream.get("max_msg_size", 0) > 0:
             limit = min(limit, stream["max_msg_size"])
         for sent in records_of(batch):
@@ -236,12 +322,19 @@ class _Append:
                 raise invalid(f"the key and the headers need more than {HEADERS_BYTES_MAX} bytes")
             if (size := len(header) + len(payload)) > limit:
                 raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
-            if record.headers and subjects is None and any(name.lower().startswith("mq9-") for name, _ in record.headers):
+            if (
+                record.headers
+                and subjects is None
+                and any(name.lower().startswith("mq9-") for name, _ in record.headers)
+            ):
                 CLIENT.parse(header)  # an invalid option refuses the whole batch
                 self._has_options = True
             messages.append(Publish(subject, b"", header, payload))
             header_bytes += len(header)
-            if header_bytes - counted_bytes > 2 * HEADERS_BYTES_MAX or not len(messages) % KAFKA_STEP_RECORDS:
+            if (
+                header_bytes - counted_bytes > 2 * HEADERS_BYTES_MAX
+                or not len(messages) % KAFKA_STEP_RECORDS
+            ):
                 self._hold(header_bytes - counted_bytes)
                 counted_bytes = header_bytes
                 await self._take_turn()
@@ -261,15 +354,24 @@ class _Append:
         self._hand_on(mailbox, address, messages, start)
         if is_stream and not start and mailbox.last_id == last_id + len(messages):
             self._offset = last_id + 1
-        may_continue = self._failure is None or (self._failure.retryable and mailbox.backend.is_writable)
+        may_continue = self._failure is None or (
+            self._failure.retryable and mailbox.backend.is_writable
+        )
         if sequence is not None and may_continue:
             self._pending += 1
-            sequence.advance(start if self._failure else start + len(messages), partial(self._on_result, -1))
+            sequence.advance(
+                start if self._failure else start + len(messages), partial(self._on_result, -1)
+            )
 
-    def _hand_on(self, mailbox: Mailbox, address: bytes, messages: list[Publish], start: int) -> None:
+    def _hand_on(
+        self, mailbox: Mailbox, address: bytes, messages: list[Publish], start: int
+    ) -> None:
         """Give the messages to the port: together if none can be refused alone, and otherwise one by one."""
         is_stream = address.startswith(STREAM_PREFIX)
-        sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
+        sends = [
+            (message, partial(self._on_result, index))
+            for index, message in enumerate(messages, start)
+        ]
         is_burst = not is_stream and self._is_burst(mailbox, messages)
         bursts = [sends] if is_burst else [[each] for each in sends]
         for burst in bursts:
@@ -281,11 +383,21 @@ class _Append:
             if self._failure is not None:
                 return
 
-    def _make_room(self, partition: Partition, mailbox: Mailbox, messages: list[Publish], sequence: Sequence | None) -> None:
+    def _make_room(
+        self,
+        partition: Partition,
+        mailbox: Mailbox,
+        messages: list[Publish],
+        sequence: Sequence | None,
+    ) -> None:
         if self._has_options or (sequence is not None and sequence.is_repeated):
             # a duplicate needs no room, and neither does a message that replaces another one
             return
-        id_line = b"" if sequence is None else with_lines(b"", _ID_LINES[False] % sequence.record_id(len(messages) - 1))
+        id_line = (
+            b""
+            if sequence is None
+            else with_lines(b"", _ID_LINES[False] % sequence.record_id(len(messages) - 1))
+        )
         try:
             prechecks.make_room(partition, mailbox, messages, len(id_line))
         except Mq9Error:
@@ -298,7 +410,11 @@ class _Append:
         settings = self._broker.settings
         size = sum([len(each.header) + len(each.payload) + _RECORD_BYTES for each in messages])
         return (
-            not (self._has_options or mailbox.definition.memory or self._broker.access.checks is not None)
+            not (
+                self._has_options
+                or mailbox.definition.memory
+                or self._broker.access.checks is not None
+            )
             and not self._has_conditions(mailbox)
             and mailbox.size_bytes + size <= settings.max_mailbox_bytes
             and mailbox.limited_messages + len(messages) <= settings.max_mailbox_messages
@@ -327,10 +443,17 @@ class _Append:
             self._has_results.set()
 
 
-def _with_ids(messages: list[Publish], start: int, sequence: Sequence, id_line: bytes) -> list[Publish]:
+def _with_ids(
+    messages: list[Publish], start: int, sequence: Sequence, id_line: bytes
+) -> list[Publish]:
     """With these ids, a repeated batch stores no record twice. `start`: the index of the first message in its batch."""
     return [
-        Publish(each.subject, b"", with_lines(each.header, id_line % sequence.record_id(index)), each.payload)
+        Publish(
+            each.subject,
+            b"",
+            with_lines(each.header, id_line % sequence.record_id(index)),
+            each.payload,
+        )
         for index, each in enumerate(messages, start)
     ]
 
@@ -338,7 +461,11 @@ def _with_ids(messages: list[Publish], start: int, sequence: Sequence, id_line: 
 def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:
     """The key is the subject if the stream has it. Otherwise it stays a key, under the first subject without a wildcard."""
     key = record.key or b""
-    if _is_subject(key) and is_valid_publication(key) and any(matches(each, key) for each in subjects):
+    if (
+        _is_subject(key)
+        and is_valid_publication(key)
+        and any(matches(each, key) for each in subjects)
+    ):
         return key, record._replace(key=None)
     for subject in subjects:
         if _is_subject(subject) and is_valid_publication(subject):

@@ -55,14 +55,27 @@ def encode_gap(offset: int) -> bytes:
 def _encode(records: Sequence[Record], attributes: int) -> bytes:
     base, first_ms = records[0].offset, records[0].time_ms
     last_ms = max(record.time_ms for record in records)
-    batch = _BATCH.pack(attributes, records[-1].offset - base, first_ms, last_ms, -1, -1, -1, len(records))
+    batch = _BATCH.pack(
+        attributes, records[-1].offset - base, first_ms, last_ms, -1, -1, -1, len(records)
+    )
     content = batch + b"".join([_encode_record(record, base, first_ms) for record in records])
-    return _START.pack(base, _UNCHECKED_BYTES + len(content), 0, 2) + _CHECKSUM.pack(crc32c(content)) + content
+    return (
+        _START.pack(base, _UNCHECKED_BYTES + len(content), 0, 2)
+        + _CHECKSUM.pack(crc32c(content))
+        + content
+    )
 
 
 def _encode_record(record: Record, base: int, first_ms: int) -> bytes:
     offset, time_ms, key, value, headers = record
-    parts = [b"\0", _varint(time_ms - first_ms), _varint(offset - base), _sized(key), _sized(value), _varint(len(headers))]
+    parts = [
+        b"\0",
+        _varint(time_ms - first_ms),
+        _varint(offset - base),
+        _sized(key),
+        _sized(value),
+        _varint(len(headers)),
+    ]
     for name, content in headers:
         parts += (_sized(name.encode()), _sized(content))
     body = b"".join(parts)

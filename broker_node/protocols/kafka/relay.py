@@ -76,7 +76,9 @@ class _Running(NamedTuple):
 class KafkaRelay:
     """Both sides. A connection has one request at a time, so the limits for connections also limit these requests."""
 
-    def __init__(self, server: KafkaServer, brokers: Brokers, node: ClusterNode, new_id: Callable[[], int]) -> None:
+    def __init__(
+        self, server: KafkaServer, brokers: Brokers, node: ClusterNode, new_id: Callable[[], int]
+    ) -> None:
         self._server = server
         self._brokers = brokers
         self._node = node
@@ -102,18 +104,27 @@ class KafkaRelay:
         """The encoded reply of another broker. None: this broker must reply. Raises ConnectionError or ProtocolError."""
         node, client = self._node, connection.client
         addresses = node.advertised(ADDRESS_FIELD)
-        others = {name for name, address in addresses.items() if address == addresses[node.node] and name != node.node}
+        others = {
+            name
+            for name, address in addresses.items()
+            if address == addresses[node.node] and name != node.node
+        }
         self._has_shared_address |= bool(others)
         # only a new connection can reach another broker
         if self._has_shared_address and node.isolation.is_isolated:
             raise ProtocolError("this broker is cut off from the cluster")
         if not others or (leader := self._leader(client, body)) not in others:
             return None
-        if len(frame) > _SMALL_BYTES and sum(each.held_bytes for each in self._asked) > PEER_QUEUE_BYTES_MAX:
+        if (
+            len(frame) > _SMALL_BYTES
+            and sum(each.held_bytes for each in self._asked) > PEER_QUEUE_BYTES_MAX
+        ):
             return None
         if isinstance(body, JoinGroupRequest):
             client.on_join(body.group, body.protocols)
-        question = _Question(node.node, client.state(self._brokers.number, getattr(body, "group", "")), frame)
+        question = _Question(
+            node.node, client.state(self._brokers.number, getattr(body, "group", "")), frame
+        )
         reply = self._asked[connection] = asyncio.get_running_loop().create_future()
 
         def on_reply(failure: Mq9Error | None, payload: bytes) -> None:
@@ -135,7 +146,9 @@ class KafkaRelay:
         return answer.frame
 
     def _send(self, node: str, subject: bytes, content: object, done: _Done) -> None:
-        self._node.router.request_node(node, InternalRequest(subject, msgspec.msgpack.encode(content), done))
+        self._node.router.request_node(
+            node, InternalRequest(subject, msgspec.msgpack.encode(content), done)
+        )
 
     def _leader(self, client: KafkaClient, body: Any) -> str:
         """The broker that the client wanted to reach; empty if any broker can reply.
@@ -143,9 +156,18 @@ class KafkaRelay:
         A client sends one request for each leader. If some partitions have moved, their errors make it ask for the new leaders.
         """
         if not isinstance(body, FetchRequest | ListOffsetsRequest | ProduceRequest):
-            return self._node.leader(self._brokers.slot_of_group(body.group)) if hasattr(body, "group") else ""
-        places = ((topic.name, each.partition) for topic in body.topics for each in topic.partitions)
-        slots = (number if name == AUDIT else client.slot_of(name) for name, number in islice(places, _PARTITIONS_EXAMINED))
+            return (
+                self._node.leader(self._brokers.slot_of_group(body.group))
+                if hasattr(body, "group")
+                else ""
+            )
+        places = (
+            (topic.name, each.partition) for topic in body.topics for each in topic.partitions
+        )
+        slots = (
+            number if name == AUDIT else client.slot_of(name)
+            for name, number in islice(places, _PARTITIONS_EXAMINED)
+        )
         leaders = Counter(filter(None, map(self._node.leader, slots)))
         return max(leaders, key=leaders.__getitem__, default="")
 
@@ -169,7 +191,9 @@ class KafkaRelay:
             request = parse_request(question.frame)
             await client.resolve_topics(request.body)
             reply = await process(self._server, client, request.body)
-            return msgspec.msgpack.encode(_Answer(encode_reply(request, reply), client.has_read_audit))
+            return msgspec.msgpack.encode(
+                _Answer(encode_reply(request, reply), client.has_read_audit)
+            )
         finally:
             client.port.close()
 

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from broker_node.core import CLIENT, AuditEvent, Broker, Mailbox, Offer, Partition, Port, find_in_offers, wait
+from broker_node.core import (
+    CLIENT,
+    AuditEvent,
+    Broker,
+    Mailbox,
+    Offer,
+    Partition,
+    Port,
+    find_in_offers,
+    wait,
+)
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
 from mq9.protocol.options import NO_OPTIONS
@@ -20,7 +30,9 @@ class Screening:
         self.event: AuditEvent | None = None
         self._port = port
 
-    async def check(self, partition: Partition, mailbox: Mailbox, messages: Sequence[Publish]) -> None:
+    async def check(
+        self, partition: Partition, mailbox: Mailbox, messages: Sequence[Publish]
+    ) -> None:
         """Raise POLICY_VIOLATION if it rejects one of them."""
         offers = [self._offer(mailbox, each) for each in messages]
         while True:
@@ -30,14 +42,20 @@ class Screening:
                 load = partial(missing.load, account=self._port.account.name)
             except Mq9Error as failure:
                 if self.broker.audit is not None:
-                    self.broker.audit.add_refusal(self._port.actor, "MSG.SEND", mailbox.address, failure.code)
+                    self.broker.audit.add_refusal(
+                        self._port.actor, "MSG.SEND", mailbox.address, failure.code
+                    )
                 raise
             else:
                 return
             await wait(load)
 
     def _offer(self, mailbox: Mailbox, message: Publish) -> Offer:
-        options = CLIENT.parse(message.header) if message.header and mailbox.stream is None else NO_OPTIONS
+        options = (
+            CLIENT.parse(message.header)
+            if message.header and mailbox.stream is None
+            else NO_OPTIONS
+        )
         return Offer(
             CLIENT,
             mailbox,

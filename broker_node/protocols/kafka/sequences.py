@@ -45,19 +45,31 @@ class Gaps:
             if len(self._since_s) > KAFKA_GAPS_MAX:
                 del self._since_s[next(iter(self._since_s))]
             # After OUT_OF_ORDER_SEQUENCE_NUMBER, a client may number its records again, which changes their ids.
-            raise Refusal(ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch of this producer must be stored first")
+            raise Refusal(
+                ErrorCode.NOT_ENOUGH_REPLICAS,
+                "an earlier batch of this producer must be stored first",
+            )
 
 
 class Sequence:
     """Where a producer is in a mailbox. Valid for one turn of the event loop."""
 
-    def __init__(self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch, gaps: Gaps) -> None:
+    def __init__(
+        self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch, gaps: Gaps
+    ) -> None:
         """`owner` begins the idempotency ids of the user. Raises Refusal if an earlier batch is missing."""
         self._partition, self._mailbox, self._batch = partition, mailbox, batch
         # With the address, it has a row of its own. An entry of a full row could not change.
-        self._id = b"%bkafka-producer.%x.%x.%b." % (owner, batch.producer, batch.epoch, mailbox.address)
+        self._id = b"%bkafka-producer.%x.%x.%b." % (
+            owner,
+            batch.producer,
+            batch.epoch,
+            mailbox.address,
+        )
         found = partition.writer.ids.find(mailbox, self._id)
-        self._round, expected = divmod(found[0] if found is not None else 0 if self._is_new() else batch.sequence, _SEQUENCES)
+        self._round, expected = divmod(
+            found[0] if found is not None else 0 if self._is_new() else batch.sequence, _SEQUENCES
+        )
         # records from the beginning of the batch on
         known = (expected - batch.sequence) % _SEQUENCES
         is_early = known > _SEQUENCES // 2
@@ -79,7 +91,13 @@ class Sequence:
     def record_id(self, index: int) -> bytes:
         """The idempotency id of a record. Those of 16 records share a row."""
         batch, part = self._batch, b"r%x" % self._round if self._round else b""
-        return b"%b%x.%x%b.%x" % (ID_START, batch.producer, batch.epoch, part, (batch.sequence + index) % _SEQUENCES)
+        return b"%b%x.%x%b.%x" % (
+            ID_START,
+            batch.producer,
+            batch.epoch,
+            part,
+            (batch.sequence + index) % _SEQUENCES,
+        )
 
     def pass_over(self, done: Done, *, is_partly_stored: bool) -> None:
         """The batch is refused, and its client will not repeat it."""
@@ -88,7 +106,9 @@ class Sequence:
 
     def advance(self, count: int, done: Done) -> None:
         """So many records of the batch are staged or stored."""
-        expected = self._round * _SEQUENCES + (self._batch.sequence + max(count, self._known)) % _SEQUENCES
+        expected = (
+            self._round * _SEQUENCES + (self._batch.sequence + max(count, self._known)) % _SEQUENCES
+        )
         until_ms = self._partition.clock.wall_ms() + KAFKA_PRODUCER_KEPT_S * 1000
         self._partition.writer.ids.stage(self._mailbox, self._id, expected, until_ms)
         self._mailbox.after_commit(done)

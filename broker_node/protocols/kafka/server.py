@@ -12,7 +12,13 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from broker_node.core import Use, holds
-from broker_node.core.listeners import Arrival, ConnectionManager, available_bytes, end_requests, take_socket
+from broker_node.core.listeners import (
+    Arrival,
+    ConnectionManager,
+    available_bytes,
+    end_requests,
+    take_socket,
+)
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -54,7 +60,9 @@ class KafkaServer:
         self.is_closing = False
         self._clients = clients
         self._tls = tls
-        self._memory_bytes = int((broker.settings.max_memory or available_bytes()) * KAFKA_MEMORY_SHARE)
+        self._memory_bytes = int(
+            (broker.settings.max_memory or available_bytes()) * KAFKA_MEMORY_SHARE
+        )
         # By their task, oldest first. During the TLS handshake, the value is None.
         self._accounts: dict[KafkaClient, Principal] = {}  # for whose quota each connection counts
         self.connections: dict[asyncio.Task[None], Connection | None] = {}
@@ -67,7 +75,12 @@ class KafkaServer:
         """A client has connected. If there are too many, the oldest one without valid credentials is closed."""
         if len(self.connections) >= KAFKA_CONNECTIONS_MAX:
             oldest = next(
-                (task for task, connection in self.connections.items() if connection is None or not connection.is_open), None
+                (
+                    task
+                    for task, connection in self.connections.items()
+                    if connection is None or not connection.is_open
+                ),
+                None,
             )
             if oldest is None:
                 plain.close()
@@ -95,7 +108,9 @@ class KafkaServer:
             )
             # Then `drain` returns when the socket has accepted everything. With TLS, zero would be never.
             transport.set_write_buffer_limits(1 if context is not None else 0, 0)
-            connection = Connection(self, client, reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+            connection = Connection(
+                self, client, reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+            )
             task = asyncio.current_task()
             assert task is not None, "`on_accepted` has created it"
             self.connections[task] = connection
@@ -103,7 +118,12 @@ class KafkaServer:
         except (EOFError, ConnectionError):
             log.debug("Kafka client %d from %s has disconnected", client.id, address)
         except (OSError, ProtocolError) as failure:  # OSError: also TimeoutError and errors of TLS
-            log.info("closing Kafka client %d from %s: %s", client.id, address, str(failure) or type(failure).__name__)
+            log.info(
+                "closing Kafka client %d from %s: %s",
+                client.id,
+                address,
+                str(failure) or type(failure).__name__,
+            )
         except Exception:  # a bug in one request must not end the others
             log.exception("a bug in a request of a Kafka client")
             self.broker.counters.errors += 1
@@ -112,7 +132,9 @@ class KafkaServer:
                 transport.abort()
             elif transport is not None:
                 transport.close()
-            self.broker.accounts.quotas.add(self._accounts.pop(client, NO_ACCOUNT), Use(connections=-1))
+            self.broker.accounts.quotas.add(
+                self._accounts.pop(client, NO_ACCOUNT), Use(connections=-1)
+            )
             client.port.close()
 
     async def _check_start(self, plain: socket.socket, address: str, arrival: Arrival) -> None:
@@ -129,12 +151,22 @@ class KafkaServer:
         """A client has authenticated. Raises ProtocolError if its account has too many connections."""
         account = connection.client.port.account
         room = self.broker.accounts.quotas.room(account, "connections")
-        open_connections = (each for each in self.connections.values() if each is not None and each.is_open)
-        others = [each.client.port.account.name for each in open_connections if each is not connection]
-        has_place = room > 0 if room < math.inf else has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
+        open_connections = (
+            each for each in self.connections.values() if each is not None and each.is_open
+        )
+        others = [
+            each.client.port.account.name for each in open_connections if each is not connection
+        ]
+        has_place = (
+            room > 0
+            if room < math.inf
+            else has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
+        )
         if account.name and not has_place:
             if self.broker.audit is not None:
-                self.broker.audit.add_refusal(connection.client.port.actor, "CONNECT", result="LIMIT_EXCEEDED")
+                self.broker.audit.add_refusal(
+                    connection.client.port.actor, "CONNECT", result="LIMIT_EXCEEDED"
+                )
             raise ProtocolError("too many connections of this account")
         self._accounts[connection.client] = account
         self.broker.accounts.quotas.add(account, Use(connections=1))
@@ -154,7 +186,10 @@ class KafkaServer:
         held = {each: each.held_bytes for each in self.connections.values() if each is not None}
         if sum(held.values()) > self._memory_bytes:
             largest = max(held, key=held.__getitem__)
-            log.info("closing Kafka client %d: all requests and replies together are too large", largest.client.id)
+            log.info(
+                "closing Kafka client %d: all requests and replies together are too large",
+                largest.client.id,
+            )
             largest.held_bytes = 0
             largest.abort()
 
@@ -167,8 +202,14 @@ class KafkaServer:
     async def close(self, wait_s: float) -> None:
         """End all connections. Requests that have begun get their replies, and their clients this time to read them."""
         self.is_closing = True
-        relayed: list[asyncio.Task[object]] = list(self.relay.running) if self.relay is not None else []
-        replying = [each.replied for each in self.connections.values() if each is not None and each.replied is not None]
+        relayed: list[asyncio.Task[object]] = (
+            list(self.relay.running) if self.relay is not None else []
+        )
+        replying = [
+            each.replied
+            for each in self.connections.values()
+            if each is not None and each.replied is not None
+        ]
         if wait_s and (self.connections or relayed):
             await end_requests([*replying, *relayed], wait_s)
         for task in (*self.connections, *relayed):

@@ -32,7 +32,13 @@ from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
 from mq9.errors import Mq9Error, StorageError, UnavailableError
 from mq9.features import MAILBOX_PATTERNS
-from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_MAX, PATTERN_SCAN_MAX, QUERY_MESSAGES_MAX
+from mq9.limits import (
+    FETCH_BYTES_MAX,
+    KAFKA_TOPICS_LISTED_MAX,
+    KAFKA_WAIT_MS_MAX,
+    PATTERN_SCAN_MAX,
+    QUERY_MESSAGES_MAX,
+)
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
@@ -58,7 +64,11 @@ def error_code(failure: Mq9Error) -> ErrorCode:
     """The Kafka error for a topic. A topic that the client may not read looks like one that does not exist."""
     if isinstance(failure, UnavailableError):
         return ErrorCode.NOT_LEADER_OR_FOLLOWER
-    return ErrorCode.KAFKA_STORAGE_ERROR if isinstance(failure, StorageError) else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return (
+        ErrorCode.KAFKA_STORAGE_ERROR
+        if isinstance(failure, StorageError)
+        else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    )
 
 
 class TopicRequests:
@@ -78,8 +88,13 @@ class TopicRequests:
         names = await self._list(client) if request.topics is None else request.topics
         # leaders that have not replied; else each of their topics would wait for seconds
         silent: set[int] = set()
-        topics = [await self._describe(client, name, silent, is_listed=request.topics is None) for name in names]
-        return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
+        topics = [
+            await self._describe(client, name, silent, is_listed=request.topics is None)
+            for name in names
+        ]
+        return MetadataResponse(
+            self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics
+        )
 
     async def _list(self, client: KafkaClient) -> list[str]:
         """The audit log and the mailboxes that the client may know. kafka-go writes only to topics in this list."""
@@ -87,24 +102,38 @@ class TopicRequests:
         page = ListPage(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
         addresses = await self._find(page)
         has_grants = client.port.access is not None
-        if (has_grants or _is_local(client.address)) and self._brokers.feature_level >= MAILBOX_PATTERNS:
+        if (
+            has_grants or _is_local(client.address)
+        ) and self._brokers.feature_level >= MAILBOX_PATTERNS:
             search = Search(is_of_all=True, rows_left=PATTERN_SCAN_MAX, pattern=prefix + b">")
-            others = await self._find(page._replace(account=client.port.account.name, search=search))
+            others = await self._find(
+                page._replace(account=client.port.account.name, search=search)
+            )
             addresses += [each for each in others if has_grants or not _may_be_secret(each)]
         # a client forgets a topic that the list lacks
         in_use = filter(client.topic_names.is_full, addresses)
-        names = list(dict.fromkeys([*in_use, *map(client.names.short, addresses)]))[:KAFKA_TOPICS_LISTED_MAX]
-        names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
+        names = list(dict.fromkeys([*in_use, *map(client.names.short, addresses)]))[
+            :KAFKA_TOPICS_LISTED_MAX
+        ]
+        names = [
+            name
+            for name in names
+            if name != AUDIT and (client.may_read(name) or client.may_write(name))
+        ]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
     async def _find(self, page: ListPage) -> list[str]:
         """If some brokers do not reply, the result is empty."""
         found = await wait(
-            lambda done: self._broker.cluster.list_public(page, lambda _failure, mailboxes, _next: done(mailboxes))
+            lambda done: self._broker.cluster.list_public(
+                page, lambda _failure, mailboxes, _next: done(mailboxes)
+            )
         )
         return [mailbox["mail_address"] for mailbox in found]
 
-    async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
+    async def _describe(
+        self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool
+    ) -> TopicMetadata:
         await asyncio.sleep(0)  # other clients have their turn
         if name == AUDIT:
             leaders = [self._brokers.leader(slot) for slot in range(self._topics.audit_partitions)]
@@ -139,15 +168,22 @@ class TopicRequests:
 
     # --- Offsets --------------------------------------------------------------------------------------------------
 
-    async def list_offsets(self, client: KafkaClient, request: ListOffsetsRequest) -> ListOffsetsResponse:
+    async def list_offsets(
+        self, client: KafkaClient, request: ListOffsetsRequest
+    ) -> ListOffsetsResponse:
         """The first and the last offset of a topic, or the first one of a time."""
         topics = []
         for topic in request.topics:
-            offsets = [await self._find_offset(client, topic.name, partition) for partition in topic.partitions]
+            offsets = [
+                await self._find_offset(client, topic.name, partition)
+                for partition in topic.partitions
+            ]
             topics.append(TopicOffsets(topic.name, offsets))
         return ListOffsetsResponse(topics)
 
-    async def _find_offset(self, client: KafkaClient, name: str, wanted: ListedPartition) -> PartitionOffset:
+    async def _find_offset(
+        self, client: KafkaClient, name: str, wanted: ListedPartition
+    ) -> PartitionOffset:
         await asyncio.sleep(0)  # other clients have their turn
         try:
             topic = self._topics.open(client, name, wanted.partition)
@@ -160,7 +196,9 @@ class TopicRequests:
             return PartitionOffset(wanted.partition, error_code(failure))
         if not records:
             return PartitionOffset(wanted.partition, ErrorCode.NONE)
-        return PartitionOffset(wanted.partition, ErrorCode.NONE, records[0].time_ms, records[0].offset)
+        return PartitionOffset(
+            wanted.partition, ErrorCode.NONE, records[0].time_ms, records[0].offset
+        )
 
     # --- Messages -------------------------------------------------------------------------------------------------
 
@@ -170,10 +208,17 @@ class TopicRequests:
         until_s = clock.monotonic_s() + min(request.wait_ms, KAFKA_WAIT_MS_MAX) / 1000
         while True:
             reply, reads = await self._read_all(client, request)
-            size = sum(len(each.records or b"") for topic in reply.topics for each in topic.partitions)
+            size = sum(
+                len(each.records or b"") for topic in reply.topics for each in topic.partitions
+            )
             has_error = any(each.error for topic in reply.topics for each in topic.partitions)
             wait_s = until_s - clock.monotonic_s()
-            if has_error or wait_s <= 0 or size >= request.bytes_min or (size and any(read.has_more for read in reads)):
+            if (
+                has_error
+                or wait_s <= 0
+                or size >= request.bytes_min
+                or (size and any(read.has_more for read in reads))
+            ):
                 for read in reads:
                     if read.records:
                         read.topic.on_delivered(read.records)
@@ -186,7 +231,9 @@ class TopicRequests:
             if not client.is_current():
                 return FetchResponse([])  # the next request of the client ends its connection
 
-    async def _read_all(self, client: KafkaClient, request: FetchRequest) -> tuple[FetchResponse, list[_Read]]:
+    async def _read_all(
+        self, client: KafkaClient, request: FetchRequest
+    ) -> tuple[FetchResponse, list[_Read]]:
         reads: list[_Read] = []
         bytes_left = min(request.bytes_max, FETCH_BYTES_MAX)
         topics = []
@@ -199,7 +246,12 @@ class TopicRequests:
         return FetchResponse(topics), reads
 
     async def _read(
-        self, client: KafkaClient, name: str, wanted: FetchPartition, bytes_left: int, reads: list[_Read]
+        self,
+        client: KafkaClient,
+        name: str,
+        wanted: FetchPartition,
+        bytes_left: int,
+        reads: list[_Read],
     ) -> FetchedPartition:
         """Read from one partition, and add it to `reads`."""
         await asyncio.sleep(0)  # other clients have their turn
@@ -212,7 +264,9 @@ class TopicRequests:
             records: list[Record] = []
             content, read_offset = b"", offset
             if offset < end and bytes_left > 0:
-                records, read_offset = await topic.read(offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max))
+                records, read_offset = await topic.read(
+                    offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max)
+                )
                 if not (records and records[0].offset == offset) and topic.is_removed(offset):
                     return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
                 if records:
@@ -258,4 +312,6 @@ def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:
 
 
 def _missing(name: str) -> TopicMetadata:
-    return TopicMetadata(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, name, is_internal=False, partitions=[])
+    return TopicMetadata(
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, name, is_internal=False, partitions=[]
+    )

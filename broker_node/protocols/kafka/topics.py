@@ -16,7 +16,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from broker_node.core import FROM_ID, Broker, FetchParams, Mailbox, Partition, Request, SlotAudit, wait
+from broker_node.core import (
+    FROM_ID,
+    Broker,
+    FetchParams,
+    Mailbox,
+    Partition,
+    Request,
+    SlotAudit,
+    wait,
+)
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.headers import record_of
@@ -62,7 +71,9 @@ class Topic(Protocol):
 class MailboxTopic:
     """A mailbox as a topic."""
 
-    def __init__(self, client: KafkaClient, request: Request, partition: Partition, mailbox: Mailbox) -> None:
+    def __init__(
+        self, client: KafkaClient, request: Request, partition: Partition, mailbox: Mailbox
+    ) -> None:
         """`request` is the QUERY that finds the mailbox."""
         self._client = client
         self._request = request
@@ -79,15 +90,23 @@ class MailboxTopic:
 
     def is_removed(self, offset: int) -> bool:
         definition = self._mailbox.definition
-        may_be_lost = not _is_compacted(definition.stream) if definition.stream else offset <= definition.removed_id
+        may_be_lost = (
+            not _is_compacted(definition.stream)
+            if definition.stream
+            else offset <= definition.removed_id
+        )
         return may_be_lost and 0 < offset < self.first_offset
 
     async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
         found: list[Fetched] = []
-        scan = self._partition.reader.query(self._mailbox, (), offset - 1, min(limit, QUERY_MESSAGES_MAX), found, bytes_max)
+        scan = self._partition.reader.query(
+            self._mailbox, (), offset - 1, min(limit, QUERY_MESSAGES_MAX), found, bytes_max
+        )
         last_id = await self._client.scan(self._partition, self._mailbox, scan)
         is_stream = self._mailbox.stream is not None
-        return [record_of(item, is_stream) for item in shifted(found, self._partition.clock.shift_ms)], last_id + 1
+        return [
+            record_of(item, is_stream) for item in shifted(found, self._partition.clock.shift_ms)
+        ], last_id + 1
 
     def on_delivered(self, records: Sequence[Record]) -> None:
         self._client.on_mailbox_read(self._request, self._partition, records)
@@ -108,7 +127,15 @@ class MailboxTopic:
                 on_record()
 
         account = self._client.port.account.name
-        params = FetchParams(owner, group="", wait_ms=wait_ms, deliver=FROM_ID, start=offset, budget=1, account=account)
+        params = FetchParams(
+            owner,
+            group="",
+            wait_ms=wait_ms,
+            deliver=FROM_ID,
+            start=offset,
+            budget=1,
+            account=account,
+        )
         self._partition.fetcher.fetch(self._mailbox, params, on_fetched)
 
     def stop(self, owner: int) -> None:
@@ -118,7 +145,9 @@ class MailboxTopic:
 def _is_compacted(stream: str) -> bool:
     """Whether the only limit of this configuration replaces messages with newer ones. Then a reader must not reset its offset."""
     config = json.loads(stream)
-    has_others = config["retention"] != "limits" or any(config[name] > 0 for name in ("max_msgs", "max_bytes", "max_age"))
+    has_others = config["retention"] != "limits" or any(
+        config[name] > 0 for name in ("max_msgs", "max_bytes", "max_age")
+    )
     return config["max_msgs_per_subject"] > 0 and not has_others
 
 
@@ -155,7 +184,9 @@ class AuditTopic:
         if self._audit.next_offset > offset:
             on_record()
         else:
-            self._timer = asyncio.get_running_loop().call_later(_POLL_S, self.notify, owner, offset, wait_ms, on_record)
+            self._timer = asyncio.get_running_loop().call_later(
+                _POLL_S, self.notify, owner, offset, wait_ms, on_record
+            )
 
     def stop(self, owner: int) -> None:
         if self._timer is not None:
@@ -182,7 +213,12 @@ class Topics:
             raise _unknown(name)
         if partition is None:
             raise _moved()
-        return MailboxTopic(client, request, partition, partition.mailboxes.find(request.argument, request.owner_hash))
+        return MailboxTopic(
+            client,
+            request,
+            partition,
+            partition.mailboxes.find(request.argument, request.owner_hash),
+        )
 
     def _open_audit(self, client: KafkaClient, number: int) -> AuditTopic:
         if not client.may_read_audit() or not 0 <= number < self.audit_partitions:

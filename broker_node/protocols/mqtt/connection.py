@@ -18,7 +18,13 @@ from typing import ClassVar, Final
 import msgspec
 
 from broker_node.core import Port, Subscription, Timer
-from broker_node.core.listeners import BaseSession, ConnectOptions, Refusal, SessionAccess, options_of
+from broker_node.core.listeners import (
+    BaseSession,
+    ConnectOptions,
+    Refusal,
+    SessionAccess,
+    options_of,
+)
 from broker_node.protocols.mqtt.interfaces import Conversation, has_users
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
@@ -42,7 +48,14 @@ from broker_node.protocols.mqtt.wire.packets import (
 )
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
-from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
+from mq9.limits import (
+    CONTROL_LINE_BYTES_MAX,
+    MQTT_LEVELS_PER_FILTER,
+    MQTT_LOGIN_S,
+    MQTT_RUN_MAX,
+    SUBSCRIPTION_TOKENS_MAX,
+    TURN_S,
+)
 from mq9.protocol.address import HIDDEN, hide_owner_tokens
 
 log = logging.getLogger("mq9.mqtt")
@@ -121,7 +134,13 @@ class MqttConnection(BaseSession[_Input]):
         count, bytes_before = 0, self.in_bytes
         is_turn_over = False
         try:
-            while not (self.holds or self.is_authenticating or self.link.is_stopped or self._ignores_input or is_turn_over):
+            while not (
+                self.holds
+                or self.is_authenticating
+                or self.link.is_stopped
+                or self._ignores_input
+                or is_turn_over
+            ):
                 frame = next(frames, None)
                 if frame is None:
                     break
@@ -134,7 +153,9 @@ class MqttConnection(BaseSession[_Input]):
             log.exception("a bug in a packet of %s", self.label)
             self.end(Reason.IMPLEMENTATION_ERROR, "internal error")
         if not self._has_ended:
-            self._end_turn(frames, start_s, count, self.in_bytes - bytes_before, is_turn_over=is_turn_over)
+            self._end_turn(
+                frames, start_s, count, self.in_bytes - bytes_before, is_turn_over=is_turn_over
+            )
         else:
             self._manager.traffic.in_msgs += count
             self._manager.traffic.in_bytes += self.in_bytes - bytes_before
@@ -144,7 +165,9 @@ class MqttConnection(BaseSession[_Input]):
         if isinstance(frame, Connect):
             self._on_connect(frame)
             return 0
-        assert self._conversation is not None, "CONNECT is the first packet, and the others wait for the CONNACK"
+        assert self._conversation is not None, (
+            "CONNECT is the first packet, and the others wait for the CONNACK"
+        )
         if isinstance(frame, deque):
             count = len(frame)
             self._conversation.on_publications(self._until(frame, end_s))
@@ -188,26 +211,47 @@ class MqttConnection(BaseSession[_Input]):
         self._connect = connect
         if asked.maximum_packet_size is not None or asked.request_problem_information is not None:
             self._asked = Properties(
-                maximum_packet_size=asked.maximum_packet_size, request_problem_information=asked.request_problem_information
+                maximum_packet_size=asked.maximum_packet_size,
+                request_problem_information=asked.request_problem_information,
             )
-        is_secret = (asked.session_expiry_s or not connect.is_clean) and not has_users(self._broker.access)
-        self.name = self._caller.name = HIDDEN if is_secret else hide_owner_tokens(connect.client_id[:_NAME_CHARACTERS])
+        is_secret = (asked.session_expiry_s or not connect.is_clean) and not has_users(
+            self._broker.access
+        )
+        self.name = self._caller.name = (
+            HIDDEN if is_secret else hide_owner_tokens(connect.client_id[:_NAME_CHARACTERS])
+        )
         self.version = self._caller.version = "5.0" if connect.version == V5 else "3.1.1"
         # 3.1.1 cannot learn it
         longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0
-        self.keep_alive_s = min(connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s)
+        self.keep_alive_s = min(
+            connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s
+        )
         if asked.authentication_method is not None:
-            raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, "use a user and a password, or a certificate")
+            raise MqttError(
+                Reason.BAD_AUTHENTICATION_METHOD, "use a user and a password, or a certificate"
+            )
         if asked.authentication_data is not None:
             raise MqttError(Reason.PROTOCOL_ERROR, "authentication data need a method")
         self.holds += 1  # until the CONNACK
-        self._log_in(self._credentials(connect.user or "", (connect.password or b"").decode(errors="replace")))
+        self._log_in(
+            self._credentials(
+                connect.user or "", (connect.password or b"").decode(errors="replace")
+            )
+        )
 
     def _credentials(self, user: str, password: str) -> ConnectOptions:
         """The password can also be an API key of this user: forms such as that of Home Assistant ask for both."""
         as_key = ConnectOptions(auth_token=password)
-        owner = self._manager.auth.authenticate(as_key, "", None) if password.startswith(API_KEY_PREFIX) else None
-        return as_key if isinstance(owner, Identity) and owner.principal.name == user else options_of(user, password)
+        owner = (
+            self._manager.auth.authenticate(as_key, "", None)
+            if password.startswith(API_KEY_PREFIX)
+            else None
+        )
+        return (
+            as_key
+            if isinstance(owner, Identity) and owner.principal.name == user
+            else options_of(user, password)
+        )
 
     def _on_logged_in(self, options: ConnectOptions) -> None:
         assert self._connect is not None, "it has the credentials"
@@ -221,7 +265,9 @@ class MqttConnection(BaseSession[_Input]):
         user = self.actor.name if self.access is not None else ""
         self._is_called = True
         try:
-            self._conversation = self.open_conversation(MqttLink(self, caller, user, connect.version, self._permissions), connect)
+            self._conversation = self.open_conversation(
+                MqttLink(self, caller, user, connect.version, self._permissions), connect
+            )
         except MqttError as failure:
             self.end(failure.reason, str(failure))
         finally:
@@ -242,10 +288,14 @@ class MqttConnection(BaseSession[_Input]):
 
     def has_room_for(self, subject: bytes) -> bool:
         """--max-subscriptions does not apply: Home Assistant has a filter for each of its sensors."""
-        has_tokens = self._tokens + subject.count(b".") < SUBSCRIPTION_TOKENS_MAX + MQTT_LEVELS_PER_FILTER * len(
-            self.subscriptions
+        has_tokens = self._tokens + subject.count(
+            b"."
+        ) < SUBSCRIPTION_TOKENS_MAX + MQTT_LEVELS_PER_FILTER * len(self.subscriptions)
+        return (
+            has_tokens
+            and not self._has_ended
+            and self._manager.subscriptions.has_room(self.account.name)
         )
-        return has_tokens and not self._has_ended and self._manager.subscriptions.has_room(self.account.name)
 
     # --- Output ---------------------------------------------------------------------------------------------------
 
@@ -273,19 +323,31 @@ class MqttConnection(BaseSession[_Input]):
 
     def _as_asked(self, packet: Outgoing, data: bytes) -> bytes:
         """The bytes of a packet within the wishes of the client. If there are none, it would wait for ever, and is closed."""
-        if isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(packet, len(data)):
+        if isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(
+            packet, len(data)
+        ):
             properties = msgspec.structs.replace(packet.properties, reason_text=None)
-            data = encode(msgspec.structs.replace(packet, properties=properties), self._parser.version)
+            data = encode(
+                msgspec.structs.replace(packet, properties=properties), self._parser.version
+            )
         if len(data) <= (self._asked.maximum_packet_size or len(data)):
             return data
-        self.call_soon(partial(self.end, Reason.PACKET_TOO_LARGE, "a reply exceeds the maximum packet size of the client"))
+        self.call_soon(
+            partial(
+                self.end,
+                Reason.PACKET_TOO_LARGE,
+                "a reply exceeds the maximum packet size of the client",
+            )
+        )
         return b""
 
     def _has_unwanted_text(self, packet: Ack | SubAck | ConnAck | Disconnect, size: int) -> bool:
         """Whether the packet must be without the text of its reason."""
         if packet.properties.reason_text is None:
             return False
-        is_declined = self._asked.request_problem_information == 0 and isinstance(packet, Ack | SubAck)
+        is_declined = self._asked.request_problem_information == 0 and isinstance(
+            packet, Ack | SubAck
+        )
         return is_declined or size > (self._asked.maximum_packet_size or size)
 
     def on_writable(self) -> None:
@@ -304,7 +366,9 @@ class MqttConnection(BaseSession[_Input]):
             self._timer = self._manager.timers.at(deadline_s, self._watch_silence)
         elif self._is_connected:
             self._manager.traffic.stale_connections += 1
-            self.end(Reason.KEEP_ALIVE_TIMEOUT, f"no packet for {self.keep_alive_s * _SILENCE_MAX:g} s")
+            self.end(
+                Reason.KEEP_ALIVE_TIMEOUT, f"no packet for {self.keep_alive_s * _SILENCE_MAX:g} s"
+            )
         else:
             self.end(Reason.SERVER_UNAVAILABLE, "the session did not open in time")
 
@@ -332,7 +396,12 @@ class MqttConnection(BaseSession[_Input]):
             return
         text = hide_owner_tokens(text)
         if reason is not None:
-            log.log(logging.DEBUG if reason == Reason.SERVER_SHUTTING_DOWN else logging.INFO, "closing %s: %r", self.label, text)
+            log.log(
+                logging.DEBUG if reason == Reason.SERVER_SHUTTING_DOWN else logging.INFO,
+                "closing %s: %r",
+                self.label,
+                text,
+            )
         if reason is not None and self._parser.version:
             self._send_reason(reason, Properties(reason_text=text[:_NAME_CHARACTERS] or None))
         self.link.close(lingers=self._last is None and reason != Reason.SERVER_SHUTTING_DOWN)
@@ -343,8 +412,16 @@ class MqttConnection(BaseSession[_Input]):
         if self._is_connected:
             self.send(Disconnect(reason, properties))
         elif is_v5 or reason not in (Reason.MALFORMED_PACKET, Reason.PROTOCOL_ERROR):
-            is_of_disconnect = reason in (Reason.SERVER_SHUTTING_DOWN, Reason.SESSION_TAKEN_OVER, Reason.KEEP_ALIVE_TIMEOUT)
-            self.send(ConnAck(Reason.SERVER_UNAVAILABLE if is_of_disconnect else reason, properties=properties))
+            is_of_disconnect = reason in (
+                Reason.SERVER_SHUTTING_DOWN,
+                Reason.SESSION_TAKEN_OVER,
+                Reason.KEEP_ALIVE_TIMEOUT,
+            )
+            self.send(
+                ConnAck(
+                    Reason.SERVER_UNAVAILABLE if is_of_disconnect else reason, properties=properties
+                )
+            )
 
     def on_disconnected(self, reason: str) -> bool:
         """The rest of the input can contain publications, and the DISCONNECT that cancels the will."""
@@ -354,8 +431,14 @@ class MqttConnection(BaseSession[_Input]):
 
     def _on_ended(self) -> None:
         self._has_ended = self._ignores_input = True
-        if not (self._parser.version or self._parser.buffered) and self._manager.clock.monotonic_s() > self.started_s + _PROBE_S:
-            log.info("%s has sent no CONNECT: it may be a NATS client that waits for INFO; see --port", self.label)
+        if (
+            not (self._parser.version or self._parser.buffered)
+            and self._manager.clock.monotonic_s() > self.started_s + _PROBE_S
+        ):
+            log.info(
+                "%s has sent no CONNECT: it may be a NATS client that waits for INFO; see --port",
+                self.label,
+            )
         if self._is_connected:
             self.on_count(-1)
         if self._timer is not None:
@@ -384,7 +467,14 @@ class MqttLink:
 
     __slots__ = ("_connection", "caller", "packet_bytes_max", "permissions", "user", "version")
 
-    def __init__(self, connection: MqttConnection, caller: Port, user: str, version: int, permissions: SessionAccess) -> None:
+    def __init__(
+        self,
+        connection: MqttConnection,
+        caller: Port,
+        user: str,
+        version: int,
+        permissions: SessionAccess,
+    ) -> None:
         self._connection = connection
         self.caller = caller
         self.packet_bytes_max = connection.packet_bytes_max

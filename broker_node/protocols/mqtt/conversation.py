@@ -70,7 +70,16 @@ class Hub:
 class Conversation:
     """See `interfaces.Conversation`."""
 
-    __slots__ = ("_filters", "_has_expiry", "_hub", "_is_closed", "_link", "_outbox", "_receipts", "_session")
+    __slots__ = (
+        "_filters",
+        "_has_expiry",
+        "_hub",
+        "_is_closed",
+        "_link",
+        "_outbox",
+        "_receipts",
+        "_session",
+    )
 
     _filters: Filters  # these three exist when the session is open
     _outbox: Outbox
@@ -80,7 +89,9 @@ class Conversation:
         self._hub, self._link = hub, link
         self._session: Session | None = None
         self._is_closed = False
-        expiry_s = connect.properties.session_expiry_s or (_FOR_EVER if connect.version == V3 and not connect.is_clean else 0)
+        expiry_s = connect.properties.session_expiry_s or (
+            _FOR_EVER if connect.version == V3 and not connect.is_clean else 0
+        )
         self._has_expiry = expiry_s > 0
         try:
             _check_client_id(connect)
@@ -104,10 +115,16 @@ class Conversation:
         try:
             self._check_will(will)
         except MqttError as refusal:
-            if not (will.topic.startswith(BRIDGE_PREFIX) or (link.version == V3 and is_reserved(will.topic))):
+            if not (
+                will.topic.startswith(BRIDGE_PREFIX)
+                or (link.version == V3 and is_reserved(will.topic))
+            ):
                 raise
             log.warning(
-                "the MQTT client %r from %s connects without %r", link.caller.name, link.caller.actor.address, str(refusal)
+                "the MQTT client %r from %s connects without %r",
+                link.caller.name,
+                link.caller.actor.address,
+                str(refusal),
             )
             return None
         return will
@@ -124,18 +141,31 @@ class Conversation:
             raise MqttError(reason_of(failure), f"the will: {failure.text}") from None
         if refusal is not None or not broker.publisher.may_name_reply(access, message.reply):
             self._link.on_violation("PUB", shown_subject(will.topic))
-            reason = f"{access.author.name} may not name this response topic" if refusal is None else refusal.reason
+            reason = (
+                f"{access.author.name} may not name this response topic"
+                if refusal is None
+                else refusal.reason
+            )
             raise MqttError(Reason.NOT_AUTHORIZED, f"the will: {reason}")
 
-    def _on_opened(self, connect: Connect, client_id: str, expiry_s: int, session: Session | Mq9Error) -> None:
+    def _on_opened(
+        self, connect: Connect, client_id: str, expiry_s: int, session: Session | Mq9Error
+    ) -> None:
         link, hub = self._link, self._hub
         if isinstance(session, Mq9Error):
-            link.close(Reason.QUOTA_EXCEEDED if isinstance(session, CapacityError) else Reason.SERVER_UNAVAILABLE, session.text)
+            link.close(
+                Reason.QUOTA_EXCEEDED
+                if isinstance(session, CapacityError)
+                else Reason.SERVER_UNAVAILABLE,
+                session.text,
+            )
             return
         if self._is_closed:
             session.close(keeps_will=True, expiry_s=None)
             return
-        self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes, hub.broker.clock)
+        self._outbox = outbox = Outbox(
+            link, session, connect.properties, hub.waiting_bytes, hub.broker.clock
+        )
         order = Order(hub.broker, session, outbox, hub.waiting_bytes, link.caller.account.name)
         subscriptions = Subscriptions(hub.converter, link, session, outbox, order, client_id)
         feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions)
@@ -145,7 +175,9 @@ class Conversation:
         properties = Properties(
             session_expiry_s=None if session.expiry_s == expiry_s else session.expiry_s,
             assigned_client_id=None if connect.client_id else client_id,
-            server_keep_alive_s=None if link.keep_alive_s == connect.keep_alive_s else link.keep_alive_s,
+            server_keep_alive_s=None
+            if link.keep_alive_s == connect.keep_alive_s
+            else link.keep_alive_s,
             receive_maximum=MQTT_RECEIVE_MAX,
             topic_alias_maximum=MQTT_TOPIC_ALIASES_MAX,
             maximum_packet_size=link.packet_bytes_max,
@@ -158,7 +190,12 @@ class Conversation:
 
     def _on_lost(self, reason: Reason) -> None:
         is_taken = reason is Reason.SESSION_TAKEN_OVER
-        self._link.close(reason, "another connection has the same client id" if is_taken else "the session has ended or moved")
+        self._link.close(
+            reason,
+            "another connection has the same client id"
+            if is_taken
+            else "the session has ended or moved",
+        )
 
     # --- Events of the link ---------------------------------------------------------------------------------------
 
@@ -179,7 +216,9 @@ class Conversation:
         elif not isinstance(packet, Disconnect):
             self._filters.unsubscribe(packet)
         elif packet.properties.session_expiry_s and not self._has_expiry:
-            raise MqttError(Reason.PROTOCOL_ERROR, "a session that ends with its connection cannot be extended")
+            raise MqttError(
+                Reason.PROTOCOL_ERROR, "a session that ends with its connection cannot be extended"
+            )
 
     def on_writable(self) -> None:
         if self._session is not None:
@@ -201,11 +240,15 @@ class Conversation:
         if last is None:
             session.close(keeps_will=True, expiry_s=None)
         else:
-            session.close(keeps_will=last.reason != Reason.SUCCESS, expiry_s=last.properties.session_expiry_s)
+            session.close(
+                keeps_will=last.reason != Reason.SUCCESS, expiry_s=last.properties.session_expiry_s
+            )
 
 
 def _check_client_id(connect: Connect) -> None:
     if len(connect.client_id.encode()) > MQTT_CLIENT_ID_BYTES_MAX:
-        raise MqttError(Reason.CLIENT_ID_NOT_VALID, f"a client id may have {MQTT_CLIENT_ID_BYTES_MAX} bytes")
+        raise MqttError(
+            Reason.CLIENT_ID_NOT_VALID, f"a client id may have {MQTT_CLIENT_ID_BYTES_MAX} bytes"
+        )
     if not connect.client_id and connect.version == V3 and not connect.is_clean:
         raise MqttError(Reason.CLIENT_ID_NOT_VALID, "a persistent session needs a client id")

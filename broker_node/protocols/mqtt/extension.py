@@ -33,10 +33,22 @@ if TYPE_CHECKING:
 
 # field of `MqttSessions.stats` -> metric, description, and whether it is a counter
 _METRICS: Final = {
-    "stored": ("mq9_mqtt_sessions", "Persistent MQTT sessions in the slots that this broker leads.", False),
+    "stored": (
+        "mq9_mqtt_sessions",
+        "Persistent MQTT sessions in the slots that this broker leads.",
+        False,
+    ),
     "offline": ("mq9_mqtt_sessions_offline", "Those of them whose client is not connected.", False),
-    "filters": ("mq9_mqtt_filters", "Filters that fill queues; each broker knows those of all sessions.", False),
-    "copies": ("mq9_mqtt_queued_messages", "Messages that were stored in the queues of sessions.", True),
+    "filters": (
+        "mq9_mqtt_filters",
+        "Filters that fill queues; each broker knows those of all sessions.",
+        False,
+    ),
+    "copies": (
+        "mq9_mqtt_queued_messages",
+        "Messages that were stored in the queues of sessions.",
+        True,
+    ),
     "dropped": ("mq9_mqtt_dropped_messages", "Messages that full queues have dropped.", True),
     "wills": ("mq9_mqtt_wills", "Wills that were published.", True),
 }
@@ -107,7 +119,11 @@ class MqttExtension(ClusterExtension, ServerExtension):
         return self._server.connections if self._server is not None else 0
 
     def metrics(self) -> Iterator[Measure]:
-        yield Measure("mq9_mqtt_connections", "Connected MQTT clients. The metrics above count them too.", self.connections)
+        yield Measure(
+            "mq9_mqtt_connections",
+            "Connected MQTT clients. The metrics above count them too.",
+            self.connections,
+        )
         stats = self._sessions.stats()
         for field, (name, doc, is_counter) in _METRICS.items():
             yield Measure(name, doc, stats[field], is_counter)

@@ -13,7 +13,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import TIERS, Cancellable, Done, FeedFetch, Outcome, Port, Result
-from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, is_missing, second_address, tenant_of
+from broker_node.protocols.mqtt.mailbox_topics import (
+    MailboxFilter,
+    is_missing,
+    second_address,
+    tenant_of,
+)
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from mq9.backoff import next_pause
@@ -49,7 +54,13 @@ class Feed:
     )  # fmt: skip
 
     def __init__(
-        self, broker: Broker, caller: Port, number: int, source: MailboxFilter, group: str, on_changed: Callable[[], None]
+        self,
+        broker: Broker,
+        caller: Port,
+        number: int,
+        source: MailboxFilter,
+        group: str,
+        on_changed: Callable[[], None],
     ) -> None:
         self.number = number
         self.source = source
@@ -76,7 +87,11 @@ class Feed:
 
     def id_of(self, item: Fetched) -> int:
         """The number for the packet id of a message. It is the same after a reconnect, and differs between most mailboxes."""
-        return item.msg_id if self.is_queue else item.msg_id + zlib.crc32(self.source.address + self.source.share.encode())
+        return (
+            item.msg_id
+            if self.is_queue
+            else item.msg_id + zlib.crc32(self.source.address + self.source.share.encode())
+        )
 
     # --- Asking for messages --------------------------------------------------------------------------------------
 
@@ -88,7 +103,12 @@ class Feed:
             if isinstance(result, Mq9Error):
                 done(result)
             elif asks_end and not result:
-                done(error("UNAVAILABLE", reason="the level `new` needs the newest release on all brokers"))
+                done(
+                    error(
+                        "UNAVAILABLE",
+                        reason="the level `new` needs the newest release on all brokers",
+                    )
+                )
             else:
                 self._after = [result[0].msg_id] * TIERS if asks_end else self._after
                 done(None)
@@ -116,7 +136,9 @@ class Feed:
     def _fetch(self, body: FeedFetch, done: Result[list[Fetched]]) -> None:
         self._reader.fetch(body, partial(self._try_second, body, done) if self._second else done)
 
-    def _try_second(self, body: FeedFetch, done: Result[list[Fetched]], result: list[Fetched] | Mq9Error) -> None:
+    def _try_second(
+        self, body: FeedFetch, done: Result[list[Fetched]], result: list[Fetched] | Mq9Error
+    ) -> None:
         """If the mailbox is missing, continue with the one at the second address."""
         if not isinstance(result, Mq9Error):
             self._second = b""
@@ -147,19 +169,35 @@ class Feed:
     def _on_messages(self, messages: list[Fetched], limit: int, tiers_below: int) -> None:
         assert not self.found, "they would stay leased"
         self.state, self._pause_s = State.BUSY, 0.0
-        is_all = len(messages) < limit and sum([len(each.message.payload) for each in messages]) < FETCH_BYTES_MAX // 2
+        is_all = (
+            len(messages) < limit
+            and sum([len(each.message.payload) for each in messages]) < FETCH_BYTES_MAX // 2
+        )
         level = tiers_below if is_all else max(each.tier for each in messages)
-        self.level = next((tier for tier in range(level, TIERS) if self.source.tiers >> tier & 1), TIERS)
+        self.level = next(
+            (tier for tier in range(level, TIERS) if self.source.tiers >> tier & 1), TIERS
+        )
         # A lease can end before its connection, for example with its leader. The client must not get the message twice.
         self._to_ack += [each.msg_id for each in messages if each.msg_id in self._confirmed]
-        self.found = [each for each in messages if each.msg_id not in self._confirmed and each.msg_id not in self._unconfirmed]
+        self.found = [
+            each
+            for each in messages
+            if each.msg_id not in self._confirmed and each.msg_id not in self._unconfirmed
+        ]
 
     def _pause(self, failure: Mq9Error) -> None:
         """Try again later. Until then, other feeds do not wait for this one."""
         if failure.code == "MAILBOX_NOT_FOUND":  # the next one with this name has the same ids
             self._after, self._unconfirmed, self._confirmed = [0] * TIERS, set(), set()
-        self._pause_s = longer(self._pause_s) if failure.retryable else next_pause(self._pause_s, _RETRY_S, _RETRY_S_MAX)
-        self.state, self._timer = State.IDLE, self._broker.hooks.call_later(self._pause_s, self.wait)
+        self._pause_s = (
+            longer(self._pause_s)
+            if failure.retryable
+            else next_pause(self._pause_s, _RETRY_S, _RETRY_S_MAX)
+        )
+        self.state, self._timer = (
+            State.IDLE,
+            self._broker.hooks.call_later(self._pause_s, self.wait),
+        )
 
     def end_pause(self) -> None:
         """The grant may have returned."""
@@ -201,19 +239,26 @@ class Feed:
     def acknowledge(self) -> None:
         """Acknowledge the messages that the client has confirmed since the last call."""
         while self._to_ack:
-            msg_ids, self._to_ack = self._to_ack[:FETCH_MESSAGES_MAX], self._to_ack[FETCH_MESSAGES_MAX:]
+            msg_ids, self._to_ack = (
+                self._to_ack[:FETCH_MESSAGES_MAX],
+                self._to_ack[FETCH_MESSAGES_MAX:],
+            )
             self._acknowledge(msg_ids)
 
     def _acknowledge(self, msg_ids: list[int], pause_s: float = _RETRY_S) -> None:
         if self._caller.presence.is_connected:
             self._reader.report(msg_ids, partial(self._on_acknowledged, msg_ids, pause_s))
 
-    def _on_acknowledged(self, msg_ids: list[int], pause_s: float, failure: Mq9Error | None) -> None:
+    def _on_acknowledged(
+        self, msg_ids: list[int], pause_s: float, failure: Mq9Error | None
+    ) -> None:
         """After DELIVERY_LOST, the group delivers some of the messages again, and `_on_messages` acknowledges them."""
         if failure is None:
             self._confirmed.difference_update(msg_ids)
         elif failure.retryable:
-            self._broker.hooks.call_later(pause_s, partial(self._acknowledge, msg_ids, longer(pause_s)))
+            self._broker.hooks.call_later(
+                pause_s, partial(self._acknowledge, msg_ids, longer(pause_s))
+            )
 
     def _release(self, messages: list[Fetched]) -> None:
         self._reader.release([each.msg_id for each in messages])

@@ -30,7 +30,12 @@ import msgspec
 from broker_node.core import INBOX_PREFIX, TIERS, Done, Outcome, Port
 from broker_node.protocols.mqtt.feed import Feed, State
 from broker_node.protocols.mqtt.interfaces import Session, has_users
-from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
+from broker_node.protocols.mqtt.mailbox_topics import (
+    MailboxFilter,
+    read_filter,
+    remove_groups,
+    without_token,
+)
 from broker_node.protocols.mqtt.outbox import Outbox
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
@@ -56,11 +61,27 @@ class MailboxFeeds:
     """Implements `Feeds`. It sends messages only in `_step`, and never inside a call of the outbox or of a mailbox."""
 
     __slots__ = (
-        "_awaited", "_broker", "_caller", "_feeds", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
-        "_session", "_subscriptions", "_unconfirmed",
+        "_awaited",
+        "_broker",
+        "_caller",
+        "_feeds",
+        "_is_closed",
+        "_is_scheduled",
+        "_last_number",
+        "_outbox",
+        "_session",
+        "_subscriptions",
+        "_unconfirmed",
     )
 
-    def __init__(self, broker: Broker, caller: Port, session: Session, outbox: Outbox, subscriptions: Subscriptions) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        caller: Port,
+        session: Session,
+        outbox: Outbox,
+        subscriptions: Subscriptions,
+    ) -> None:
         self._broker = broker
         self._caller = caller
         self._session = session
@@ -94,16 +115,22 @@ class MailboxFeeds:
         """Begin with the queue, and the mailboxes of these filters."""
         if self._session.is_persistent:
             queue = self._new_feed(_QUEUE, MailboxFilter(self._session.address))
-            queue.state, queue.level = (State.NEW, 0) if filters or self._session.last_id else (State.BUSY, TIERS)
+            queue.state, queue.level = (
+                (State.NEW, 0) if filters or self._session.last_id else (State.BUSY, TIERS)
+            )
             self._schedule()
         for each in filters:
             self.add(each)
-            if (public := without_token(each.pattern)) != each.pattern and not has_users(self._broker.access):
+            if (public := without_token(each.pattern)) != each.pattern and not has_users(
+                self._broker.access
+            ):
                 feed = self._feeds[each.pattern]
                 feed.source = feed.source._replace(topic=read_filter(public).topic)
                 self._awaited += (each.pattern,)
         if self._awaited:
-            self._broker.hooks.call_later(_SUBSCRIBE_WAIT_S, partial(self._await_no_more, *self._awaited))
+            self._broker.hooks.call_later(
+                _SUBSCRIBE_WAIT_S, partial(self._await_no_more, *self._awaited)
+            )
 
     def _await_no_more(self, *patterns: str) -> None:
         if self._awaited:
@@ -133,7 +160,11 @@ class MailboxFeeds:
             self._schedule()
 
     def _remove_group(self, pattern: str, ended: Feed) -> None:
-        mailboxes = {each.source.address.partition(b"~")[0] for each in self._feeds.values() if each.group == ended.group}
+        mailboxes = {
+            each.source.address.partition(b"~")[0]
+            for each in self._feeds.values()
+            if each.group == ended.group
+        }
         if ended.group and ended.source.address.partition(b"~")[0] not in mailboxes:
             remove_groups(self._broker, self._session.address, [pattern])
 
@@ -141,17 +172,26 @@ class MailboxFeeds:
         """Raises INVALID_ADDRESS or LIMIT_EXCEEDED."""
         source = read_filter(pattern)
         if source.is_only_new and (source.share or self._session.is_persistent):
-            raise error("INVALID_ADDRESS", reason="the level `new` is for clean sessions without $share")
+            raise error(
+                "INVALID_ADDRESS", reason="the level `new` is for clean sessions without $share"
+            )
         if pattern in self._feeds:
             return self._feeds[pattern]
         if len(self._feeds) - (_QUEUE in self._feeds) >= MQTT_MAILBOXES_PER_CLIENT_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{MQTT_MAILBOXES_PER_CLIENT_MAX} subscriptions of one client to mailboxes")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{MQTT_MAILBOXES_PER_CLIENT_MAX} subscriptions of one client to mailboxes",
+            )
         return self._new_feed(pattern, source)
 
     def _new_feed(self, pattern: str, source: MailboxFilter) -> Feed:
         self._last_number += 1
-        group = source.share or (self._session.address.decode() if self._session.is_persistent else "")
-        feed = self._feeds[pattern] = Feed(self._broker, self._caller, self._last_number, source, group, self._schedule)
+        group = source.share or (
+            self._session.address.decode() if self._session.is_persistent else ""
+        )
+        feed = self._feeds[pattern] = Feed(
+            self._broker, self._caller, self._last_number, source, group, self._schedule
+        )
         feed.stamp = self._session.stamp if group and not source.share else ()
         return feed
 
@@ -172,7 +212,9 @@ class MailboxFeeds:
         if self._is_closed or self._awaited or self._subscriptions.order.is_busy:
             return 0
         has_mailboxes = len(self._feeds) > (_QUEUE in self._feeds)
-        window = self._outbox.receive_maximum or (MQTT_WINDOW if has_mailboxes else MQTT_QUEUE_WINDOW)
+        window = self._outbox.receive_maximum or (
+            MQTT_WINDOW if has_mailboxes else MQTT_QUEUE_WINDOW
+        )
         return min(window - self._unconfirmed, self._outbox.room(), _ROUND_MAX)
 
     def _schedule(self) -> None:
@@ -204,7 +246,11 @@ class MailboxFeeds:
         for feed in list(self._feeds.values()):
             if feed.state is State.BUSY and feed.level == TIERS:
                 feed.wait(max(room, 1))
-        busy = {pattern: feed for pattern, feed in self._feeds.items() if feed.state in (State.NEW, State.BUSY)}
+        busy = {
+            pattern: feed
+            for pattern, feed in self._feeds.items()
+            if feed.state in (State.NEW, State.BUSY)
+        }
         if room <= 0 or not busy:
             return
         if any(feed.found for feed in busy.values()):
@@ -220,7 +266,9 @@ class MailboxFeeds:
 
     def _deliver(self, feeds: list[Feed], last_tier: int) -> None:
         """Send the found messages up to this tier, while the client has room."""
-        found = [(item.tier, feed) for feed in feeds for item in feed.found if item.tier <= last_tier]
+        found = [
+            (item.tier, feed) for feed in feeds for item in feed.found if item.tier <= last_tier
+        ]
         order = self._subscriptions.order
         for _, feed in sorted(found, key=itemgetter(0))[: max(self._room(), 0)] if found else ():
             if order.is_busy or not (feed.found and self._outbox.is_free()):
@@ -230,31 +278,52 @@ class MailboxFeeds:
                 order.proceed()
 
     def _send(self, feed: Feed, item: Fetched) -> None:
-        packet = self._subscriptions.from_queue(item) if feed.options is None else self._packet(feed.source, feed.options, item)
+        packet = (
+            self._subscriptions.from_queue(item)
+            if feed.options is None
+            else self._packet(feed.source, feed.options, item)
+        )
         feed.on_sent(item)
         if packet is None:
             feed.on_confirmed(item.msg_id)
             return
         packet.is_duplicate = packet.qos > 0 and item.deliveries > 1
         self._unconfirmed += 1
-        self._outbox.send(packet, feed.id_of(item), partial(self._on_received, feed, item.msg_id, packet.qos))
+        self._outbox.send(
+            packet, feed.id_of(item), partial(self._on_received, feed, item.msg_id, packet.qos)
+        )
 
     def _packet(self, source: MailboxFilter, options: Filter, item: Fetched) -> Publish | None:
         """None: the message has expired."""
         message, clock = item.message, self._broker.clock
         # an inbox has got the reply to the SEND
         reply = b"" if message.reply.startswith(_INBOX) else message.reply
-        packet = packet_of(source.topic_of(item.tier), reply, message.header, message.payload, clock.wall_ms(), of_mailbox=True)
+        packet = packet_of(
+            source.topic_of(item.tier),
+            reply,
+            message.header,
+            message.payload,
+            clock.wall_ms(),
+            of_mailbox=True,
+        )
         if packet is None:
             return None
-        properties = (packet if self._broker.access.policy is None else with_checked_response(packet, reply)).properties
+        properties = (
+            packet if self._broker.access.policy is None else with_checked_response(packet, reply)
+        ).properties
         user = [pair for pair in properties.user if pair[0].lower() not in _OF_BROKER]
         user += zip(_OF_BROKER, (str(item.msg_id), NAMES[item.tier]), strict=True)
         expiry_s = (
-            max(1, -((clock.real_ms() - message.expires_ms) // 1000)) if message.expires_ms else properties.message_expiry_s
+            max(1, -((clock.real_ms() - message.expires_ms) // 1000))
+            if message.expires_ms
+            else properties.message_expiry_s
         )
-        packet.properties = msgspec.structs.replace(properties, user=tuple(user), message_expiry_s=expiry_s)
-        return with_delivery(packet, min(options.qos, 1), retain=False, subscription_ids=(options.subscription_id,))
+        packet.properties = msgspec.structs.replace(
+            properties, user=tuple(user), message_expiry_s=expiry_s
+        )
+        return with_delivery(
+            packet, min(options.qos, 1), retain=False, subscription_ids=(options.subscription_id,)
+        )
 
     def _on_received(self, feed: Feed, msg_id: int, qos: int, reason: int) -> None:
         """The client has confirmed a message, or does not take it. The message of a mailbox must not disappear unnoticed then."""
@@ -264,11 +333,19 @@ class MailboxFeeds:
         if feed.is_queue or reason < Reason.UNSPECIFIED_ERROR:
             feed.on_confirmed(msg_id)
         elif reason != Reason.PACKET_TOO_LARGE:
-            feed.on_refused(msg_id, Outcome.DEAD, f"the MQTT client has refused the message with the reason code {reason:#x}")
+            feed.on_refused(
+                msg_id,
+                Outcome.DEAD,
+                f"the MQTT client has refused the message with the reason code {reason:#x}",
+            )
         else:
             # another member may take larger packets
             outcome = Outcome.RETRY if feed.source.share else Outcome.DEAD
-            feed.on_refused(msg_id, outcome, "the message is larger than the maximum packet size of the MQTT client")
+            feed.on_refused(
+                msg_id,
+                outcome,
+                "the message is larger than the maximum packet size of the MQTT client",
+            )
         if qos > 1 or feed.state is State.ENDED:
             feed.acknowledge()  # for QoS 2: before the session forgets the packet id
         self._schedule()

@@ -69,10 +69,27 @@ class _Change:
 class Filters:
     """All filters of one client. While they change, the link is paused, so that later packets see the change."""
 
-    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions", "_turns",
-                 "_warnings")
+    __slots__ = (
+        "_broker",
+        "_counted",
+        "_feeds",
+        "_is_closed",
+        "_levels",
+        "_link",
+        "_session",
+        "_subscriptions",
+        "_turns",
+        "_warnings",
+    )
 
-    def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        link: Link,
+        session: Session,
+        subscriptions: Subscriptions,
+        feeds: Feeds,
+    ) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions, self._feeds = subscriptions, feeds
         self._turns = broker.parts[MqttSteps]
@@ -85,7 +102,12 @@ class Filters:
         self._link.pause()
         mailboxes: list[Filter] = []
         parts = portions(list(self._session.filters.values()), lambda wanted: wanted.pattern)
-        self._turns.each(self._account, parts, partial(self._restore, mailboxes), partial(self._on_restored, mailboxes))
+        self._turns.each(
+            self._account,
+            parts,
+            partial(self._restore, mailboxes),
+            partial(self._on_restored, mailboxes),
+        )
 
     @property
     def _account(self) -> str:
@@ -134,8 +156,12 @@ class Filters:
 
     def subscribe(self, packet: Subscribe) -> None:
         """Raises MqttError."""
-        if any(wanted.no_local and wanted.pattern.startswith(SHARE_PREFIX) for wanted in packet.filters):
-            raise MqttError(Reason.PROTOCOL_ERROR, "a shared subscription cannot have the option No Local")
+        if any(
+            wanted.no_local and wanted.pattern.startswith(SHARE_PREFIX) for wanted in packet.filters
+        ):
+            raise MqttError(
+                Reason.PROTOCOL_ERROR, "a shared subscription cannot have the option No Local"
+            )
         parts = portions(enumerate(packet.filters), lambda item: item[1].pattern)
         self._link.pause()
         self._subscribe(_Change(packet, [0] * len(packet.filters), parts), next(parts, []))
@@ -149,7 +175,11 @@ class Filters:
                 self._check(change, position, wanted)
             except MqttError as refusal:
                 is_invalid = refusal.reason is Reason.TOPIC_NAME_INVALID  # the name of a group
-                change.refuse(position, Reason.TOPIC_FILTER_INVALID if is_invalid else refusal.reason, str(refusal))
+                change.refuse(
+                    position,
+                    Reason.TOPIC_FILTER_INVALID if is_invalid else refusal.reason,
+                    str(refusal),
+                )
         self._broker.core.announce()
         self._on_checked(change, 0, None)
 
@@ -163,9 +193,15 @@ class Filters:
         subs = [] if is_of_mailbox else self._subscriptions.permitted(wanted)
         if not (is_of_mailbox or subs):
             self._link.on_violation("SUB", subject)
-            raise MqttError(Reason.NOT_AUTHORIZED, f"{self._link.user or 'the client'} may not subscribe {subject.decode()}")
+            raise MqttError(
+                Reason.NOT_AUTHORIZED,
+                f"{self._link.user or 'the client'} may not subscribe {subject.decode()}",
+            )
         if pattern not in self._counted:
-            if len(self._counted) >= MQTT_FILTERS_MAX or self._levels + _levels(pattern) > MQTT_FILTER_LEVELS_MAX:
+            if (
+                len(self._counted) >= MQTT_FILTERS_MAX
+                or self._levels + _levels(pattern) > MQTT_FILTER_LEVELS_MAX
+            ):
                 raise MqttError(Reason.QUOTA_EXCEEDED, NO_ROOM)
             self._count(pattern)
             change.new.add(pattern)
@@ -186,7 +222,9 @@ class Filters:
         if change.checks or self._is_closed:
             return
         if change.accepted:
-            self._session.subscribe(list(change.accepted.values()), partial(self._on_subscribed, change))
+            self._session.subscribe(
+                list(change.accepted.values()), partial(self._on_subscribed, change)
+            )
         else:
             self._on_subscribed(change, None)
 
@@ -214,7 +252,9 @@ class Filters:
             self._confirm(change)
 
     def _confirm(self, change: _Change) -> None:
-        self._link.send(SubAck(change.packet.packet_id, change.results, Properties(reason_text=change.text)))
+        self._link.send(
+            SubAck(change.packet.packet_id, change.results, Properties(reason_text=change.text))
+        )
         if change.text is not None and self._warnings < _WARNINGS_MAX:
             self._warn(change)
         parts = portions(change.stored, lambda wanted: wanted.pattern)
@@ -223,24 +263,38 @@ class Filters:
     def _warn(self, change: _Change) -> None:
         """Many clients ignore the codes of a SUBACK. The address of a mailbox can be a secret, and the audit log has it."""
         self._warnings += 1
-        caller, cause = self._link.caller, hide_owner_tokens(f"{change.refused[:200]}: {change.text}")
+        caller, cause = (
+            self._link.caller,
+            hide_owner_tokens(f"{change.refused[:200]}: {change.text}"),
+        )
         if is_mailbox_topic(change.refused):
             cause = "$mq9/...: " + (
-                "no grant" if Reason.NOT_AUTHORIZED in change.results else "wrong or missing mailbox, or too many"
+                "no grant"
+                if Reason.NOT_AUTHORIZED in change.results
+                else "wrong or missing mailbox, or too many"
             )
         count = len(change.results) - len(change.stored)
         log.warning(
-            "refused %d of the filters of the MQTT client %r from %s: %r", count, caller.name, caller.actor.address, cause
+            "refused %d of the filters of the MQTT client %r from %s: %r",
+            count,
+            caller.name,
+            caller.actor.address,
+            cause,
         )
 
     def _begin(self, new: set[str], wanted: Filter) -> None:
         if self._is_closed:
             return
-        wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and wanted.pattern in new)
+        wants_retained = not wanted.retain_handling or (
+            wanted.retain_handling == _RETAINED_IF_NEW and wanted.pattern in new
+        )
         if is_mailbox_topic(wanted.pattern):
             self._feeds.add(wanted)
         else:
-            self._subscriptions.begin(wanted, wants_retained=wants_retained and not wanted.pattern.startswith(SHARE_PREFIX))
+            self._subscriptions.begin(
+                wanted,
+                wants_retained=wants_retained and not wanted.pattern.startswith(SHARE_PREFIX),
+            )
 
     def _on_begun(self) -> None:
         self._subscriptions.retained.proceed()
@@ -262,11 +316,17 @@ class Filters:
         else:
             self._link.send(reply)
 
-    def _unsubscribe(self, patterns: list[str], parts: Iterator[list[str]], reply: UnsubAck) -> None:
+    def _unsubscribe(
+        self, patterns: list[str], parts: Iterator[list[str]], reply: UnsubAck
+    ) -> None:
         self._session.unsubscribe(patterns, partial(self._on_unsubscribed, patterns, parts, reply))
 
     def _on_unsubscribed(
-        self, patterns: list[str], parts: Iterator[list[str]], reply: UnsubAck, failure: Mq9Error | None
+        self,
+        patterns: list[str],
+        parts: Iterator[list[str]],
+        reply: UnsubAck,
+        failure: Mq9Error | None,
     ) -> None:
         if failure is not None:
             self._link.close(Reason.SERVER_BUSY, failure.text)

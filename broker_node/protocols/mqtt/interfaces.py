@@ -13,7 +13,14 @@ from typing import Any, Protocol
 
 from broker_node.core import AccessControl, Done, Port, Subscription
 from broker_node.core.listeners import SessionAccess
-from broker_node.protocols.mqtt.wire.packets import Ack, Disconnect, Filter, Outgoing, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import (
+    Ack,
+    Disconnect,
+    Filter,
+    Outgoing,
+    Publish,
+    Reason,
+)
 
 
 def has_users(control: AccessControl) -> bool:

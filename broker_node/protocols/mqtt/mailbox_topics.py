@@ -52,7 +52,9 @@ class MailboxFilter(NamedTuple):
 
 def is_mailbox_topic(pattern: str) -> bool:
     """Whether a topic or a filter is below `$mq9/`. It may be wrong in other ways."""
-    return (pattern.split("/", 2)[-1] if pattern.startswith("$share/") else pattern).startswith(MAILBOX_PREFIX)
+    return (pattern.split("/", 2)[-1] if pattern.startswith("$share/") else pattern).startswith(
+        MAILBOX_PREFIX
+    )
 
 
 def without_token(pattern: str) -> str:
@@ -71,14 +73,24 @@ def read_filter(pattern: str) -> MailboxFilter:
     except MqttError as failure:
         raise error("INVALID_ADDRESS", reason=str(failure)) from None
     if len(share.encode()) > GROUP_NAME_BYTES_MAX:
-        raise error("INVALID_ADDRESS", reason=f"the name of the group is longer than {GROUP_NAME_BYTES_MAX} bytes")
+        raise error(
+            "INVALID_ADDRESS",
+            reason=f"the name of the group is longer than {GROUP_NAME_BYTES_MAX} bytes",
+        )
     levels = topic.split("/")
     if is_only_new := levels[2:3] == ["new"]:
         del levels[2]
     if shows_priority := levels[2:] in (["+"], ["#"]):
         levels, topic = levels[:2], topic[:-2]
     address, priority = _read_topic("/".join(levels))
-    return MailboxFilter(address, share, 1 << tier_of(priority) if priority else ALL_TIERS, topic, shows_priority, is_only_new)
+    return MailboxFilter(
+        address,
+        share,
+        1 << tier_of(priority) if priority else ALL_TIERS,
+        topic,
+        shows_priority,
+        is_only_new,
+    )
 
 
 def _read_topic(topic: str) -> tuple[bytes, bytes]:
@@ -86,7 +98,9 @@ def _read_topic(topic: str) -> tuple[bytes, bytes]:
     address, slash, priority = topic.removeprefix(MAILBOX_PREFIX).encode().partition(b"/")
     public, tilde, token = address.partition(b"~")
     if b"+" in public or b"#" in public:
-        raise error("INVALID_ADDRESS", reason="a topic below $mq9/ names one mailbox, without wildcards")
+        raise error(
+            "INVALID_ADDRESS", reason="a topic below $mq9/ names one mailbox, without wildcards"
+        )
     if check_public_address(public).startswith(b"$"):
         raise error("INVALID_ADDRESS", reason="addresses that begin with $ belong to the broker")
     if tilde:
@@ -156,16 +170,32 @@ class MailboxSender:
             for _, _, done in sends:
                 done(failure)
             return
-        messages = [(_with_priority(each, priority) if priority else each, partial(_on_sent, done)) for _, each, done in sends]
-        second = b"" if address in self._found else second_address(self._broker, address, tenant_of(self._port))
+        messages = [
+            (_with_priority(each, priority) if priority else each, partial(_on_sent, done))
+            for _, each, done in sends
+        ]
+        second = (
+            b""
+            if address in self._found
+            else second_address(self._broker, address, tenant_of(self._port))
+        )
         if not second:
             self._port.send(address, messages)
             return
         # a burst would get no results after the end of the connection
         for message, on_sent in messages:
-            self._port.send(address, [(message, partial(self._on_tried, address, second, message, on_sent))])
+            self._port.send(
+                address, [(message, partial(self._on_tried, address, second, message, on_sent))]
+            )
 
-    def _on_tried(self, address: bytes, second: bytes, message: Message, done: Result[Sent], result: Sent | Mq9Error) -> None:
+    def _on_tried(
+        self,
+        address: bytes,
+        second: bytes,
+        message: Message,
+        done: Result[Sent],
+        result: Sent | Mq9Error,
+    ) -> None:
         if is_missing(result):
             self._port.send(second, [(message, done)])
             return
@@ -201,10 +231,14 @@ def remove_groups(broker: Broker, session_address: bytes, patterns: Iterable[str
             addresses.add(wanted.address)
     for address in addresses:
         second = second_address(broker, address, broker.access.tenant_at(address.decode()))
-        _remove_group(broker, [address, second] if second else [address], session_address.decode(), _ATTEMPTS)
+        _remove_group(
+            broker, [address, second] if second else [address], session_address.decode(), _ATTEMPTS
+        )
 
 
-def _remove_group(broker: Broker, addresses: list[bytes], group: str, attempts: int, pause_s: float = _RETRY_S) -> None:
+def _remove_group(
+    broker: Broker, addresses: list[bytes], group: str, attempts: int, pause_s: float = _RETRY_S
+) -> None:
     """In the first of these mailboxes that exists."""
 
     def on_done(failure: Mq9Error | None) -> None:
@@ -212,9 +246,15 @@ def _remove_group(broker: Broker, addresses: list[bytes], group: str, attempts: 
             _remove_group(broker, addresses[1:], group, attempts)
         elif failure is not None and failure.retryable:
             if attempts > 1:
-                again = partial(_remove_group, broker, addresses, group, attempts - 1, longer(pause_s, _RETRY_S))
+                again = partial(
+                    _remove_group, broker, addresses, group, attempts - 1, longer(pause_s, _RETRY_S)
+                )
                 broker.hooks.call_later(pause_s, again)
             else:
-                log.warning("the consumer group %s of an ended session stays in a mailbox: %s", group, failure.code)
+                log.warning(
+                    "the consumer group %s of an ended session stays in a mailbox: %s",
+                    group,
+                    failure.code,
+                )
 
     Port(broker, "mqtt").reader(addresses[0], group, is_own=True).remove_group(on_done)

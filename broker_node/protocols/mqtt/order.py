@@ -39,10 +39,28 @@ _Entry = tuple[_Key, float, int, Publish | None]
 class Order:
     """The line of one connection."""
 
-    __slots__ = ("_account", "_all_waiting", "_backlog_id", "_broker", "_bytes", "_count", "_has_backlog", "_is_idle", "_line",
-                 "_numbers", "_outbox", "_reached_s", "_reserved_bytes", "_timer", "held", "is_busy")
+    __slots__ = (
+        "_account",
+        "_all_waiting",
+        "_backlog_id",
+        "_broker",
+        "_bytes",
+        "_count",
+        "_has_backlog",
+        "_is_idle",
+        "_line",
+        "_numbers",
+        "_outbox",
+        "_reached_s",
+        "_reserved_bytes",
+        "_timer",
+        "held",
+        "is_busy",
+    )
 
-    def __init__(self, broker: Broker, session: Session, outbox: Outbox, all_waiting: Shares, account: str) -> None:
+    def __init__(
+        self, broker: Broker, session: Session, outbox: Outbox, all_waiting: Shares, account: str
+    ) -> None:
         self.held = 0  # live messages in the line
         self.is_busy = False  # some of them wait only for their turn, so the queue must wait too
         self._broker, self._outbox = broker, outbox
@@ -59,7 +77,13 @@ class Order:
 
     def close(self) -> None:
         self._reserve(-self._reserved_bytes)
-        self._line, self._numbers, self._bytes, self.held, self._has_backlog = OrderedDict(), {}, 0, 0, False
+        self._line, self._numbers, self._bytes, self.held, self._has_backlog = (
+            OrderedDict(),
+            {},
+            0,
+            0,
+            False,
+        )
         if self._timer is not None:
             self._timer.cancel()
 
@@ -67,7 +91,11 @@ class Order:
         """Whether more retained messages can follow, without displacing others in the queue. After False, `on_room` follows."""
         settings = self._broker.settings
         is_short = 2 * len(self._line) < settings.max_mailbox_messages
-        return is_short and 2 * self._bytes < min(_BYTES_MAX, settings.max_mailbox_bytes) and not self._has_backlog
+        return (
+            is_short
+            and 2 * self._bytes < min(_BYTES_MAX, settings.max_mailbox_bytes)
+            and not self._has_backlog
+        )
 
     # --- Arrivals -------------------------------------------------------------------------------------------------
 
@@ -91,7 +119,9 @@ class Order:
         if self._timer is None:
             self._watch()
         while self._bytes > self._reserved_bytes:
-            if self._reserved_bytes < _BYTES_MAX and self._all_waiting.has_room(self._account, _BLOCK_BYTES):
+            if self._reserved_bytes < _BYTES_MAX and self._all_waiting.has_room(
+                self._account, _BLOCK_BYTES
+            ):
                 self._reserve(_BLOCK_BYTES)
             else:
                 self._leave(next(iter(self._line)))

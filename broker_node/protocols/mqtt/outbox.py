@@ -20,10 +20,22 @@ from broker_node.core import ignore_result
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.sessions.session_rows import ID_RANGE
 from broker_node.protocols.mqtt.wire.codec import encode
-from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, MqttError, Properties, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import (
+    Ack,
+    AckKind,
+    MqttError,
+    Properties,
+    Publish,
+    Reason,
+)
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.limits import MQTT_IN_FLIGHT_MAX, MQTT_RETAINED_PAGE_BYTES, MQTT_TOPIC_ALIASES_MAX, MQTT_WAITING_BYTES_MAX
+from mq9.limits import (
+    MQTT_IN_FLIGHT_MAX,
+    MQTT_RETAINED_PAGE_BYTES,
+    MQTT_TOPIC_ALIASES_MAX,
+    MQTT_WAITING_BYTES_MAX,
+)
 from mq9.shares import Shares
 
 Received = Callable[[int], None]  # gets the reason code of the client
@@ -45,7 +57,11 @@ class _Waiting(NamedTuple):
 def size_of(packet: Publish) -> int:
     """About the memory of a packet."""
     properties = packet.properties
-    texts = len(properties.content_type or "") + len(properties.response_topic or "") + len(properties.correlation_data or b"")
+    texts = (
+        len(properties.content_type or "")
+        + len(properties.response_topic or "")
+        + len(properties.correlation_data or b"")
+    )
     texts += sum([_PROPERTY_BYTES + len(name) + len(value) for name, value in properties.user])
     return _ENTRY_BYTES + len(packet.topic) + len(packet.payload) + texts
 
@@ -53,11 +69,30 @@ def size_of(packet: Publish) -> int:
 class Outbox:
     """It takes over the packets that it gets, and changes them."""
 
-    __slots__ = ("_account", "_aliases", "_aliases_max", "_all_waiting", "_bytes_max", "_clock", "_in_flight", "_is_closed",
-                 "_last_id", "_link", "_releasing", "_resumed", "_session", "_waiting", "_waiting_bytes", "_window", "on_room",
-                 "receive_maximum")
+    __slots__ = (
+        "_account",
+        "_aliases",
+        "_aliases_max",
+        "_all_waiting",
+        "_bytes_max",
+        "_clock",
+        "_in_flight",
+        "_is_closed",
+        "_last_id",
+        "_link",
+        "_releasing",
+        "_resumed",
+        "_session",
+        "_waiting",
+        "_waiting_bytes",
+        "_window",
+        "on_room",
+        "receive_maximum",
+    )
 
-    def __init__(self, link: Link, session: Session, wishes: Properties, all_waiting: Shares, clock: Clock) -> None:
+    def __init__(
+        self, link: Link, session: Session, wishes: Properties, all_waiting: Shares, clock: Clock
+    ) -> None:
         """`wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all clients."""
         self.on_room: Callable[[], None] = lambda: None
         self.receive_maximum = wishes.receive_maximum
@@ -99,7 +134,11 @@ class Outbox:
 
     def room(self) -> int:
         """How many more messages the client takes now. After 0, `on_room` follows."""
-        return max(self._window - len(self._in_flight) - len(self._releasing), 0) if self.is_free() else 0
+        return (
+            max(self._window - len(self._in_flight) - len(self._releasing), 0)
+            if self.is_free()
+            else 0
+        )
 
     def send(self, packet: Publish, number: int, on_received: Received) -> None:
         """Send a stored message. `on_received` gets the reason code of the client, or at once PACKET_TOO_LARGE."""
@@ -119,7 +158,9 @@ class Outbox:
         if (expiry_s := packet.properties.message_expiry_s) is None:
             return True
         waited_s = self._clock.monotonic_s() - since_s
-        packet.properties = msgspec.structs.replace(packet.properties, message_expiry_s=expiry_s - int(waited_s))
+        packet.properties = msgspec.structs.replace(
+            packet.properties, message_expiry_s=expiry_s - int(waited_s)
+        )
         return waited_s <= expiry_s
 
     def _offer(self, packet: Publish, number: int, on_received: Received) -> None:
@@ -146,7 +187,9 @@ class Outbox:
         size = size_of(packet)
         # a client with less is not the cause of a lack of memory
         is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES
-        if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or (is_large and not self._all_waiting.has_room(self._account, size)):
+        if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or (
+            is_large and not self._all_waiting.has_room(self._account, size)
+        ):
             self._link.close(Reason.QUOTA_EXCEEDED, "the client confirms its messages too slowly")
             return
         if self._waiting is None:
@@ -185,10 +228,16 @@ class Outbox:
         alias, topic = self._aliases.get(packet.topic), ""
         if alias is None and len(self._aliases) >= self._aliases_max:
             return packet
-        if self._bytes_max and len(encode(packet, self._link.version)) + _ALIAS_BYTES > self._bytes_max:
+        if (
+            self._bytes_max
+            and len(encode(packet, self._link.version)) + _ALIAS_BYTES > self._bytes_max
+        ):
             return packet
         if alias is None:
-            alias, topic = self._aliases.setdefault(packet.topic, len(self._aliases) + 1), packet.topic
+            alias, topic = (
+                self._aliases.setdefault(packet.topic, len(self._aliases) + 1),
+                packet.topic,
+            )
         properties = msgspec.structs.replace(packet.properties, topic_alias=alias)
         return msgspec.structs.replace(packet, topic=topic, properties=properties)
 
@@ -198,7 +247,11 @@ class Outbox:
         """PUBACK, PUBREC or PUBCOMP. Raises MqttError."""
         in_flight, puback = self._in_flight, AckKind.PUBACK
         for ack in acks:
-            if ack.kind is puback and ack.packet_id in in_flight and in_flight[ack.packet_id][0] == 1:
+            if (
+                ack.kind is puback
+                and ack.packet_id in in_flight
+                and in_flight[ack.packet_id][0] == 1
+            ):
                 in_flight.pop(ack.packet_id)[2](ack.reason)
             else:
                 self._on_other(ack)
@@ -212,7 +265,13 @@ class Outbox:
         elif packet_id in self._in_flight:
             self._on_received(ack)
         elif ack.kind is AckKind.PUBREC and ack.reason < Reason.UNSPECIFIED_ERROR:
-            self._link.send(Ack(AckKind.PUBREL, packet_id, 0 if packet_id in self._releasing else Reason.PACKET_ID_NOT_FOUND))
+            self._link.send(
+                Ack(
+                    AckKind.PUBREL,
+                    packet_id,
+                    0 if packet_id in self._releasing else Reason.PACKET_ID_NOT_FOUND,
+                )
+            )
 
     def _on_received(self, ack: Ack) -> None:
         packet_id, session = ack.packet_id, self._session

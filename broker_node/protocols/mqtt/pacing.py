@@ -37,7 +37,13 @@ def portions(items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterat
 class MqttSteps(Steps):
     """The steps of all sessions of a broker."""
 
-    def each(self, account: str, parts: Iterator[list[T]], act: Callable[[T], None], then: Callable[[], None]) -> None:
+    def each(
+        self,
+        account: str,
+        parts: Iterator[list[T]],
+        act: Callable[[T], None],
+        then: Callable[[], None],
+    ) -> None:
         """Call `act` for each item of `portions`, and finally `then`. The first portion does not wait."""
 
         def steps() -> Iterator[int]:

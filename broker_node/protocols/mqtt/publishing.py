@@ -33,13 +33,24 @@ def checked_message(broker: Broker, packet: Publish) -> Message:
     if packet.topic.startswith(MAILBOX_PREFIX):
         response_topic = packet.properties.response_topic
         reply = b"" if response_topic is None else to_subject(response_topic)
-        message = Message(to_subject(packet.topic), reply, header_of(packet, now_ms, is_for_mailbox=True), packet.payload)
+        message = Message(
+            to_subject(packet.topic),
+            reply,
+            header_of(packet, now_ms, is_for_mailbox=True),
+            packet.payload,
+        )
     else:
         message = message_of(packet, now_ms)
         if packet.topic[0] == "$" and is_reserved(packet.topic):
-            raise error("INVALID_ADDRESS", reason="of the topics that begin with $, clients publish only below $mq9/ and $a2a/")
+            raise error(
+                "INVALID_ADDRESS",
+                reason="of the topics that begin with $, clients publish only below $mq9/ and $a2a/",
+            )
         if packet.retain and len(message.subject) > STREAM_SUBJECT_BYTES_MAX:
-            raise error("INVALID_ADDRESS", reason=f"the topic of a retained message may have {STREAM_SUBJECT_BYTES_MAX} bytes")
+            raise error(
+                "INVALID_ADDRESS",
+                reason=f"the topic of a retained message may have {STREAM_SUBJECT_BYTES_MAX} bytes",
+            )
     if (size := len(message.header) + len(message.payload)) > broker.settings.max_payload:
         raise error("PAYLOAD_TOO_LARGE", size=size, limit=broker.settings.max_payload)
     return message
@@ -60,9 +71,15 @@ class DeviceTerms(Terms):
     groups: set[bytes] | None = None
 
 
-def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms: DeviceTerms) -> None:
+def spread(
+    broker: Broker, port: Port, packet: Publish, message: Message, terms: DeviceTerms
+) -> None:
     """Publish a message, and retain it if the client wants that. Raises FORBIDDEN."""
-    profile = broker.publisher.profiles.get(message.subject.partition(b".")[0]) if packet.topic[0] == "$" else None
+    profile = (
+        broker.publisher.profiles.get(message.subject.partition(b".")[0])
+        if packet.topic[0] == "$"
+        else None
+    )
     if profile is not None:
         if profile.takes(port, message):
             (terms.done or ignore_result)(None)
@@ -85,10 +102,16 @@ def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms:
 
 def needs_of(will: Publish) -> list[Need]:
     """The rights for a will with a valid topic. Raises INVALID_ADDRESS."""
-    return [need_to_send(will.topic) if will.topic.startswith(MAILBOX_PREFIX) else Need("publish", to_subject(will.topic))]
+    return [
+        need_to_send(will.topic)
+        if will.topic.startswith(MAILBOX_PREFIX)
+        else Need("publish", to_subject(will.topic))
+    ]
 
 
-def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done) -> None:
+def publish_will(
+    broker: Broker, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done
+) -> None:
     """Publish the will of a client that has gone, if its user still may. `sender` is the address of its session."""
     port = Port(broker, "mqtt")
     port.access, port.actor = broker.access.access_of_author(author), actor

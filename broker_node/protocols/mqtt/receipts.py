@@ -17,10 +17,23 @@ import msgspec
 from broker_node.core import Done
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import MailboxSender
-from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
+from broker_node.protocols.mqtt.publishing import (
+    DeviceTerms,
+    checked_message,
+    shown_subject,
+    spread,
+)
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
-from broker_node.protocols.mqtt.wire.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import (
+    V5,
+    Ack,
+    AckKind,
+    MqttError,
+    Properties,
+    Publish,
+    Reason,
+)
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
 from mq9.errors import CODES, CapacityError, Forbidden, Mq9Error, RequestError
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
@@ -62,10 +75,23 @@ class _Receipt(msgspec.Struct):
 class Receipts:
     """Everything that one client publishes."""
 
-    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_sender", "_session",
-                 "_subscriptions", "_unreleased")
+    __slots__ = (
+        "_aliases",
+        "_broker",
+        "_due",
+        "_has_warned",
+        "_is_closed",
+        "_is_paused",
+        "_link",
+        "_sender",
+        "_session",
+        "_subscriptions",
+        "_unreleased",
+    )
 
-    def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions) -> None:
+    def __init__(
+        self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions
+    ) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions = subscriptions
         self._sender = MailboxSender(broker, link.caller)
@@ -108,17 +134,24 @@ class Receipts:
 
     def _resolve_alias(self, packet: Publish, alias: int) -> None:
         if not 0 < alias <= MQTT_TOPIC_ALIASES_MAX:
-            raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"a topic alias is a number from 1 to {MQTT_TOPIC_ALIASES_MAX}")
+            raise MqttError(
+                Reason.TOPIC_ALIAS_INVALID,
+                f"a topic alias is a number from 1 to {MQTT_TOPIC_ALIASES_MAX}",
+            )
         if packet.topic:
             self._aliases[alias] = packet.topic
         elif alias in self._aliases:
             packet.topic = self._aliases[alias]
         else:
-            raise MqttError(Reason.PROTOCOL_ERROR, f"the topic alias {alias} is not defined on this connection")
+            raise MqttError(
+                Reason.PROTOCOL_ERROR, f"the topic alias {alias} is not defined on this connection"
+            )
 
     def _publish(self, packet: Publish, sends: list[tuple[str, Message, Done]]) -> None:
         if packet.properties.subscription_ids:
-            raise MqttError(Reason.PROTOCOL_ERROR, "a publication of a client has no subscription identifier")
+            raise MqttError(
+                Reason.PROTOCOL_ERROR, "a publication of a client has no subscription identifier"
+            )
         done = self._begin(packet) if packet.qos else self._on_unconfirmed
         if done is None:
             return
@@ -129,7 +162,9 @@ class Receipts:
             if not packet.topic.startswith(MAILBOX_PREFIX):
                 if self._subscriptions.own is not None:
                     message = self._subscriptions.mark_own(message)
-                terms = DeviceTerms(done if qos else None, once_id, qos=qos, sender=self._session.address)
+                terms = DeviceTerms(
+                    done if qos else None, once_id, qos=qos, sender=self._session.address
+                )
                 if once_id:
                     self._spread_once(packet, message, terms)
                 else:
@@ -139,7 +174,9 @@ class Receipts:
             if isinstance(failure, Forbidden):
                 self._link.on_violation("PUB", to_subject(packet.topic))
             elif broker.audit is not None:
-                broker.audit.add_refusal(caller.actor, "PUB", shown_subject(packet.topic), failure.code)
+                broker.audit.add_refusal(
+                    caller.actor, "PUB", shown_subject(packet.topic), failure.code
+                )
             done(failure)
             return
         if once_id:
@@ -149,7 +186,10 @@ class Receipts:
 
     def _spread_once(self, packet: Publish, message: Message, terms: DeviceTerms) -> None:
         """Do only what an earlier connection has not done. Raises FORBIDDEN."""
-        receipt, is_stored = self._unreleased[packet.packet_id], self._broker.parts[MqttSessions].interrupted.get(terms.once_id)
+        receipt, is_stored = (
+            self._unreleased[packet.packet_id],
+            self._broker.parts[MqttSessions].interrupted.get(terms.once_id),
+        )
         receipt.once_id, terms.is_repeated = terms.once_id, is_stored is not None
         if is_stored:
             self._on_stored(receipt, None)
@@ -162,7 +202,10 @@ class Receipts:
         is_new = True
         if packet.qos == _EXACTLY_ONCE:
             if len(self._unreleased) >= MQTT_RECEIVE_MAX and self._link.version == V5:
-                raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"more than {MQTT_RECEIVE_MAX} publications without PUBREL")
+                raise MqttError(
+                    Reason.RECEIVE_MAXIMUM_EXCEEDED,
+                    f"more than {MQTT_RECEIVE_MAX} publications without PUBREL",
+                )
             first = self._unreleased.setdefault(packet.packet_id, receipt)
             is_new = first is receipt and packet.packet_id not in self._session.received
             receipt.is_ready, receipt = not is_new, first
@@ -181,10 +224,16 @@ class Receipts:
         if failure is not None and not self._has_warned:
             self._has_warned = True
             # no secret address
-            caller, cause = self._link.caller, CODES[failure.code].doc if failure.code in CODES else ""
+            caller, cause = (
+                self._link.caller,
+                CODES[failure.code].doc if failure.code in CODES else "",
+            )
             log.warning(
                 "the broker drops a publication of the MQTT client %r from %s: %s. %s",
-                caller.name, caller.actor.address, failure.code, cause,
+                caller.name,
+                caller.actor.address,
+                failure.code,
+                cause,
             )
 
     def _on_stored(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
@@ -220,7 +269,10 @@ class Receipts:
 
     def _refuse(self, kind: AckKind, receipt: _Receipt, failure: Mq9Error) -> None:
         has_reasons = self._link.version == V5
-        if not (isinstance(failure, RequestError) or (has_reasons and isinstance(failure, CapacityError))):
+        if not (
+            isinstance(failure, RequestError)
+            or (has_reasons and isinstance(failure, CapacityError))
+        ):
             self._link.close(Reason.SERVER_BUSY, failure.text)
             return
         if kind is AckKind.PUBREC:

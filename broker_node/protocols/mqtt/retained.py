@@ -38,11 +38,26 @@ class RetainedReader:
     would keep a state that is outdated.
     """
 
-    __slots__ = ("_broker", "_client", "_deliver", "_due", "_found", "_has_room", "_is_busy", "_new", "_newer", "_pause_s",
-                 "_searches")
+    __slots__ = (
+        "_broker",
+        "_client",
+        "_deliver",
+        "_due",
+        "_found",
+        "_has_room",
+        "_is_busy",
+        "_new",
+        "_newer",
+        "_pause_s",
+        "_searches",
+    )
 
     def __init__(
-        self, broker: Broker, client: Port, has_room: Callable[[], bool], deliver: Callable[[Filter, Message], None]
+        self,
+        broker: Broker,
+        client: Port,
+        has_room: Callable[[], bool],
+        deliver: Callable[[Filter, Message], None],
     ) -> None:
         self._broker, self._client = broker, client
         self._has_room, self._deliver = has_room, deliver
@@ -95,9 +110,15 @@ class RetainedReader:
             for wanted in search.filters
             for each in to_subjects(wanted.pattern)
         }
-        read_page(self._client, Read([sub.subject for sub in subs], search.position), partial(self._on_page, search, subs))
+        read_page(
+            self._client,
+            Read([sub.subject for sub in subs], search.position),
+            partial(self._on_page, search, subs),
+        )
 
-    def _on_page(self, search: _Search, subs: dict[Subscription, Filter], page: Page | Mq9Error) -> None:
+    def _on_page(
+        self, search: _Search, subs: dict[Subscription, Filter], page: Page | Mq9Error
+    ) -> None:
         if isinstance(page, Mq9Error):
             self._pause()
         else:
@@ -117,7 +138,9 @@ class RetainedReader:
             self._found, self._newer, self._pause_s = None, None, 0.0
         self._broker.parts[MqttSteps].run_later(self._client.account.name, self._continue)
 
-    def _deliveries(self, search: _Search, subs: dict[Subscription, Filter], page: Page) -> Iterator[None]:
+    def _deliveries(
+        self, search: _Search, subs: dict[Subscription, Filter], page: Page
+    ) -> Iterator[None]:
         tree = Sublist(is_private=True)
         for sub in subs if page.messages else ():
             tree.add(sub)
@@ -129,7 +152,9 @@ class RetainedReader:
             yield
         for wanted in search.filters:
             for message in found[wanted.pattern]:
-                if self._due.get(wanted.pattern) is search and message.subject not in (self._newer or ()):
+                if self._due.get(wanted.pattern) is search and message.subject not in (
+                    self._newer or ()
+                ):
                     self._deliver(wanted, message)
                 yield
         if search in self._searches:
@@ -142,7 +167,11 @@ class RetainedReader:
                 self._searches.append(search)
 
     def _pause(self) -> None:
-        self._found, self._newer, self._pause_s = None, None, longer(self._pause_s, MQTT_RETAINED_RETRY_S)
+        self._found, self._newer, self._pause_s = (
+            None,
+            None,
+            longer(self._pause_s, MQTT_RETAINED_RETRY_S),
+        )
         self._broker.hooks.call_later(self._pause_s, self._continue)
 
     def _continue(self) -> None:

@@ -27,7 +27,9 @@ _SUBPROTOCOL: Final = "mqtt"
 class MqttServer:
     """The MQTT interface of one broker."""
 
-    def __init__(self, broker: Broker, clients: ConnectionManager, tls: Callable[[], ssl.SSLContext | None]) -> None:
+    def __init__(
+        self, broker: Broker, clients: ConnectionManager, tls: Callable[[], ssl.SSLContext | None]
+    ) -> None:
         """`tls` returns the certificate for a new connection."""
         self.hub = Hub(broker, broker.parts[MqttSessions])
         self.connections = 0  # of clients that have got their CONNACK
@@ -52,13 +54,21 @@ class MqttServer:
 
     def _secured(self, make_protocol: Callable[[], asyncio.Protocol]) -> asyncio.Protocol:
         context = self._tls()
-        return make_protocol() if context is None else TlsFirst(self._clients, context, MQTT_LOGIN_S, make_protocol)
+        return (
+            make_protocol()
+            if context is None
+            else TlsFirst(self._clients, context, MQTT_LOGIN_S, make_protocol)
+        )
 
     def _new_connection(self) -> Connection:
-        return Connection(self._clients, make_session=self._make_session, login_bytes_max=MQTT_CONNECT_BYTES_MAX)
+        return Connection(
+            self._clients, make_session=self._make_session, login_bytes_max=MQTT_CONNECT_BYTES_MAX
+        )
 
     def _new_websocket(self) -> asyncio.Protocol:
-        return over_websocket(self._clients, self._new_connection(), _SUBPROTOCOL, self._clients.settings.mqtt_host)
+        return over_websocket(
+            self._clients, self._new_connection(), _SUBPROTOCOL, self._clients.settings.mqtt_host
+        )
 
     def _on_count(self, change: int) -> None:
         self.connections += change

@@ -24,7 +24,12 @@ from broker_node.protocols.mqtt.retained import RetainedReader
 from broker_node.protocols.mqtt.sessions.session_copies import Publication
 from broker_node.protocols.mqtt.sessions.session_queue import is_only_live, is_urgent, parts_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from broker_node.protocols.mqtt.wire.messages import last_valid_ms, packet_of, with_checked_response, with_delivery
+from broker_node.protocols.mqtt.wire.messages import (
+    last_valid_ms,
+    packet_of,
+    with_checked_response,
+    with_delivery,
+)
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.protocols.mqtt.wire.topics import (
     SHARE_PREFIX,
@@ -63,7 +68,11 @@ def _is_visible(subject: bytes) -> bool:
 
 
 def _visible_and(is_permitted: Callable[[bytes], bool] | None) -> Callable[[bytes], bool]:
-    return _is_visible if is_permitted is None else lambda subject: not is_hidden(subject) and is_permitted(subject)
+    return (
+        _is_visible
+        if is_permitted is None
+        else lambda subject: not is_hidden(subject) and is_permitted(subject)
+    )
 
 
 class Converter:
@@ -77,18 +86,31 @@ class Converter:
         self._topic: str | None = None
         self._packet: Publish | None = None
 
-    def packet_of(self, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> Publish | None:
+    def packet_of(
+        self, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> Publish | None:
         """`convert` for a live message. The caller must not change the packet."""
         last = self._last
-        if not (payload is last.payload and subject is last.subject and header is last.header and reply is last.reply):
+        if not (
+            payload is last.payload
+            and subject is last.subject
+            and header is last.header
+            and reply is last.reply
+        ):
             self.convert(Message(subject, reply, header, payload), self.broker.clock.wall_ms())
         return self._packet
 
-    def convert(self, message: Message, now_ms: int, *, is_retained: bool = False) -> Publish | None:
+    def convert(
+        self, message: Message, now_ms: int, *, is_retained: bool = False
+    ) -> Publish | None:
         """None: the message has expired, or no topic has its subject. A broker has written the header of a retained message."""
         if message.subject != self._last.subject:
             self._topic = to_topic(message.subject)
-        packet = None if self._topic is None else packet_of(self._topic, message.reply, message.header, message.payload, now_ms)
+        packet = (
+            None
+            if self._topic is None
+            else packet_of(self._topic, message.reply, message.header, message.payload, now_ms)
+        )
         if packet is not None and self.broker.access.policy is not None and not is_retained:
             packet = with_checked_response(packet, message.reply)
         self._last, self._packet = message, packet
@@ -98,10 +120,34 @@ class Converter:
 class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
-    __slots__ = ("_broker", "_by_pattern", "_checked", "_client_id", "_converter", "_exact", "_is_closed", "_last_match", "_link",
-                 "_outbox", "_session", "_states", "_wild", "order", "own", "retained")
+    __slots__ = (
+        "_broker",
+        "_by_pattern",
+        "_checked",
+        "_client_id",
+        "_converter",
+        "_exact",
+        "_is_closed",
+        "_last_match",
+        "_link",
+        "_outbox",
+        "_session",
+        "_states",
+        "_wild",
+        "order",
+        "own",
+        "retained",
+    )
 
-    def __init__(self, converter: Converter, link: Link, session: Session, outbox: Outbox, order: Order, client_id: str) -> None:
+    def __init__(
+        self,
+        converter: Converter,
+        link: Link,
+        session: Session,
+        outbox: Outbox,
+        order: Order,
+        client_id: str,
+    ) -> None:
         self.order, self._client_id = order, client_id
         # see `mark_own`; None: no filter has had the option No Local
         self.own: OrderedDict[int, bytes] | None = None
@@ -110,7 +156,9 @@ class Subscriptions:
         # by subject: the place of a retained message in `order`; 0: a newer one was faster
         self._states: dict[bytes, int] = {}
         self._checked = link.caller.access  # all subscriptions agree with these grants
-        self.retained = RetainedReader(self._broker, link.caller, self._takes_retained, self._deliver_retained)
+        self.retained = RetainedReader(
+            self._broker, link.caller, self._takes_retained, self._deliver_retained
+        )
         self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
         # without its grant, a filter has no subscriptions
@@ -175,8 +223,12 @@ class Subscriptions:
         """The client knows that it has this filter."""
         if wants_retained:
             self.retained.add(wanted)
-        for sub in self._by_pattern.get(wanted.pattern, (None, ()))[1] if wanted.pattern[0] == "$" else ():
-            if (profile := self._broker.publisher.profiles.get(sub.subject.partition(b".")[0])) is not None:
+        for sub in (
+            self._by_pattern.get(wanted.pattern, (None, ()))[1] if wanted.pattern[0] == "$" else ()
+        ):
+            if (
+                profile := self._broker.publisher.profiles.get(sub.subject.partition(b".")[0])
+            ) is not None:
                 deliver = partial(self._deliver_retained, wanted) if wants_retained else None
                 profile.on_subscribed(self._link.caller, self._client_id, sub, deliver)
 
@@ -219,7 +271,9 @@ class Subscriptions:
         self._for_all(self._unsubscribe, then)
 
     def _for_all(self, act: Callable[[str], None], then: Callable[[], None]) -> None:
-        self._broker.parts[MqttSteps].each(self._link.caller.account.name, portions(list(self._by_pattern)), act, then)
+        self._broker.parts[MqttSteps].each(
+            self._link.caller.account.name, portions(list(self._by_pattern)), act, then
+        )
 
     def _matching(self, subject: bytes) -> list[_Live]:
         if self._last_match is None or self._last_match[0] != subject:
@@ -250,7 +304,9 @@ class Subscriptions:
         self.own[id(header)] = header
         return Message(message.subject, message.reply, header, message.payload)
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """A live message, once for each subscription that matches."""
         assert isinstance(sub, _Live)
         subs = [sub] if sub.queue or len(self._by_pattern) == 1 else self._matching(subject)
@@ -262,7 +318,9 @@ class Subscriptions:
         # until a change is stored, the former filters fill the queue
         if is_persistent and not sub.queue:
             stored = self._session.filters
-            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
+            filters = [
+                stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored
+            ]
         else:
             filters = [each.wanted for each in subs]
         if self.own:
@@ -285,7 +343,12 @@ class Subscriptions:
         return filters
 
     def _send_in_order(
-        self, sub: _Live, packet: Publish, qos: int, filters: list[Filter], parts: tuple[bytes, bytes, bytes, bytes]
+        self,
+        sub: _Live,
+        packet: Publish,
+        qos: int,
+        filters: list[Filter],
+        parts: tuple[bytes, bytes, bytes, bytes],
     ) -> None:
         """A persistent session gets most messages from its queue. Then the live one only reserves their place in the order."""
         _, reply, header, _ = parts  # of a `Message`, which costs too much for those that need none
@@ -304,7 +367,9 @@ class Subscriptions:
         if not (packet.qos and self._session.is_persistent and sessions.can_keep(caller)):
             self.order.send(packet)
             return 0
-        publication = Publication(caller, (message,), packet.qos, b"", partial(self._on_kept, packet))
+        publication = Publication(
+            caller, (message,), packet.qos, b"", partial(self._on_kept, packet)
+        )
         sessions.copies.add_one(publication, self._session.address, wanted.pattern)
         return self.order.expect(packet, len(message.header) + len(message.payload))
 
@@ -317,10 +382,15 @@ class Subscriptions:
         """The packet for a message of the queue of the session. None: the client does not get it."""
         stored, now_ms = fetched.message, self._broker.clock.wall_ms()
         qos, subject, pattern, header = parts_of(stored.header)
-        is_retained, is_repeated = bool(pattern) and not pattern.startswith(SHARE_PREFIX), fetched.deliveries > 1
+        is_retained, is_repeated = (
+            bool(pattern) and not pattern.startswith(SHARE_PREFIX),
+            fetched.deliveries > 1,
+        )
         if is_repeated and qos > 1:  # the client may wait for its PUBREL
             now_ms = last_valid_ms(header, now_ms)
-        packet = self._converter.convert(Message(subject, stored.reply, header, stored.payload), now_ms, is_retained=is_retained)
+        packet = self._converter.convert(
+            Message(subject, stored.reply, header, stored.payload), now_ms, is_retained=is_retained
+        )
         if packet is None:
             return None
         place = self.order.on_stored(fetched, packet)
@@ -337,14 +407,27 @@ class Subscriptions:
         return packet
 
     def _takes_retained(self) -> bool:
-        return self._outbox.is_free() and self.order.has_room() if self._session.is_persistent else self._outbox.room() > 0
+        return (
+            self._outbox.is_free() and self.order.has_room()
+            if self._session.is_persistent
+            else self._outbox.room() > 0
+        )
 
     def _deliver_retained(self, wanted: Filter, message: Message) -> None:
         subject = message.subject
-        if not self._may_read(subject) or (starts_with_wildcard(wanted.pattern) and is_hidden(subject)):
+        if not self._may_read(subject) or (
+            starts_with_wildcard(wanted.pattern) and is_hidden(subject)
+        ):
             return
-        if packet := self._converter.convert(message, self._broker.clock.wall_ms(), is_retained=True):
-            packet = with_delivery(packet, min(packet.qos, wanted.qos), retain=True, subscription_ids=(wanted.subscription_id,))
+        if packet := self._converter.convert(
+            message, self._broker.clock.wall_ms(), is_retained=True
+        ):
+            packet = with_delivery(
+                packet,
+                min(packet.qos, wanted.qos),
+                retain=True,
+                subscription_ids=(wanted.subscription_id,),
+            )
             if place := self._keep(packet, message, wanted):
                 self._states[subject] = place
 
@@ -361,4 +444,6 @@ def _for_filters(packet: Publish, qos: int, filters: Sequence[Filter]) -> Publis
             packet_id=0,
             properties=packet.properties,
         )
-    return with_delivery(packet, qos, retain=retain, subscription_ids=[wanted.subscription_id for wanted in filters])
+    return with_delivery(
+        packet, qos, retain=retain, subscription_ids=[wanted.subscription_id for wanted in filters]
+    )

@@ -10,7 +10,18 @@ from msgspec.structs import replace
 
 from broker_node.registry.agents import UNAVAILABLE
 from broker_node.registry.discovery import EXPLAINED_MAX, OnReply
-from broker_node.registry.fit.query import FITS, KEYWORD, NEAREST_MAX, SEMANTIC, Candidate, Evidence, Fit, FitQuery, Match, OnFit
+from broker_node.registry.fit.query import (
+    FITS,
+    KEYWORD,
+    NEAREST_MAX,
+    SEMANTIC,
+    Candidate,
+    Evidence,
+    Fit,
+    FitQuery,
+    Match,
+    OnFit,
+)
 from broker_node.registry.fit.verdicts import confidence, decide, score_of_coverage
 from broker_node.registry.requests import ANY_STATUS, DiscoverParams
 from broker_node.registry.visibility import Visibility
@@ -66,23 +77,39 @@ def fit_in_order(discover: Discover, query: FitQuery, done: OnFit) -> None:
     """Every available agent that DISCOVER finds fits. Its score stands for the confidence."""
 
     def answer(reply: _Reply) -> Fit:
-        candidates = (replace(_candidate(query, each, round(each.score, 3)), verdict=FITS) for each in reply.agents)
-        return Fit(tuple(candidates), threshold=0.0, mode=KEYWORD if reply.mode == KEYWORD else SEMANTIC, is_ordered=True)
+        candidates = (
+            replace(_candidate(query, each, round(each.score, 3)), verdict=FITS)
+            for each in reply.agents
+        )
+        return Fit(
+            tuple(candidates),
+            threshold=0.0,
+            mode=KEYWORD if reply.mode == KEYWORD else SEMANTIC,
+            is_ordered=True,
+        )
 
     permitted = replace(query, visibility=query.visibility.within(*query.recipients.rules))
     _ask(discover, permitted, {"limit": NEAREST_MAX}, answer, done)
 
 
-def fit_with_older_brokers(discover: Discover, query: FitQuery, done: OnFit, *, has_default_model: bool) -> None:
+def fit_with_older_brokers(
+    discover: Discover, query: FitQuery, done: OnFit, *, has_default_model: bool
+) -> None:
     """These brokers report cosines, whose scale is known only for the default model. Otherwise the words decide."""
     from broker_node.registry.fit.words import coverage, phrase, stems  # noqa: PLC0415  it imports tantivy
 
     def match(agent: _Agent, mode: str) -> Match:
         wanted = stems(query.text)
         common = wanted & stems(" ".join(agent.match.words))
-        score = score_of_coverage(coverage(wanted, common)) if mode == KEYWORD else agent.score - UNCENTRED_EXCESS
+        score = (
+            score_of_coverage(coverage(wanted, common))
+            if mode == KEYWORD
+            else agent.score - UNCENTRED_EXCESS
+        )
         wording = phrase(f"{agent.description or agent.name}\n{agent.match.sentence}")
-        evidence = Evidence(score=score, skill=agent.match.skill, words=frozenset(common), wording=wording)
+        evidence = Evidence(
+            score=score, skill=agent.match.skill, words=frozenset(common), wording=wording
+        )
         return Match(_candidate(query, agent, confidence(score)), evidence)
 
     def answer(reply: _Reply) -> Fit:
@@ -90,11 +117,22 @@ def fit_with_older_brokers(discover: Discover, query: FitQuery, done: OnFit, *, 
             raise error("UNAVAILABLE", reason="the agents of some brokers are out of reach, retry")
         return decide(query, (match(each, reply.mode) for each in reply.agents), reply.mode)
 
-    fields = {"limit": EXPLAINED_MAX, "status": "any", "min_score": 0, "mode": SEMANTIC if has_default_model else KEYWORD}
+    fields = {
+        "limit": EXPLAINED_MAX,
+        "status": "any",
+        "min_score": 0,
+        "mode": SEMANTIC if has_default_model else KEYWORD,
+    }
     _ask(discover, query, fields, answer, done)
 
 
-def _ask(discover: Discover, query: FitQuery, fields: dict[str, Any], answer: Callable[[_Reply], Fit], done: OnFit) -> None:
+def _ask(
+    discover: Discover,
+    query: FitQuery,
+    fields: dict[str, Any],
+    answer: Callable[[_Reply], Fit],
+    done: OnFit,
+) -> None:
     def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
         fit = Fit()
         if failure is None:
@@ -104,7 +142,12 @@ def _ask(discover: Discover, query: FitQuery, fields: dict[str, Any], answer: Ca
                 failure = refusal
         done(failure, fit)
 
-    filters = {"prefix": query.prefix, "owner": query.owner, "verified": query.verified, "tags": query.tags}
+    filters = {
+        "prefix": query.prefix,
+        "owner": query.owner,
+        "verified": query.verified,
+        "tags": query.tags,
+    }
     body = msgspec.json.encode({"semantic": query.text, "explain": True, **filters, **fields})
     try:
         discover(body, _NO_CONNECTION, on_reply, query.user, query.visibility)

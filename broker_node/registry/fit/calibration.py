@@ -40,5 +40,7 @@ def calibrate(embedder: Embedder) -> Calibration:
     space, vectors = embedder.embed(REFERENCE_PATH.read_text(encoding="utf-8").splitlines())
     calibration = Calibration(space, unit(unit(vectors).mean(axis=0, keepdims=True)), scale=1.0)
     centred = calibration.centred(vectors)
-    chance = float(np.quantile((centred @ centred.T)[np.triu_indices(len(centred), 1)], CHANCE_QUANTILE))
+    chance = float(
+        np.quantile((centred @ centred.T)[np.triu_indices(len(centred), 1)], CHANCE_QUANTILE)
+    )
     return calibration._replace(scale=DEFAULT_CHANCE / max(chance, DEFAULT_CHANCE))

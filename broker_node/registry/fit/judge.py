@@ -63,19 +63,30 @@ class Judge:
             raise NotReady(_NOT_EMBEDDED)
         centred = calibration.centred(vector)
         # Without a limit, the search is exact: the graph could miss the agent that sets the bar.
-        similar = index.scores(centred, only=None if search.only is None else np.asarray(search.only, np.int64))
+        similar = index.scores(
+            centred, only=None if search.only is None else np.asarray(search.only, np.int64)
+        )
         exists = similar.docs >= 0
-        nearest = similar.docs[exists][np.argsort(-similar.best[exists, 0])[: search.depth]].tolist()
+        nearest = similar.docs[exists][
+            np.argsort(-similar.best[exists, 0])[: search.depth]
+        ].tolist()
 
         def score(doc: int, abilities: list[Ability]) -> Evidence | None:
             rows = index.rows(doc)
             is_whole = len(rows) > max(row for each in abilities for row in each.rows)
-            return by_meaning(wanted, centred[0], abilities, rows, calibration) if is_whole else None
+            return (
+                by_meaning(wanted, centred[0], abilities, rows, calibration) if is_whole else None
+            )
 
         is_complete = len(nearest) < search.depth
         docs = nearest if is_complete else [*nearest, *self._with_words(search, search.depth // 2)]
         vectors = QueryVectors(space, vector.astype("<f2").tobytes())
-        return replace(self._score(search, docs, space, score), mode=SEMANTIC, is_complete=is_complete, vectors=vectors)
+        return replace(
+            self._score(search, docs, space, score),
+            mode=SEMANTIC,
+            is_complete=is_complete,
+            vectors=vectors,
+        )
 
     def _embed(self, search: FitSearch) -> tuple[str, Vectors]:
         engine, given = self._engine, search.vectors
@@ -100,7 +111,11 @@ class Judge:
         return [doc for doc, _ in hits]
 
     def _score(
-        self, search: FitSearch, docs: list[int], space: str, score: Callable[[int, list[Ability]], Evidence | None]
+        self,
+        search: FitSearch,
+        docs: list[int],
+        space: str,
+        score: Callable[[int, list[Ability]], Evidence | None],
     ) -> FitResult:
         if len(self._kept) > KEPT_MAX:
             self._kept.clear()
@@ -114,5 +129,9 @@ class Judge:
                 unread.add(doc)
             if evidence is not None:
                 found[doc] = self._kept[key] = evidence
-        missing = set(docs).difference(found).union(doc for doc in search.only or () if doc not in cards.places)
+        missing = (
+            set(docs)
+            .difference(found)
+            .union(doc for doc in search.only or () if doc not in cards.places)
+        )
         return FitResult(found, missing=missing, unread=unread)

@@ -46,7 +46,9 @@ class Outline:
     def abilities(self) -> list[Ability]:
         """The description is the first. Only the ranking thread calls this."""
         if not self._is_analysed:
-            self._packed = msgspec.msgpack.encode(_abilities(msgspec.msgpack.decode(self._packed, type=CardText)))
+            self._packed = msgspec.msgpack.encode(
+                _abilities(msgspec.msgpack.decode(self._packed, type=CardText))
+            )
             self._is_analysed = True
         return _decoder.decode(self._packed)
 
@@ -72,7 +74,9 @@ def _abilities(card: CardText) -> list[Ability]:
     )
     abilities = [description]
     for skill in card.skills:
-        rows = [row_of[text] for text in (skill_text(card, skill), *skill.examples) if text in row_of]
+        rows = [
+            row_of[text] for text in (skill_text(card, skill), *skill.examples) if text in row_of
+        ]
         title = skill.name or skill.description
         sentence = affirmed(first_sentence(skill.description))
         text = "\n".join((skill.name, sentence, *skill.examples))

@@ -20,7 +20,16 @@ from broker_node.registry.fit.calibration import Calibration
 from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import Evidence
 from broker_node.registry.fit.verdicts import score_of_coverage
-from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, stems, terms, verb_of, weight
+from broker_node.registry.fit.words import (
+    PAIR_WEIGHT,
+    coverage,
+    pairs,
+    phrase,
+    stems,
+    terms,
+    verb_of,
+    weight,
+)
 from broker_node.registry.language import is_english
 from broker_node.registry.tokenizer import WordPiece
 
@@ -66,7 +75,13 @@ def _vocabulary() -> WordPiece:
     return WordPiece.load()
 
 
-def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: Vectors, calibration: Calibration) -> Evidence:
+def by_meaning(
+    wanted: Wanted,
+    vector: Vectors,
+    abilities: list[Ability],
+    rows: Vectors,
+    calibration: Calibration,
+) -> Evidence:
     """`vector` is the centred one of the request, and `rows` are those of the card."""
     sizes = [len(each.rows) for each in abilities]
     starts = np.cumsum(sizes) - sizes
@@ -76,7 +91,12 @@ def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: 
     nearest = np.maximum.reduceat(np.where(is_outlier, grouped @ vector, -1), starts)
     meanings = calibration.scale * np.maximum(means @ vector, nearest - OUTLIER_HANDICAP)
     scores = meanings + [_bonus(wanted, each) for each in abilities]
-    scores[0] = max([scores[0], *(_item_score(wanted, each) for each in abilities[0].items if each & wanted.terms)])
+    scores[0] = max(
+        [
+            scores[0],
+            *(_item_score(wanted, each) for each in abilities[0].items if each & wanted.terms),
+        ]
+    )
     scores -= [_denial(wanted, each, abilities[0]) for each in abilities]
     best = int(np.argmax(scores))
     return Evidence(
@@ -96,30 +116,52 @@ def by_words(wanted: Wanted, abilities: list[Ability]) -> Evidence:
     def evidence(ability: Ability) -> Evidence:
         common = _common(wanted, ability, abilities[0])
         is_named = wanted.phrase in ability.phrases
-        score = score_of_coverage(1) + NAMED_BONUS if is_named else score_of_coverage(coverage(wanted.terms, common))
+        score = (
+            score_of_coverage(1) + NAMED_BONUS
+            if is_named
+            else score_of_coverage(coverage(wanted.terms, common))
+        )
         score -= _denial(wanted, ability, abilities[0])
-        return Evidence(score=score, skill=ability.skill, words=common, wording=ability.wording, conditions=ability.conditions)
+        return Evidence(
+            score=score,
+            skill=ability.skill,
+            words=common,
+            wording=ability.wording,
+            conditions=ability.conditions,
+        )
 
     return max(map(evidence, abilities), key=lambda each: each.score)
 
 
 def _offset(wanted: Wanted, examples: int) -> float:
     """Lets cards with and without examples have the same threshold."""
-    without_examples = np.interp(len(wanted.terms), LONG_REQUEST_TERMS, (0, LONG_REQUEST_BONUS)) if wanted.is_english else 0
-    return float(np.interp(examples, (0, EXAMPLES_FOR_HANDICAP), (without_examples, -EXAMPLES_HANDICAP)))
+    without_examples = (
+        np.interp(len(wanted.terms), LONG_REQUEST_TERMS, (0, LONG_REQUEST_BONUS))
+        if wanted.is_english
+        else 0
+    )
+    return float(
+        np.interp(examples, (0, EXAMPLES_FOR_HANDICAP), (without_examples, -EXAMPLES_HANDICAP))
+    )
 
 
 def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset[str]:
     """A name can abbreviate a word, as in `deploy-prod`."""
     beginnings = tuple(each for each in description.names if len(each) >= ABBREVIATION_CHARS_MIN)
     return frozenset(
-        each for each in wanted.terms if each in ability.terms or each in description.terms or each.startswith(beginnings)
+        each
+        for each in wanted.terms
+        if each in ability.terms or each in description.terms or each.startswith(beginnings)
     )
 
 
 def _item_score(wanted: Wanted, item: set[str]) -> float:
     """The vector of a list is near to none of its items, so their words stand for them."""
-    return ITEM_SCORE * weight(wanted.terms & item) / (math.sqrt(weight(wanted.terms) * weight(item)) or 1)
+    return (
+        ITEM_SCORE
+        * weight(wanted.terms & item)
+        / (math.sqrt(weight(wanted.terms) * weight(item)) or 1)
+    )
 
 
 def _denial(wanted: Wanted, ability: Ability, description: Ability) -> float:
@@ -146,4 +188,6 @@ def _bonus(wanted: Wanted, ability: Ability) -> float:
     elif common:
         # all words of other languages seem rare, so they count only if they are most of the request
         common *= (common / weight(wanted.terms)) ** 2
-    return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (wanted.phrase in ability.phrases)
+    return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (
+        wanted.phrase in ability.phrases
+    )

@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Final
 from broker_node.registry.agents import Agent
 from broker_node.registry.discovery import DEPTH_FACTOR
 from broker_node.registry.fit.by_discover import filters_of, fit_in_order
-from broker_node.registry.fit.query import SEMANTIC, Candidate, Evidence, Fit, FitQuery, Match, OnFit, Share
+from broker_node.registry.fit.query import (
+    SEMANTIC,
+    Candidate,
+    Evidence,
+    Fit,
+    FitQuery,
+    Match,
+    OnFit,
+    Share,
+)
 from broker_node.registry.fit.verdicts import confidence, contenders, decide, fitting, ranked
 from broker_node.registry.jobs import FitJob, FitResult, FitSearch, QueryVectors
 from mq9.errors import Mq9Error, error
@@ -38,13 +47,20 @@ class ShareSearch:
     """One search. It fails with UNAVAILABLE if it could miss the best agent."""
 
     def __init__(
-        self, registry: Registry, query: FitQuery, done: OnShare, mode: str = SEMANTIC, vectors: QueryVectors | None = None
+        self,
+        registry: Registry,
+        query: FitQuery,
+        done: OnShare,
+        mode: str = SEMANTIC,
+        vectors: QueryVectors | None = None,
     ) -> None:
         self._registry = registry
         self._query = query
         self._done = done
         self._filters = filters_of(query)
-        self._search = FitSearch(" ".join(query.text.split()), depth=DEPTH, mode=mode, vectors=vectors)
+        self._search = FitSearch(
+            " ".join(query.text.split()), depth=DEPTH, mode=mode, vectors=vectors
+        )
         self._repeats = 0
         self._missed: set[int] = set()  # documents for which the search was repeated
 
@@ -53,7 +69,10 @@ class ShareSearch:
         now_ms, table = registry.expire(), registry.table
         visible = table.visible(query.visibility)
         if query.prefix or query.owner or query.verified or query.tags:
-            search.only = [agent.doc for agent in table.matching(self._filters, now_ms, visible, with_stopped=True)]
+            search.only = [
+                agent.doc
+                for agent in table.matching(self._filters, now_ms, visible, with_stopped=True)
+            ]
         elif visible is not None:
             search.only = list(visible.values())
         if not len(table if search.only is None else search.only):
@@ -65,7 +84,9 @@ class ShareSearch:
 
     def _on_result(self, result: FitResult | None) -> None:
         if result is None or result.obstacle:
-            self._fail("the registry could not rank the agents" if result is None else result.obstacle)
+            self._fail(
+                "the registry could not rank the agents" if result is None else result.obstacle
+            )
             return
         missed = self._missing(result) - self._missed
         if missed or not self._registry.table.by_doc.keys().isdisjoint(result.unread):
@@ -88,14 +109,19 @@ class ShareSearch:
     def _missing(self, result: FitResult) -> set[int]:
         """Documents whose agents may have got a new card during the search, which would hide them from it."""
         best = max(result.found, key=lambda doc: result.found[doc].score, default=None)
-        return result.missing if best is None or best in self._registry.table.by_doc else {best, *result.missing}
+        return (
+            result.missing
+            if best is None or best in self._registry.table.by_doc
+            else {best, *result.missing}
+        )
 
     def _matches(self, result: FitResult) -> list[Match]:
         now_ms, table = self._registry.expire(), self._registry.table
         return [
             Match(self._candidate(agent, evidence, now_ms), evidence)
             for doc, evidence in result.found.items()
-            if (agent := table.by_doc.get(doc)) and table.matches(agent, self._filters, now_ms, with_stopped=True)
+            if (agent := table.by_doc.get(doc))
+            and table.matches(agent, self._filters, now_ms, with_stopped=True)
         ]
 
     def _candidate(self, agent: Agent, evidence: Evidence, now_ms: int) -> Candidate:

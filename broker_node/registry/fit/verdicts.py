@@ -12,7 +12,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_node.registry.fit.query import FITS, FITTING_MAX, LESS_FIT, NEAREST_MAX, Candidate, Evidence, Fit, FitQuery, Match
+from broker_node.registry.fit.query import (
+    FITS,
+    FITTING_MAX,
+    LESS_FIT,
+    NEAREST_MAX,
+    Candidate,
+    Evidence,
+    Fit,
+    FitQuery,
+    Match,
+)
 
 EVEN_SCORE: Final = 0.345  # has the confidence 0.5
 SCORE_PER_LOGIT: Final = 0.1
@@ -48,15 +58,22 @@ def _is_near(best: Evidence, other: Evidence) -> bool:
         return gap <= SAME_WORDING_MARGIN
     if gap > MARGIN_SHARE * best.score or best.space != other.space:
         return False
-    return _likeness(best.vector, other.vector) >= LIKENESS_MIN if best.space else len(best.words) > 1
+    return (
+        _likeness(best.vector, other.vector) >= LIKENESS_MIN if best.space else len(best.words) > 1
+    )
 
 
 def ranked(matches: Iterable[Match]) -> list[Match]:
     """Best first. Among near agents, one is the best that has the direction of the request ("into French"), or that it names."""
-    result = sorted(matches, key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name))
+    result = sorted(
+        matches,
+        key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name),
+    )
     for place, (_, other) in enumerate(result):
         best = result[0].evidence
-        is_meant = any(">" in word or best.wording == other.wording for word in other.words - best.words)
+        is_meant = any(
+            ">" in word or best.wording == other.wording for word in other.words - best.words
+        )
         if is_meant and _is_near(best, other):
             return [result.pop(place), *result]
     return result
@@ -72,7 +89,9 @@ def contenders(query: FitQuery, matches: list[Match]) -> list[Match]:
     """What `decide` needs of the ranked matches of one broker, whose best agent need not be the best of all."""
     equal = fitting(query, matches)
     others = _without(matches, equal)
-    confident = [each for each in others[NEAREST_MAX:] if each.candidate.confidence >= query.threshold]
+    confident = [
+        each for each in others[NEAREST_MAX:] if each.candidate.confidence >= query.threshold
+    ]
     confident.sort(key=lambda each: _usefulness(each.candidate))
     return [*_cut(query, equal), *others[:NEAREST_MAX], *confident[:FITTING_MAX]]
 
@@ -84,7 +103,11 @@ def decide(query: FitQuery, found: Iterable[Match], mode: str) -> Fit:
     equal = fitting(query, matches)
     candidates = [replace(each.candidate, verdict=FITS) for each in _cut(query, equal)]
     for candidate, _ in _without(matches, equal)[:NEAREST_MAX]:
-        candidates.append(replace(candidate, verdict=LESS_FIT) if candidate.confidence >= query.threshold else candidate)
+        candidates.append(
+            replace(candidate, verdict=LESS_FIT)
+            if candidate.confidence >= query.threshold
+            else candidate
+        )
     return Fit(tuple(candidates), query.threshold, mode)
 
 

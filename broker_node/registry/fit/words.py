@@ -22,9 +22,13 @@ COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
 ITEM_WORDS_MAX: Final = 3
 PAIR_WEIGHT: Final = 0.25  # of two words in the same order, and of a direction
-_SHORT_ORDER: Final = re.compile(r"^(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE)
+_SHORT_ORDER: Final = re.compile(
+    r"^(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE
+)
 _FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
-_DIRECTION: Final = re.compile(r"\b(?:in)?(to|from|over|under|above|below|before|after|without) \W?(\w+)", re.IGNORECASE)
+_DIRECTION: Final = re.compile(
+    r"\b(?:in)?(to|from|over|under|above|below|before|after|without) \W?(\w+)", re.IGNORECASE
+)
 _CONDITION: Final = re.compile(r"\d+|[<>]|\b(?:more|less|most|least|off|up|down|only|no|not)\b")
 _ITEM_END: Final = re.compile(r"[,;:.\n]| and | or ")
 _WORD: Final = re.compile(r"[^\W_]+")
@@ -48,7 +52,9 @@ def stems(text: str) -> set[str]:
 
 def terms(text: str) -> set[str]:
     """The stems, and directions such as `to>english`, because models confuse "A into B" with "B into A"."""
-    directions = {f"{side.lower()}>{stem}" for side, word in _DIRECTION.findall(text) for stem in stems(word)}
+    directions = {
+        f"{side.lower()}>{stem}" for side, word in _DIRECTION.findall(text) for stem in stems(word)
+    }
     return stems(text) | directions
 
 
@@ -86,7 +92,9 @@ def coverage(wanted: Iterable[str], common: Iterable[str]) -> float:
     polite = stems(_POLITE_WORDS).difference(common)
 
     def total(words: Iterable[str]) -> float:
-        return math.fsum(1 + weight([word]) for word in words if ">" not in word and word not in polite)
+        return math.fsum(
+            1 + weight([word]) for word in words if ">" not in word and word not in polite
+        )
 
     return total(common) / (total(wanted) or 1)
 
@@ -99,7 +107,11 @@ def phrase(text: str) -> int:
 @lru_cache(maxsize=1)
 def _weights() -> dict[str, float]:
     weights = dict.fromkeys(stems(_REQUEST_WORDS), 0.0)
-    for rank, piece in enumerate(VOCABULARY_PATH.read_text(encoding="utf-8").splitlines()[_FIRST_WORD:], 1):
+    for rank, piece in enumerate(
+        VOCABULARY_PATH.read_text(encoding="utf-8").splitlines()[_FIRST_WORD:], 1
+    ):
         for stem in stems(piece) if piece.isalpha() else ():
-            weights.setdefault(stem, max(0.0, math.log(rank / COMMON_RANK, RARE_RANK / COMMON_RANK)))
+            weights.setdefault(
+                stem, max(0.0, math.log(rank / COMMON_RANK, RARE_RANK / COMMON_RANK))
+            )
     return weights

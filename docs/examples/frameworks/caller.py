@@ -13,7 +13,11 @@ def read(source: str) -> str:
 
 async def main(topic: str) -> None:
     """Follow one task until it ends."""
-    async with mq9.connect() as client, client.agent("reader", "Reads a source") as reader, reader.work(read):
+    async with (
+        mq9.connect() as client,
+        client.agent("reader", "Reads a source") as reader,
+        reader.work(read),
+    ):
         task = await client.submit("researcher", topic)
         async for part in task.stream(questions=True):
             if part.kind == "restart":

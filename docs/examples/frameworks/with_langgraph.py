@@ -20,11 +20,17 @@ def search(text: str) -> list[str]:
 
 def publish(text: str) -> str:
     """Publish the report."""
-    is_approved = interrupt({"approve": "publish", "arguments": {"text": text}}, response_schema=bool)
+    is_approved = interrupt(
+        {"approve": "publish", "arguments": {"text": text}}, response_schema=bool
+    )
     return f"published {len(text)} characters" if is_approved else "The user has refused this call."
 
 
-graph = create_agent(f"openai:{MODEL}", [search, agent_tool("reader", "Reads a source"), publish], system_prompt=INSTRUCTIONS)
+graph = create_agent(
+    f"openai:{MODEL}",
+    [search, agent_tool("reader", "Reads a source"), publish],
+    system_prompt=INSTRUCTIONS,
+)
 
 
 async def main() -> None:

@@ -25,7 +25,10 @@ def publish(text: str) -> str:
 
 
 agent = Agent(
-    "researcher", instructions=INSTRUCTIONS, model=MODEL, tools=[search, agent_tool("reader", "Reads a source"), publish]
+    "researcher",
+    instructions=INSTRUCTIONS,
+    model=MODEL,
+    tools=[search, agent_tool("reader", "Reads a source"), publish],
 )
 
 

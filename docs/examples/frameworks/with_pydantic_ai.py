@@ -11,7 +11,9 @@ from mq9.integrations.pydantic_ai import Budget, agent_tool, agent_worker
 MODEL = os.environ.get("MODEL", "gpt-6.1-sol")
 INSTRUCTIONS = "Search for the topic, let the reader read a source, and publish a short report."
 
-agent = Agent(f"openai:{MODEL}", instructions=INSTRUCTIONS, tools=[agent_tool("reader", "Reads a source")])
+agent = Agent(
+    f"openai:{MODEL}", instructions=INSTRUCTIONS, tools=[agent_tool("reader", "Reads a source")]
+)
 
 
 @agent.tool_plain

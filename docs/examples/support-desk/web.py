@@ -22,7 +22,10 @@ async def desk(app: web.Application) -> AsyncIterator[None]:
 
     async def create(request: web.Request) -> web.Response:
         form: Any = await request.post()
-        ticket = {**form, "attachment": mq9.File(form["attachment"].file, name=form["attachment"].filename)}
+        ticket = {
+            **form,
+            "attachment": mq9.File(form["attachment"].file, name=form["attachment"].filename),
+        }
         task = await client.submit("triage", ticket, fair_key=form["customer"], msg_id=form["ref"])
         raise web.HTTPSeeOther(f"/?ticket={task.id}")
 
@@ -30,7 +33,9 @@ async def desk(app: web.Application) -> AsyncIterator[None]:
         async def events() -> AsyncIterator[bytes]:
             task = client.task(request.query["ticket"])
             try:
-                async for part in task.stream(questions=True, after=request.headers.get("Last-Event-ID")):
+                async for part in task.stream(
+                    questions=True, after=request.headers.get("Last-Event-ID")
+                ):
                     yield part.sse.encode()
             except mq9.TaskFailed as failure:
                 yield f"event: result\ndata: {json.dumps(str(failure))}\n\n".encode()
@@ -39,21 +44,32 @@ async def desk(app: web.Application) -> AsyncIterator[None]:
 
     async def approve(request: web.Request) -> web.Response:
         task = client.task(request.query["ticket"])
-        return web.json_response(await task.answer(await request.json(), question=request.query["question"]))
+        return web.json_response(
+            await task.answer(await request.json(), question=request.query["question"])
+        )
 
     async def wake(request: web.Request) -> web.Response:
         try:
             Webhook(hook.secret).verify(await request.read(), dict(request.headers))
         except WebhookVerificationError:
             return web.Response(status=401)
-        agent = await asyncio.create_subprocess_exec("mq9", "work", "agents:digest", "--until-empty")
+        agent = await asyncio.create_subprocess_exec(
+            "mq9", "work", "agents:digest", "--until-empty"
+        )
         return web.Response(status=500 if await agent.wait() else 204)
 
     app.add_routes([web.get("/", page), web.post("/", create), web.get("/live", live)])
     app.add_routes([web.post("/approve", approve), web.post("/wake", wake)])
     async with mq9.connect() as client:
         async with client.agent("digest") as me:
-            await client.schedule(me.address, "0 2 * * *", "night", name="nightly", timezone="Europe/Berlin", task=True)
+            await client.schedule(
+                me.address,
+                "0 2 * * *",
+                "night",
+                name="nightly",
+                timezone="Europe/Berlin",
+                task=True,
+            )
             hook = await client.webhook_set(me.address, f"http://127.0.0.1:{PORT}/wake")
         yield
 

@@ -81,7 +81,9 @@ class Command:
         except (OSError, WebSocketException):
             status: dict[str, Any] = json.loads(self._result or b"{}")
             if status.get("status") != "Success":
-                sys.exit(f"{self.pod}: {status.get('message', 'the connection ended before the command')}")
+                sys.exit(
+                    f"{self.pod}: {status.get('message', 'the connection ended before the command')}"
+                )
             return False
         channel, content = data[0], data[1:]
         if channel == STDOUT:
@@ -104,7 +106,9 @@ class Pods:
         self._tls = ssl.create_default_context(cafile=str(account / "ca.crt"))
 
     @contextmanager
-    def start(self, pod: str, container: str, command: list[str], *, has_input: bool = False) -> Iterator[Command]:
+    def start(
+        self, pod: str, container: str, command: list[str], *, has_input: bool = False
+    ) -> Iterator[Command]:
         """Start a command in a container. Raises SystemExit if that fails."""
         channels = [(name, "1") for name in ("stdout", "stderr", *(["stdin"] if has_input else []))]
         query = [("container", container), *channels, *(("command", word) for word in command)]
@@ -119,12 +123,21 @@ class Pods:
                 # The proxy of the store is not for the Kubernetes API. A backup can be silent for
                 # hours.
                 try:
-                    stream = stack.enter_context(connect(
-                        f"{self._url}/{pod}/exec?{query}", ssl=self._tls, additional_headers=headers,
-                        subprotocols=[PROTOCOL], proxy=None, max_size=None, ping_timeout=None,  # type: ignore[list-item]  # Subprotocol is a str
-                    ))
+                    stream = stack.enter_context(
+                        connect(
+                            f"{self._url}/{pod}/exec?{query}",
+                            ssl=self._tls,
+                            additional_headers=headers,
+                            subprotocols=[PROTOCOL],
+                            proxy=None,
+                            max_size=None,
+                            ping_timeout=None,  # type: ignore[list-item]  # Subprotocol is a str
+                        )
+                    )
                 except (OSError, WebSocketException) as failure:
-                    if not attempts_left or (isinstance(failure, InvalidStatus) and failure.response.status_code < 500):
+                    if not attempts_left or (
+                        isinstance(failure, InvalidStatus) and failure.response.status_code < 500
+                    ):
                         sys.exit(f"{pod}: {failure}")
                     say(f"{pod}: {failure}; trying again\n")
                 else:
@@ -139,22 +152,40 @@ class Pods:
 
 def backup_command(variable: str, target: str, directory: str, *options: str) -> list[str]:
     """Backs up the directory in an environment variable. `directory` is for the copy. An empty argument could get lost."""
-    return ["sh", "-c", f'set -- "${variable}" "$@"{BACK_UP}', "sh", target, f"--directory={directory}", *options]
+    return [
+        "sh",
+        "-c",
+        f'set -- "${variable}" "$@"{BACK_UP}',
+        "sh",
+        target,
+        f"--directory={directory}",
+        *options,
+    ]
 
 
 def back_up_cluster(pods: Pods, options: argparse.Namespace, target: str) -> Any:
     """Back up all brokers, and the meta node with the newest log. Returns the description of the cluster."""
     status = json.loads(pods.run(options.broker[0], "broker", STATUS))
     commands = {
-        (pod, "broker"): backup_command("MQ9_DATA_DIR", f"{target}/{pod}", options.directory, "--part") for pod in options.broker
+        (pod, "broker"): backup_command(
+            "MQ9_DATA_DIR", f"{target}/{pod}", options.directory, "--part"
+        )
+        for pod in options.broker
     }
     for node in status["meta"]:
         if node["role"] != "unreachable":
-            commands[node["node"], "meta"] = backup_command("MQ9_META_DATA_DIR", f"{target}/meta", "", "--part")
+            commands[node["node"], "meta"] = backup_command(
+                "MQ9_META_DATA_DIR", f"{target}/meta", "", "--part"
+            )
     with ExitStack() as stack:
-        started = [stack.enter_context(pods.start(*place, command, has_input=True)) for place, command in commands.items()]
+        started = [
+            stack.enter_context(pods.start(*place, command, has_input=True))
+            for place, command in commands.items()
+        ]
         try:
-            results = back_up_parts([remote_part(each.pod, each.write, each.read_line) for each in started])
+            results = back_up_parts(
+                [remote_part(each.pod, each.write, each.read_line) for each in started]
+            )
         except Mq9Error as failure:
             sys.exit(failure.text)
     for result in filter(None, results):
@@ -165,22 +196,36 @@ def back_up_cluster(pods: Pods, options: argparse.Namespace, target: str) -> Any
 def main() -> None:
     """Create one complete backup. Each one has its own prefix, because `mq9 backup` never replaces files."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("target", help="s3://BUCKET/PREFIX; each backup gets its time as another part of the prefix")
+    parser.add_argument(
+        "target", help="s3://BUCKET/PREFIX; each backup gets its time as another part of the prefix"
+    )
     parser.add_argument("--namespace", required=True)
-    parser.add_argument("--broker", action="append", required=True, help="name of a pod; repeat the option for each")
+    parser.add_argument(
+        "--broker", action="append", required=True, help="name of a pod; repeat the option for each"
+    )
     parser.add_argument("--cluster", action="store_true", help="also back up the meta service")
     parser.add_argument(
-        "--directory", default="", help="where brokers create their copies; default: on the volume with their data"
+        "--directory",
+        default="",
+        help="where brokers create their copies; default: on the volume with their data",
     )
-    parser.add_argument("--account", type=Path, default=Path("/var/run/secrets/kubernetes.io/serviceaccount"))
+    parser.add_argument(
+        "--account", type=Path, default=Path("/var/run/secrets/kubernetes.io/serviceaccount")
+    )
     options = parser.parse_args()
     pods = Pods(options.namespace, options.account)
     target = f"{options.target.rstrip('/')}/{time.strftime('%Y-%m-%dT%H-%M-%SZ', time.gmtime())}"
     cluster = back_up_cluster(pods, options, target) if options.cluster else None
     for pod in () if options.cluster else options.broker:
-        say(pods.run(pod, "broker", backup_command("MQ9_DATA_DIR", f"{target}/{pod}", options.directory)))
+        say(
+            pods.run(
+                pod, "broker", backup_command("MQ9_DATA_DIR", f"{target}/{pod}", options.directory)
+            )
+        )
     summary = json.dumps({"brokers": options.broker, "cluster": cluster})
-    pods.run(options.broker[0], "broker", ["python", "-c", FINISH, f"{target}/status.json", summary])
+    pods.run(
+        options.broker[0], "broker", ["python", "-c", FINISH, f"{target}/status.json", summary]
+    )
     say(f"complete: {target}\n")
 
 

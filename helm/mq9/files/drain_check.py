@@ -27,7 +27,10 @@ def main() -> None:
         f"    {command} cluster drain --wait {broker['id']}"
         for broker in json.loads(done.stdout)["brokers"]
         if broker["id"] in leaving
-        and ((slots := broker["leads"] + broker["follows"] + broker["not_in_sync"]) or not broker["draining"])
+        and (
+            (slots := broker["leads"] + broker["follows"] + broker["not_in_sync"])
+            or not broker["draining"]
+        )
     ]
     if remedies:
         sys.exit("\n".join([*remedies, "Then repeat the upgrade. Nothing was changed."]))

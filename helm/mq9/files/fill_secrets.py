@@ -45,15 +45,21 @@ def request(account: Path, method: str, path: str, body: object = None) -> Any:
 
 def new_value() -> str:
     """A secret in Base64."""
-    return base64.b64encode("".join(secrets.choice(CHARACTERS) for _ in range(LENGTH)).encode()).decode()
+    return base64.b64encode(
+        "".join(secrets.choice(CHARACTERS) for _ in range(LENGTH)).encode()
+    ).decode()
 
 
 def main() -> None:
     """Exit with 0 if all keys have a value."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("namespace")
-    parser.add_argument("keys", type=json.loads, help="JSON: the list of keys, by the name of the Secret")
-    parser.add_argument("--account", type=Path, default=Path("/var/run/secrets/kubernetes.io/serviceaccount"))
+    parser.add_argument(
+        "keys", type=json.loads, help="JSON: the list of keys, by the name of the Secret"
+    )
+    parser.add_argument(
+        "--account", type=Path, default=Path("/var/run/secrets/kubernetes.io/serviceaccount")
+    )
     options = parser.parse_args()
     for name, keys in options.keys.items():
         path = f"/api/v1/namespaces/{options.namespace}/secrets/{name}"
@@ -62,7 +68,12 @@ def main() -> None:
         if missing:
             # With the version, the API refuses the change if another pod has been faster.
             version = {"resourceVersion": secret["metadata"]["resourceVersion"]}
-            request(options.account, "PATCH", path, {"metadata": version, "data": {key: new_value() for key in missing}})
+            request(
+                options.account,
+                "PATCH",
+                path,
+                {"metadata": version, "data": {key: new_value() for key in missing}},
+            )
         sys.stdout.write(f"{name}: generated {', '.join(missing) or 'nothing'}\n")
 
 

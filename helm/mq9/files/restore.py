@@ -29,10 +29,15 @@ def say(text: str) -> None:
 def has_cluster_data() -> bool:
     """Whether a broker has slots. Waits for the meta service, which starts at the same time."""
     while True:
-        done = subprocess.run([*MQ9, "cluster", "status", "--json"], capture_output=True, text=True, check=False)  # noqa: S603  # a constant
+        done = subprocess.run(  # noqa: S603  # a constant
+            [*MQ9, "cluster", "status", "--json"], capture_output=True, text=True, check=False
+        )
         status = json.loads(done.stdout or "{}")
         if "brokers" in status:
-            return any(broker["leads"] or broker["follows"] or broker["not_in_sync"] for broker in status["brokers"])
+            return any(
+                broker["leads"] or broker["follows"] or broker["not_in_sync"]
+                for broker in status["brokers"]
+            )
         say(f"waiting for the meta service: {status.get('error') or done.stderr.strip()}")
         time.sleep(RETRY_S)
 
@@ -46,7 +51,9 @@ def main() -> None:
     elif has_data(Path(directory)):
         say("nothing is restored, because this volume has data")
     elif os.environ.get("MQ9_META") and has_cluster_data():
-        say("nothing is restored, because the cluster has data. A restore needs new volumes for all brokers and meta nodes")
+        say(
+            "nothing is restored, because the cluster has data. A restore needs new volumes for all brokers and meta nodes"
+        )
     else:
         say(f"restoring {url}")
         os.execv(MQ9[0], [*MQ9, "restore", "--merge", *options, url, directory])  # noqa: S606  # a constant

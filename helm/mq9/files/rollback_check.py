@@ -23,7 +23,10 @@ RESTORE: Final = "restore a backup into a new release"
 
 def page_at(address: str, port: int) -> Any:
     """The page /varz. None if the broker does not reply."""
-    with suppress(OSError, HTTPException, ValueError), closing(HTTPConnection(address, port, timeout=TIMEOUT_S)) as connection:
+    with (
+        suppress(OSError, HTTPException, ValueError),
+        closing(HTTPConnection(address, port, timeout=TIMEOUT_S)) as connection,
+    ):
         connection.request("GET", "/varz")
         return json.load(connection.getresponse())
     return None
@@ -32,11 +35,15 @@ def page_at(address: str, port: int) -> Any:
 def pages_of(service: str, port: int) -> list[Any]:
     """The pages of the brokers behind a headless Service."""
     try:
-        addresses = {str(found[4][0]) for found in socket.getaddrinfo(service, port, type=socket.SOCK_STREAM)}
+        addresses = {
+            str(found[4][0]) for found in socket.getaddrinfo(service, port, type=socket.SOCK_STREAM)
+        }
     except OSError:
         return []
     with ThreadPoolExecutor() as threads:
-        return [page for page in threads.map(lambda address: page_at(address, port), addresses) if page]
+        return [
+            page for page in threads.map(lambda address: page_at(address, port), addresses) if page
+        ]
 
 
 def obstacles(pages: list[Any], stateful_set: str, kept: int) -> Iterator[str]:
@@ -46,7 +53,9 @@ def obstacles(pages: list[Any], stateful_set: str, kept: int) -> Iterator[str]:
         yield f"A newer release has written the data, so the image of this revision would reject it: {RESTORE}."
     staying = {f"{stateful_set}-{number}" for number in range(kept)}
     members = [page["cluster"] for page in pages if "cluster" in page]
-    storing = {member["node"] for member in members if member["slots_led"] or member["slots_followed"]}
+    storing = {
+        member["node"] for member in members if member["slots_led"] or member["slots_followed"]
+    }
     # workers have other names
     leaving = sorted(name for name in storing - staying if name.startswith(f"{stateful_set}-"))
     if leaving and not kept:
@@ -63,11 +72,20 @@ def main() -> None:
     parser.add_argument("--service", required=True, help="the headless Service of the brokers")
     parser.add_argument("--port", type=int, default=8222)
     parser.add_argument("--stateful-set", required=True)
-    parser.add_argument("--kept", type=int, required=True, help="the number of brokers of this revision; 0 for a single server")
+    parser.add_argument(
+        "--kept",
+        type=int,
+        required=True,
+        help="the number of brokers of this revision; 0 for a single server",
+    )
     options = parser.parse_args()
-    if reasons := list(obstacles(pages_of(options.service, options.port), options.stateful_set, options.kept)):
+    if reasons := list(
+        obstacles(pages_of(options.service, options.port), options.stateful_set, options.kept)
+    ):
         pending = "Nothing was changed. If Helm keeps the status pending-rollback, it accepts no upgrade. To end this status, run"
-        command = f"    {options.helm} REVISION    # the revision that `helm history` shows as deployed"
+        command = (
+            f"    {options.helm} REVISION    # the revision that `helm history` shows as deployed"
+        )
         sys.exit("\n".join([*reasons, pending, command]))
 
 

@@ -65,8 +65,13 @@ class Agent:
         self._card = {**(card or {}), "name": name, "heartbeat": HEARTBEAT_S, "ttl": TTL_S}
         if description:
             self._card["description"] = description
-        self._identity: dict[str, Any] = {"instance": secrets.token_hex(8), "program": Path(sys.argv[0] if sys.argv else "").name}
-        self._identity |= {name: self._card[name] for name in self._identity.keys() & self._card.keys()}
+        self._identity: dict[str, Any] = {
+            "instance": secrets.token_hex(8),
+            "program": Path(sys.argv[0] if sys.argv else "").name,
+        }
+        self._identity |= {
+            name: self._card[name] for name in self._identity.keys() & self._card.keys()
+        }
         self._report: dict[str, Any] = {}
         self._has_warned = False
         self._is_tracked = False  # an older broker knows no instances
@@ -96,7 +101,11 @@ class Agent:
 
     async def _unregister(self, timeout_s: float | None) -> None:
         if self._is_tracked or await self._is_only_instance(timeout_s):
-            fields = {"name": self.name, "mailbox": self.address.mailbox, "instance": self._identity["instance"]}
+            fields = {
+                "name": self.name,
+                "mailbox": self.address.mailbox,
+                "instance": self._identity["instance"],
+            }
             with suppress(NotFound):  # the request was repeated, or the agent has expired
                 await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
 
@@ -109,7 +118,9 @@ class Agent:
         self._instance.address = public_address(mailbox)
         dead_letters = dead_letter_address(mailbox)
         self._client.own_agents[self.name] = mailbox
-        self._client.own_mailboxes.update({self.address: mailbox, public_address(dead_letters): dead_letters})
+        self._client.own_mailboxes.update(
+            {self.address: mailbox, public_address(dead_letters): dead_letters}
+        )
         card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
         try:
             reply = await self._client.channel.register(card, headers={LEASE_HEADER: lease_id})
@@ -135,8 +146,13 @@ class Agent:
         """Whether no other instance has registered. An older broker would unregister it too."""
         # a star at the end stands for any text
         fields = {"name": f"{self.name}*" if self.name.endswith("*") else self.name}
-        agents = (await self._client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))["agents"]
-        return any(each.get("revision") == 1 and each.get("instance") == self._identity["instance"] for each in agents)
+        agents = (await self._client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))[
+            "agents"
+        ]
+        return any(
+            each.get("revision") == 1 and each.get("instance") == self._identity["instance"]
+            for each in agents
+        )
 
     def _warn_of(self, programs: list[str]) -> None:
         """Copies of one program share an agent on purpose. Two different ones probably have the same name by accident."""
@@ -167,12 +183,20 @@ class Agent:
         self._instance.is_report_due = False
         report, heartbeats, reply = self._report, self._heartbeats, None
         headers = {LEASE_HEADER: heartbeats.lease_id} if heartbeats is not None else {}
-        own = {"name": self.name, "instance": self._identity["instance"], "mailbox": self.address.mailbox}
-        self._instance.has_lost_workers = heartbeats is not None and heartbeats.has_lost_workers(self._instance)
+        own = {
+            "name": self.name,
+            "instance": self._identity["instance"],
+            "mailbox": self.address.mailbox,
+        }
+        self._instance.has_lost_workers = heartbeats is not None and heartbeats.has_lost_workers(
+            self._instance
+        )
         if self._instance.has_lost_workers:
             own["status"] = "unavailable"
         try:
-            reply = await client.channel.command("AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s)
+            reply = await client.channel.command(
+                "AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s
+            )
         finally:
             # a newer report may have overtaken this one
             if reply is None or report is not self._report:
@@ -180,17 +204,27 @@ class Agent:
         self._instance.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
 
     async def receive(
-        self, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False
+        self,
+        *,
+        group_name: str = GROUP_DEFAULT,
+        timeout_s: float | None = None,
+        sealed_only: bool = False,
     ) -> Message:
         """The next message of the agent; see `Client.receive`."""
-        return await self._client.receive(self.address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only)
+        return await self._client.receive(
+            self.address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only
+        )
 
     def consume(self, **options: Unpack[ConsumeOptions]) -> Consumer:
         """The messages of the agent; see `Client.consume`."""
         return self._client.consume(self.address, **options)
 
     def work(
-        self, function: Callable[..., Any], *, concurrency: int = ONE_AT_A_TIME, **options: Unpack[ConsumeOptions]
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int = ONE_AT_A_TIME,
+        **options: Unpack[ConsumeOptions],
     ) -> Consumer:
         """Run `function` for each message of the agent; see `Client.work`."""
         return self._client.work(self.address, function, concurrency=concurrency, **options)

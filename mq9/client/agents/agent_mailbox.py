@@ -9,7 +9,13 @@ from mq9.client.data.message import Mailbox, MailboxInfo
 from mq9.client.requests.agent_key import VARIABLE, known_key, own_key
 from mq9.errors import AlreadyExists, Forbidden, NotFound, error
 from mq9.protocol.address import address_for
-from mq9.protocol.agent_names import address_of, clean_name, dead_letter_address, hashed_address, owner_token
+from mq9.protocol.agent_names import (
+    address_of,
+    clean_name,
+    dead_letter_address,
+    hashed_address,
+    owner_token,
+)
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
@@ -24,12 +30,16 @@ RETRY_DELAY_S: Final = (1, 2, 5, 10, 30, 60, 120, 300)  # the last one repeats
 class AgentMailbox:
     """The mailbox of one agent. `chosen` is the address in the options of the agent, if there is one."""
 
-    def __init__(self, client: CommandClient, name: str, chosen: str | None, key: str | None) -> None:
+    def __init__(
+        self, client: CommandClient, name: str, chosen: str | None, key: str | None
+    ) -> None:
         self._client = client
         self._name = clean_name(name)
         self._chosen = chosen
         self._key = key
-        self._addresses = [chosen] if chosen else list(dict.fromkeys((address_of(name), hashed_address(name))))
+        self._addresses = (
+            [chosen] if chosen else list(dict.fromkeys((address_of(name), hashed_address(name))))
+        )
         self._is_taken = False  # another agent has the first address
 
     async def open(self) -> Mailbox:
@@ -65,12 +75,20 @@ class AgentMailbox:
                 self._is_taken |= info is not None
         earlier = address_for(self._name) if self._chosen is None else None
         info = await self._info(earlier) if earlier and earlier not in self._addresses else None
-        is_own = info is not None and info.agent in ("", self._name) and info.dead_letter == f"{earlier}.dead"
+        is_own = (
+            info is not None
+            and info.agent in ("", self._name)
+            and info.dead_letter == f"{earlier}.dead"
+        )
         return info if is_own else None
 
     def _complete(self, address: str) -> str:
         """The address with its owner token, if there is a key."""
-        return f"{address}~{owner_token(self._key, address)}" if self._key and "~" not in address else address
+        return (
+            f"{address}~{owner_token(self._key, address)}"
+            if self._key and "~" not in address
+            else address
+        )
 
     async def _info(self, address: str) -> MailboxInfo | None:
         try:
@@ -80,13 +98,23 @@ class AgentMailbox:
 
     async def _create(self, address: str) -> Mailbox:
         return await self._client.mailbox_create(
-            address, exist_ok=True, max_deliver=MAX_DELIVER, retry_delay_s=[*RETRY_DELAY_S],
-            dead_letter=dead_letter_address(address), agent=None if self._chosen else self._name,
+            address,
+            exist_ok=True,
+            max_deliver=MAX_DELIVER,
+            retry_delay_s=[*RETRY_DELAY_S],
+            dead_letter=dead_letter_address(address),
+            agent=None if self._chosen else self._name,
         )
 
     def _warn_if_public(self, mailbox: MailboxInfo) -> None:
-        if self._key and "~" not in mailbox.mail_address and not self._client.channel.connection.needs_credentials:
+        if (
+            self._key
+            and "~" not in mailbox.mail_address
+            and not self._client.channel.connection.needs_credentials
+        ):
             log.warning(
                 "every client can read the mailbox %s of the agent %s, because it has no owner. To make it private, remove it "
-                "when it is empty, and start the agent again", mailbox.mail_address, self._name,
+                "when it is empty, and start the agent again",
+                mailbox.mail_address,
+                self._name,
             )

@@ -74,8 +74,12 @@ class Function:
         self._function = function
         kind, self._has_task = _parameters(function)
         self._convert = converter(kind)
-        is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-        self._threads = None if is_async else FunctionThreads(concurrency + LEFT_THREADS_MAX, "mq9-worker")
+        is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+            type(function).__call__
+        )
+        self._threads = (
+            None if is_async else FunctionThreads(concurrency + LEFT_THREADS_MAX, "mq9-worker")
+        )
         self._left: set[asyncio.Future[Any]] = set()  # the calls for which no worker waits any more
 
     async def __call__(self, task: RunningTask) -> Any:
@@ -103,14 +107,22 @@ class Function:
         if self._threads is None:
             return await self._function(*arguments)
         context = contextvars.copy_context()
-        running = asyncio.get_running_loop().run_in_executor(self._threads, context.run, self._call, task, arguments)
+        running = asyncio.get_running_loop().run_in_executor(
+            self._threads, context.run, self._call, task, arguments
+        )
         while not running.done():
-            can_leave = task.stopped_by is not None and task.limit_end_s < math.inf and len(self._left) < LEFT_THREADS_MAX
+            can_leave = (
+                task.stopped_by is not None
+                and task.limit_end_s < math.inf
+                and len(self._left) < LEFT_THREADS_MAX
+            )
             if can_leave and time.monotonic() >= task.limit_end_s:
                 self._leave(running)
                 return None
             try:
-                await asyncio.wait([running], timeout=task.limit_end_s - time.monotonic() if can_leave else None)
+                await asyncio.wait(
+                    [running], timeout=task.limit_end_s - time.monotonic() if can_leave else None
+                )
             except asyncio.CancelledError:
                 continue
         result, failure = running.result()
@@ -125,7 +137,9 @@ class Function:
 
     def _leave(self, running: asyncio.Future[Any]) -> None:
         """Continue without a call that may never end."""
-        log.warning("a function still runs after its time limit: Python cannot stop a thread, so the worker uses another one")
+        log.warning(
+            "a function still runs after its time limit: Python cannot stop a thread, so the worker uses another one"
+        )
         self._left.add(running)
         running.add_done_callback(self._on_left_ended)
 
@@ -166,10 +180,14 @@ _HINT: Final = "pass the function itself, without calling it. An agent of a fram
 def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:
     """The annotation of the first parameter, and whether there is a second one for the task."""
     if not callable(function):
-        raise error("INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {_HINT}")
+        raise error(
+            "INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {_HINT}"
+        )
     parameters = signature_of(function).parameters.values()
     positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL]
-    required = [parameter for parameter in positional if parameter.default is inspect.Parameter.empty]
+    required = [
+        parameter for parameter in positional if parameter.default is inspect.Parameter.empty
+    ]
     takes_any = any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters)
     if len(required) > 2 or not (positional or takes_any):
         name = getattr(function, "__name__", repr(function))

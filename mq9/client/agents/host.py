@@ -19,12 +19,19 @@ class AgentHost(CommandClient):
     def reading(self) -> Reading: ...
 
     @abstractmethod
-    async def receive(self, mail_address: str, *, group_name: str, timeout_s: float | None, sealed_only: bool) -> Message: ...
+    async def receive(
+        self, mail_address: str, *, group_name: str, timeout_s: float | None, sealed_only: bool
+    ) -> Message: ...
 
     @abstractmethod
     def consume(self, mail_address: str, **options: Unpack[ConsumeOptions]) -> Consumer: ...
 
     @abstractmethod
     def work(
-        self, mail_address: str, function: Callable[..., Any], *, concurrency: int, **options: Unpack[ConsumeOptions]
+        self,
+        mail_address: str,
+        function: Callable[..., Any],
+        *,
+        concurrency: int,
+        **options: Unpack[ConsumeOptions],
     ) -> Consumer: ...

@@ -35,13 +35,17 @@ class ParkedRuns:
     def has(self, task: RunningTask) -> bool:
         return task in self._without_message
 
-    def add(self, task: RunningTask, worker: asyncio.Task[Any], count_max: int) -> asyncio.Future[bool]:
+    def add(
+        self, task: RunningTask, worker: asyncio.Task[Any], count_max: int
+    ) -> asyncio.Future[bool]:
         task_id, loop = task.link.current.task, task.link.loop
         self._evict(task_id)
         while len(self._by_id) >= count_max:
             self._evict(next(iter(self._by_id)))
         timer = loop.call_later(PARKED_S_MAX, self._evict, task_id)
-        parked = self._by_id[task_id] = Parked(task=task, worker=worker, continues=loop.create_future(), timer=timer)
+        parked = self._by_id[task_id] = Parked(
+            task=task, worker=worker, continues=loop.create_future(), timer=timer
+        )
         self._without_message.add(task)
         return parked.continues
 

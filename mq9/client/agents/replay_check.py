@@ -80,7 +80,9 @@ async def _task_of(client: CommandClient, address: str, name: str) -> RunningTas
     item = {"msg_id": 0, **details["input"], "task": name}
     message = client.channel.received(address, message_from(item), has_group=True)
     lease = Lease(address, "", 0, lambda *_: None)
-    return None if header(message.headers, CLEANUP_OF) else RunningTask(client, message, lambda: lease)
+    return (
+        None if header(message.headers, CLEANUP_OF) else RunningTask(client, message, lambda: lease)
+    )
 
 
 async def _check(task: RunningTask, function: Function, *, strict: bool) -> ReplayReport:
@@ -88,7 +90,10 @@ async def _check(task: RunningTask, function: Function, *, strict: bool) -> Repl
     link.worker = WorkerState(is_strict=strict)
     reply = await link.read("TASK.STEPS", link.name, {"limit": 1, "snapshot": True})
     if not any(row.key or row.order for row in await store.load()):
-        raise error("INVALID_REQUEST", reason="a replay needs the values of steps: use the agent key, or the grant `receive`")
+        raise error(
+            "INVALID_REQUEST",
+            reason="a replay needs the values of steps: use the agent key, or the grant `receive`",
+        )
     snapshot = await snapshot_in(link, reply | {"steps": len(store.rows)}, is_continued=True)
     try:
         async with asyncio.timeout(REPLAY_S_MAX):
@@ -98,4 +103,6 @@ async def _check(task: RunningTask, function: Function, *, strict: bool) -> Repl
     finally:
         task.end()
     mismatch = run.dispatcher.mismatch if run.waits.is_suspended else mismatch_at_end(run, failure)
-    return ReplayReport(task.id, summary(mismatch, is_sealed=False) if mismatch else "", tuple(run.warnings))
+    return ReplayReport(
+        task.id, summary(mismatch, is_sealed=False) if mismatch else "", tuple(run.warnings)
+    )

@@ -77,7 +77,9 @@ class WorkerPlan:
 class Workers:
     """The workers of one consumer."""
 
-    def __init__(self, client: CommandClient, reading: Reading, consumer: Consumer, function: Function) -> None:
+    def __init__(
+        self, client: CommandClient, reading: Reading, consumer: Consumer, function: Function
+    ) -> None:
         self._client = client
         self._reading = reading
         self._consumer = consumer
@@ -125,7 +127,11 @@ class Workers:
         assert worker is not None
         while (message := await self._consumer.next_message()) is not None:
             task = RunningTask(
-                self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
+                self._client,
+                message,
+                partial(self._consumer.lease_of_attempt, message),
+                self._reading,
+                self._replace,
             )
             task.yields_place = not self._function.is_limit
             task.link.worker, task.park = self._state, self._park
@@ -144,7 +150,12 @@ class Workers:
         """A run that is parked and resumed has another message at its end."""
         link = task.link
         try:
-            with trace_processing(self._consumer.mail_address, link.current, self._consumer.group_name, waits=(RetryLater,)):
+            with trace_processing(
+                self._consumer.mail_address,
+                link.current,
+                self._consumer.group_name,
+                waits=(RetryLater,),
+            ):
                 result = await self._run(worker, task, link.current)
             if task.release is not None:
                 await self._on_failed(task, link.current, task.release)
@@ -200,7 +211,9 @@ class Workers:
         self._function.add_workers(count)
         self._consumer.add_workers(count)
 
-    def _watch_attempt(self, worker: asyncio.Task[Any], task: RunningTask, message: Message) -> None:
+    def _watch_attempt(
+        self, worker: asyncio.Task[Any], task: RunningTask, message: Message
+    ) -> None:
         self._running[task] = worker, message
         if task.id:  # most functions end before they need a watcher, so they share one timer
             self._unwatched[task] = self._loop.time()
@@ -229,7 +242,10 @@ class Workers:
             if self._is_stopping or not self._consumer.is_running:
                 raise
             if task.stopped_by is None and not task.is_suspended:
-                if isinstance(failure, ExceptionGroup) and (deciding := _deciding(task, failure)) is not failure:
+                if (
+                    isinstance(failure, ExceptionGroup)
+                    and (deciding := _deciding(task, failure)) is not failure
+                ):
                     raise deciding from deciding.__cause__
                 if isinstance(failure, Exception | KeyboardInterrupt):
                     raise
@@ -263,7 +279,9 @@ class Workers:
         if limit_s == math.inf or (lease := self._consumer.lease_of_attempt(message)) is None:
             return None
         task.limit_end_s = lease.arrived_s + limit_s
-        return self._loop.call_later(task.limit_end_s - time.monotonic(), self._on_limit, task, message, limit_s)
+        return self._loop.call_later(
+            task.limit_end_s - time.monotonic(), self._on_limit, task, message, limit_s
+        )
 
     def _on_limit(self, task: RunningTask, message: Message, limit_s: float) -> None:
         if (lease := self._consumer.lease_of_attempt(message)) is not None:
@@ -277,7 +295,9 @@ class Workers:
         while self._unwatched and not self._has_timer:
             task, started_s = next(iter(self._unwatched.items()))
             if started_s + WATCH_AFTER_S > self._loop.time():
-                self._loop.call_at(started_s + WATCH_AFTER_S, self._begin_watches, context=self._base_context)
+                self._loop.call_at(
+                    started_s + WATCH_AFTER_S, self._begin_watches, context=self._base_context
+                )
                 self._has_timer = True
             else:
                 del self._unwatched[task]
@@ -302,7 +322,12 @@ class Workers:
         if task in self._running:
             worker, message = self._running.pop(task)
             address = self._consumer.mail_address
-            log.warning("the function for message %d of %s is cancelled: %s", message.msg_id, address, reason)
+            log.warning(
+                "the function for message %d of %s is cancelled: %s",
+                message.msg_id,
+                address,
+                reason,
+            )
             task.stopped_by = reason
             worker.cancel()
             self._hold_cleanup(task)
@@ -310,7 +335,9 @@ class Workers:
     async def _report(self, task: RunningTask, message: Message, result: Any) -> None:
         """The function has returned a result or asked a question, or it has acknowledged the message itself."""
         await task.flush_output()
-        if not task.is_suspended and (task.is_acknowledged or not self._consumer.auto_ack or not await task.complete(result)):
+        if not task.is_suspended and (
+            task.is_acknowledged or not self._consumer.auto_ack or not await task.complete(result)
+        ):
             self._consumer.on_handled(message)
         else:
             self._consumer.on_reported(message)
@@ -322,24 +349,48 @@ class Workers:
             failure = _as_task_failure(failure)
         try:
             if code == "NOT_SEALED" and not task.is_loaded:
-                log.error("message %d of %s becomes a dead letter: %s", message.msg_id, address, failure)
+                log.error(
+                    "message %d of %s becomes a dead letter: %s", message.msg_id, address, failure
+                )
                 await self._consumer.nack(message, outcome="dead", reason=f"{code}: {failure}")
             elif isinstance(failure, RetryLater):
                 reason = name if message.sender else failure.reason
-                log.info("message %d of %s waits for %g s: %s", message.msg_id, address, failure.delay_s, reason)
+                log.info(
+                    "message %d of %s waits for %g s: %s",
+                    message.msg_id,
+                    address,
+                    failure.delay_s,
+                    reason,
+                )
                 delay_s = failure.delay_s if failure.at is None else None
-                await self._consumer.nack(message, delay_s=delay_s, at=failure.at, reason=reason, outcome="release")
+                await self._consumer.nack(
+                    message, delay_s=delay_s, at=failure.at, reason=reason, outcome="release"
+                )
             else:
                 log_failure(message, address, failure)
-                trace = _traceback(failure, self._client.objects.payload_max) if task.id and not message.sender else None
+                trace = (
+                    _traceback(failure, self._client.objects.payload_max)
+                    if task.id and not message.sender
+                    else None
+                )
                 if isinstance(failure, TaskFailed):
                     await task.fail(failure, trace)
                     self._consumer.on_reported(message)
                 else:
                     reason = name if message.sender else describe(failure)
-                    await self._consumer.nack(message, delay_s=_retry_delay_s(task, failure), reason=reason, traceback=trace)
+                    await self._consumer.nack(
+                        message,
+                        delay_s=_retry_delay_s(task, failure),
+                        reason=reason,
+                        traceback=trace,
+                    )
         except Mq9Error as problem:
-            log.warning("message %d of %s is delivered again when its lease expires: %s", message.msg_id, address, problem)
+            log.warning(
+                "message %d of %s is delivered again when its lease expires: %s",
+                message.msg_id,
+                address,
+                problem,
+            )
             self._consumer.on_dropped(message)
 
 
@@ -353,7 +404,10 @@ def _is_final(task: RunningTask, failure: Exception) -> bool:
 def _retry_delay_s(task: RunningTask, failure: Exception) -> float | None:
     """What a server has asked for with Retry-After. None: the backoff of the mailbox."""
     chain = chain_of(failure, with_context=False)
-    return max((delay_s for each, delay_s in task.link.retry_delays_s if each in chain), default=0) or None
+    return (
+        max((delay_s for each, delay_s in task.link.retry_delays_s if each in chain), default=0)
+        or None
+    )
 
 
 def _as_task_failure(failure: Exception) -> TaskFailed:
@@ -384,9 +438,15 @@ def _leaves(failure: Exception) -> Iterator[Exception]:
 def _traceback(failure: Exception, payload_max: int) -> str:
     """The traceback from the function of the program on; of a long one, the beginning and the end."""
     frames = failure.__traceback__
-    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("mq9.client."):
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(
+        "mq9.client."
+    ):
         frames = frames.tb_next
-    text = "".join(traceback.format_exception(type(failure), failure, frames)).encode(errors="replace").decode()
+    text = (
+        "".join(traceback.format_exception(type(failure), failure, frames))
+        .encode(errors="replace")
+        .decode()
+    )
     # in JSON, a character has up to 6 bytes
     half = min(TRACEBACK_CHARS_MAX, payload_max // 12) // 2
     return text if len(text) <= 2 * half else f"{text[:half]}\n...\n{text[-half:]}"
@@ -397,7 +457,12 @@ def log_failure(message: Message, address: str, failure: Exception) -> None:
     text = "the function failed for message %d of %s%s"
     if message.sender:
         frames = "".join(traceback.format_tb(failure.__traceback__)).rstrip()
-        log.error(text, message.msg_id, address, f": {type(failure).__name__} (no text, because the message is sealed)\n{frames}")
+        log.error(
+            text,
+            message.msg_id,
+            address,
+            f": {type(failure).__name__} (no text, because the message is sealed)\n{frames}",
+        )
     elif isinstance(failure, TaskFailed):
         log.error(text, message.msg_id, address, f": {short_reason(failure.reason)}")
     else:

@@ -110,8 +110,15 @@ class AckSender:
                     pass
         except (TimeoutError, Mq9Error) as failure:
             address = public_address(self._mail_address)
-            log.warning("the last acknowledgements for %s have no reply, so messages may come again: %r", address, failure)
-        self._resolve(list(self._waiters), error("UNAVAILABLE", reason="the consumer ended before the acknowledgement"))
+            log.warning(
+                "the last acknowledgements for %s have no reply, so messages may come again: %r",
+                address,
+                failure,
+            )
+        self._resolve(
+            list(self._waiters),
+            error("UNAVAILABLE", reason="the consumer ended before the acknowledgement"),
+        )
 
     def _report(self) -> bool:
         """Acknowledge the handled messages of windows without a reply. Returns False if there is other work."""
@@ -133,7 +140,11 @@ class AckSender:
         if self._timer is None:
             return False
         is_due = self._timer.when() <= asyncio.get_running_loop().time()
-        return is_due or self._inflight.confirmable_count >= REPORTED_MAX or self._reported_over != self._client.generation
+        return (
+            is_due
+            or self._inflight.confirmable_count >= REPORTED_MAX
+            or self._reported_over != self._client.generation
+        )
 
     async def _confirm(self) -> bool:
         """Wait until the acknowledgements without a reply are durable. Returns False if they are pending again, for example
@@ -146,13 +157,17 @@ class AckSender:
             return True
         try:
             if self._reported_over == self._client.generation:
-                await self._client.ack(self._mail_address, self._group_name, [message.msg_id for message in messages])
+                await self._client.ack(
+                    self._mail_address, self._group_name, [message.msg_id for message in messages]
+                )
                 # A broker that was restarted replies too, but knows nothing of these deliveries.
                 if self._reported_over == self._client.generation:
                     self._on_answered(messages, True)
                     return True
         except DeliveryLost as lost:
-            log.debug("another broker has the mailbox, and does not know all acknowledgements: %s", lost)
+            log.debug(
+                "another broker has the mailbox, and does not know all acknowledgements: %s", lost
+            )
         finally:
             self._inflight.repeat_reported()  # those that are not confirmed
         return False
@@ -167,7 +182,9 @@ class AckSender:
 
     async def _acknowledge_all(self, batches: list[tuple[Lease, list[Message]]]) -> None:
         """Wait for the replies to all batches, also if one of them fails."""
-        for result in await asyncio.gather(*(self._acknowledge(*batch) for batch in batches), return_exceptions=True):
+        for result in await asyncio.gather(
+            *(self._acknowledge(*batch) for batch in batches), return_exceptions=True
+        ):
             if result is not None:
                 raise result
 
@@ -176,14 +193,18 @@ class AckSender:
         msg_ids = [message.msg_id for message in messages]
         result: bool | Mq9Error = True
         try:
-            await self._client.ack(lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None)
+            await self._client.ack(
+                lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None
+            )
         except DeliveryLost as lost:
             if len(messages) > 1:  # some of them may still be leased
                 await self._acknowledge_all([(lease, [message]) for message in messages])
             elif self._inflight.lease_of(msg_ids[0]) in (lease, None):
                 # otherwise it has arrived again, for the next batch
                 log.info("cannot acknowledge: %s", lost)
-                self._inflight.on_ack_rejected(messages[0], is_finished=msg_ids[0] not in self._waiters)
+                self._inflight.on_ack_rejected(
+                    messages[0], is_finished=msg_ids[0] not in self._waiters
+                )
                 self._resolve(msg_ids, False)
             return
         except (Mq9Error, asyncio.CancelledError) as failure:

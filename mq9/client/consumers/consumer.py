@@ -164,7 +164,9 @@ class Consumer:
         self._function = function
         self._options = options
         self.auto_ack = options.get("auto_ack", True)
-        self.version = str(options.get("version") or os.environ.get("MQ9_WORKER_VERSION", "")).strip()
+        self.version = str(
+            options.get("version") or os.environ.get("MQ9_WORKER_VERSION", "")
+        ).strip()
         self.is_strict = options.get("strict", False)
         self._until_empty = options.get("until_empty", False)
         limit = min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX)
@@ -211,15 +213,28 @@ class Consumer:
             return
         self._reading = self._read()
         self._client = self._reading.client
-        self._acks = AckSender(self._client, self.mail_address, self.group_name, self._inflight, self._on_room)
-        self._window = Window(self._client, self.mail_address, self.group_name, self._lease_s, self._concurrency, self._on_pushed)
+        self._acks = AckSender(
+            self._client, self.mail_address, self.group_name, self._inflight, self._on_room
+        )
+        self._window = Window(
+            self._client,
+            self.mail_address,
+            self.group_name,
+            self._lease_s,
+            self._concurrency,
+            self._on_pushed,
+        )
         self._window.tags = self._fetch_options["tags"] = list(self._options.get("tags") or ())
         self._program = asyncio.get_running_loop()
         self.is_running = True
         if self._function is not None:
             self._workers = self._function.start(self, self._reading)
-            self._window.worker = self._fetch_options["worker"] = f"{socket.gethostname()}:{os.getpid()}"
-            self._window.version = self._fetch_options["version"] = self.version or secrets.token_hex(6)
+            self._window.worker = self._fetch_options["worker"] = (
+                f"{socket.gethostname()}:{os.getpid()}"
+            )
+            self._window.version = self._fetch_options["version"] = (
+                self.version or secrets.token_hex(6)
+            )
         self._work_task = asyncio.create_task(self._run_workers())
         self._work_task.add_done_callback(lambda _: self._has_worked.set())
         self._reading.add(self)
@@ -370,7 +385,9 @@ class Consumer:
                 self.stop_fetching()
                 self._unhandled["release"] += self._inflight.clear_buffer()
                 # A loop may have ended because it failed. Then the attempt must count, or the message returns for ever.
-                self._unhandled["retry" if self._function is None else "release"] += self._inflight.clear_unfinished()
+                self._unhandled["retry" if self._function is None else "release"] += (
+                    self._inflight.clear_unfinished()
+                )
                 self.is_running = False
                 self._ended.set()
                 if self._function is not None:
@@ -428,7 +445,9 @@ class Consumer:
                 self._window.open(self._inflight.window, self._inflight.fetched)
                 continue
             try:
-                is_read = await (self._fetch_first() if self._is_new_link else self._fetch(count, wait_s))
+                is_read = await (
+                    self._fetch_first() if self._is_new_link else self._fetch(count, wait_s)
+                )
                 pauses_s = backoff_s()
             except Mq9Error as failure:
                 if isinstance(failure, Closed) or not failure.retryable:
@@ -441,13 +460,18 @@ class Consumer:
     def _wants_window(self) -> bool:
         if self._until_empty:
             return False
-        takes_unasked = self.auto_ack and not self._inflight.is_unbuffered and "tags" not in self._options
+        takes_unasked = (
+            self.auto_ack and not self._inflight.is_unbuffered and "tags" not in self._options
+        )
         return takes_unasked or self._is_idle
 
     @property
     def _is_new_link(self) -> bool:
         """Whether the next FETCH is the first one after the start or a reconnect, and a window will follow."""
-        is_known = 0 < self._generation == self._client.generation and self._client.channel.connection.exchange.link is not None
+        is_known = (
+            0 < self._generation == self._client.generation
+            and self._client.channel.connection.exchange.link is not None
+        )
         return not (is_known or self._until_empty)
 
     async def _fetch_first(self) -> bool:
@@ -462,14 +486,27 @@ class Consumer:
         self._fetch_options["hold"], self._is_reply_missing = not self._is_reply_missing, True
         may_end = self._until_empty and not self._inflight.count
         messages = await self._client.fetch(
-            self.mail_address, group_name=self.group_name, num_msgs=count, max_wait_s=wait_s, **self._fetch_options
+            self.mail_address,
+            group_name=self.group_name,
+            num_msgs=count,
+            max_wait_s=wait_s,
+            **self._fetch_options,
         )
         self._is_idle = not (messages or self._inflight.count)
         self._is_reply_missing = False
         # restarts the group, so only the first FETCH may have it
         self._fetch_options["force_deliver"] = False
         self._drop_unfenced()
-        self._take([(await self._without_early(messages) if self._inflight.is_unbuffered else messages, b"")])
+        self._take(
+            [
+                (
+                    await self._without_early(messages)
+                    if self._inflight.is_unbuffered
+                    else messages,
+                    b"",
+                )
+            ]
+        )
         if may_end and not messages and not await self._has_unread():
             self.stop_fetching()
         return len(messages) < count or count <= self._concurrency
@@ -477,14 +514,24 @@ class Consumer:
     async def _has_unread(self) -> bool:
         """Whether a limit of the mailbox holds messages back. The broker does not count them by tags."""
         with suppress(Forbidden):
-            groups = () if self._options.get("tags") else (await self._client.mailbox_info(self.mail_address)).groups
-            return any(group.name == self.group_name and group.lag > group.unacked for group in groups)
+            groups = (
+                ()
+                if self._options.get("tags")
+                else (await self._client.mailbox_info(self.mail_address)).groups
+            )
+            return any(
+                group.name == self.group_name and group.lag > group.unacked for group in groups
+            )
         return False
 
     async def _without_early(self, messages: list[Message]) -> list[Message]:
         """Return the messages whose previous attempts still run here. Otherwise the end of those would drop the new ones."""
         now_s = time.monotonic()
-        early = [(message.fence, message.msg_id) for message in messages if self._inflight.is_next_attempt(message, now_s)]
+        early = [
+            (message.fence, message.msg_id)
+            for message in messages
+            if self._inflight.is_next_attempt(message, now_s)
+        ]
         self._unhandled["release"] += early
         await self._return_unhandled(NEXT_ATTEMPT_DELAY_S)
         return [message for message in messages if (message.fence, message.msg_id) not in early]
@@ -494,7 +541,9 @@ class Consumer:
         now_s, generation, count = time.monotonic(), self._client.generation, 0
         for messages, outcome in batches:
             if self._is_stopping or not messages:
-                self._unhandled["release"] += [(message.fence, message.msg_id) for message in messages]
+                self._unhandled["release"] += [
+                    (message.fence, message.msg_id) for message in messages
+                ]
                 continue
             for message in messages:
                 message.set_source(self)
@@ -534,7 +583,9 @@ class Consumer:
         if self._is_stopping:
             return
         if failure.code == "MAILBOX_NOT_FOUND" and self._function is not None:
-            failure.add_note("Only its complete address opens a private mailbox; `client.agent` opens the mailbox of an agent.")
+            failure.add_note(
+                "Only its complete address opens a private mailbox; `client.agent` opens the mailbox of an agent."
+            )
         self._failure = failure
         self.stop_fetching()
         if self._function is not None and self._work_task is not None:
@@ -547,7 +598,11 @@ class Consumer:
         if self._is_stopping or self._inflight.fetch_size():
             return  # another thread was faster
         # Not a cancel scope, because this happens for every few messages.
-        timer = asyncio.get_running_loop().call_later(STALLED_S, self._has_room.set) if self._inflight.is_buffering else None
+        timer = (
+            asyncio.get_running_loop().call_later(STALLED_S, self._has_room.set)
+            if self._inflight.is_buffering
+            else None
+        )
         await self._has_room.wait()
         if timer is not None:
             timer.cancel()
@@ -571,10 +626,17 @@ class Consumer:
         for (outcome, fence), msg_ids in batches.items():
             try:
                 await self._client.ack(
-                    self.mail_address, self.group_name, msg_ids, outcome=outcome, fence=fence or None, delay_s=delay_s
+                    self.mail_address,
+                    self.group_name,
+                    msg_ids,
+                    outcome=outcome,
+                    fence=fence or None,
+                    delay_s=delay_s,
                 )
             except Mq9Error as failure:
-                log.debug("consumer of %s could not return its messages: %r", self.mail_address, failure)
+                log.debug(
+                    "consumer of %s could not return its messages: %r", self.mail_address, failure
+                )
 
     # --- Handling: on the event loop of the program -----------------------------------------------------------
 
@@ -602,11 +664,18 @@ class Consumer:
 
     async def _refuse(self, message: Message, reason: str) -> None:
         """Make a message a dead letter, because another delivery would not change it."""
-        log.error("message %d of %s becomes a dead letter: %s", message.msg_id, self.mail_address, reason)
+        log.error(
+            "message %d of %s becomes a dead letter: %s", message.msg_id, self.mail_address, reason
+        )
         try:
             await self.nack(message, outcome="dead", reason=reason)
         except Mq9Error as failure:
-            log.warning("message %d of %s is delivered again: %s", message.msg_id, self.mail_address, failure)
+            log.warning(
+                "message %d of %s is delivered again: %s",
+                message.msg_id,
+                self.mail_address,
+                failure,
+            )
 
     def add_workers(self, count: int) -> None:
         """Fetch for more workers, or for fewer."""
@@ -626,7 +695,11 @@ class Consumer:
     def _end_attempt(self, message: Message, end: Callable[[int, float], Result]) -> Result | None:
         """Change the state of a message with a method of `InflightMessages`, unless a later attempt has the message."""
         with self._inflight.lock:
-            return None if self._inflight.is_replaced(message) else end(message.msg_id, time.monotonic())
+            return (
+                None
+                if self._inflight.is_replaced(message)
+                else end(message.msg_id, time.monotonic())
+            )
 
     def on_handled(self, message: Message) -> None:
         """The program has finished with a message."""
@@ -663,7 +736,12 @@ class Consumer:
         if self._workers is not None:
             call_on(self._program, self._workers.stop_function, msg_id, reason)
         elif is_in_progress:
-            log.warning("the program should stop its work on message %d of %s: %s", msg_id, self.mail_address, reason)
+            log.warning(
+                "the program should stop its work on message %d of %s: %s",
+                msg_id,
+                self.mail_address,
+                reason,
+            )
 
     # --- Acknowledging ----------------------------------------------------------------------------------------
 
@@ -678,22 +756,37 @@ class Consumer:
         if not self._ended.is_set():
             return self._schedule_ack(message) and await self._acks.wait(message.msg_id)
         try:
-            await self._client.ack(self.mail_address, self.group_name, [message.msg_id], fence=message.fence or None)
+            await self._client.ack(
+                self.mail_address, self.group_name, [message.msg_id], fence=message.fence or None
+            )
         except DeliveryLost:
             return False
         return True
 
     async def nack(
-        self, message: Message, *, delay_s: float | None = None, reason: str = "", outcome: str = "retry",
-        at: Moment | None = None, traceback: str | None = None,
+        self,
+        message: Message,
+        *,
+        delay_s: float | None = None,
+        reason: str = "",
+        outcome: str = "retry",
+        at: Moment | None = None,
+        traceback: str | None = None,
     ) -> None:
         """Return one message to the group. The broker delivers it again after `delay_s` seconds, `at` a time, or after a
         pause that grows with each delivery. With the outcome `release`, the delivery does not count as an attempt."""
         fence = self._end_attempt(message, self._inflight.on_returned)
         self._on_room()
         returning = partial(
-            self._client.ack, self.mail_address, self.group_name, message.msg_id, outcome=outcome, delay_s=delay_s, at=at,
-            reason=reason, traceback=traceback,
+            self._client.ack,
+            self.mail_address,
+            self.group_name,
+            message.msg_id,
+            outcome=outcome,
+            delay_s=delay_s,
+            at=at,
+            reason=reason,
+            traceback=traceback,
         )
         if fence is not None:
             await run_on(self._reading.loop, returning(fence=fence or None))
@@ -704,7 +797,9 @@ class Consumer:
     def _schedule_ack(self, message: Message) -> bool:
         """Acknowledge the message with the next batch. Returns False if it is lost, or acknowledged already."""
         with self._inflight.lock:
-            is_valid = not self._inflight.is_replaced(message) and self._inflight.on_handled(message, time.monotonic())
+            is_valid = not self._inflight.is_replaced(message) and self._inflight.on_handled(
+                message, time.monotonic()
+            )
         self._acks.wake(self._reading.loop)
         self._on_room()
         return is_valid

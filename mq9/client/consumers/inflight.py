@@ -85,7 +85,12 @@ class InflightMessages:
     def fetched(self) -> int:
         """Unfinished messages that have not arrived in a window."""
         with self.lock:
-            return sum([not lease.outcome and msg_id not in self._handled for msg_id, lease in self._leases.items()])
+            return sum(
+                [
+                    not lease.outcome and msg_id not in self._handled
+                    for msg_id, lease in self._leases.items()
+                ]
+            )
 
     def fetch_size(self) -> int:
         """How many messages to fetch. If the consumer fetches ahead, the result is 0 until half of the window is
@@ -141,7 +146,9 @@ class InflightMessages:
         """Whether a message has arrived again because of its time limit, while the program still has the earlier attempt."""
         with self.lock:
             lease = self._leases.get(message.msg_id) if message.msg_id in self._started_s else None
-            return lease is not None and now_s >= lease.arrived_s + time_limit_s(message) - EARLIER_S
+            return (
+                lease is not None and now_s >= lease.arrived_s + time_limit_s(message) - EARLIER_S
+            )
 
     def lease_of(self, msg_id: int) -> Lease | None:
         """The lease of a message in flight."""
@@ -150,7 +157,10 @@ class InflightMessages:
     def is_replaced(self, message: Message) -> bool:
         """Whether the lease of this message belongs to a later attempt. To act on the result, the caller holds `lock`."""
         lease = self._leases.get(message.msg_id)
-        return lease is not None and message.fence not in (lease.fence, self._first_fences.get(message.msg_id))
+        return lease is not None and message.fence not in (
+            lease.fence,
+            self._first_fences.get(message.msg_id),
+        )
 
     # --- Handling ---------------------------------------------------------------------------------------------
 
@@ -329,12 +339,17 @@ class InflightMessages:
     def drop_unfenced(self) -> None:
         """Forget the buffered messages of leases without a fencing token, which end with their connection."""
         with self.lock:
-            if any((lease := self._leases.get(message.msg_id)) is not None and not lease.fence for message in self._buffer):
+            if any(
+                (lease := self._leases.get(message.msg_id)) is not None and not lease.fence
+                for message in self._buffer
+            ):
                 self.clear_buffer()
 
     def _forget(self, msg_ids: list[int]) -> list[Returned]:
         # A message without a lease was delivered again after a failure of the broker, and acknowledged meanwhile.
-        returned = [(self._leases[msg_id].fence, msg_id) for msg_id in msg_ids if msg_id in self._leases]
+        returned = [
+            (self._leases[msg_id].fence, msg_id) for msg_id in msg_ids if msg_id in self._leases
+        ]
         for msg_id in msg_ids:
             self.remove(msg_id)
         return returned

@@ -35,10 +35,27 @@ FINISHED_MAX: Final = 64
 class Lease:
     """The messages of one FETCH, or of one renewal: they share a fencing token, and an end."""
 
-    __slots__ = ("arrived_s", "end_s", "fence", "generation", "group_name", "length_s", "mail_address", "on_lost", "outcome",
-                 "program", "unfinished")
+    __slots__ = (
+        "arrived_s",
+        "end_s",
+        "fence",
+        "generation",
+        "group_name",
+        "length_s",
+        "mail_address",
+        "on_lost",
+        "outcome",
+        "program",
+        "unfinished",
+    )
 
-    def __init__(self, mail_address: str, group_name: str, length_s: float, on_lost: Callable[[int, Mq9Error], None]) -> None:
+    def __init__(
+        self,
+        mail_address: str,
+        group_name: str,
+        length_s: float,
+        on_lost: Callable[[int, Mq9Error], None],
+    ) -> None:
         """`on_lost` is called for each message that the program must not process any more, with the reason."""
         self.mail_address = mail_address
         self.group_name = group_name
@@ -66,7 +83,9 @@ class Lease:
     def is_due(self, generation: int, now_s: float) -> bool:
         """Whether the client should renew the lease."""
         renewed_s = self.end_s - self.length_s
-        return self.generation != generation or now_s - renewed_s > min(self.length_s / 3, RENEW_AFTER_S)
+        return self.generation != generation or now_s - renewed_s > min(
+            self.length_s / 3, RENEW_AFTER_S
+        )
 
 
 class LeaseKeeper:
@@ -95,11 +114,17 @@ class LeaseKeeper:
             shortest_s = min(lease.length_s for lease in self._leases)
             await asyncio.sleep(min(TICK_S, shortest_s / 6))
             self._forget_finished()
-            due = [lease for lease in self._leases if lease.is_due(self._client.generation, time.monotonic())]
+            due = [
+                lease
+                for lease in self._leases
+                if lease.is_due(self._client.generation, time.monotonic())
+            ]
             await asyncio.gather(*map(self._renew, due))
 
     def _forget_finished(self) -> None:
-        self._leases = {lease: None for lease in self._leases if lease.unfinished and not lease.is_abandoned()}
+        self._leases = {
+            lease: None for lease in self._leases if lease.unfinished and not lease.is_abandoned()
+        }
         self._forget_at = 2 * len(self._leases) + FINISHED_MAX
 
     async def _renew(self, lease: Lease) -> None:
@@ -110,14 +135,24 @@ class LeaseKeeper:
             generation, now_s = self._client.generation, time.monotonic()
             try:
                 await self._client.ack(
-                    lease.mail_address, lease.group_name, msg_id, timeout_s=RENEW_TIMEOUT_S, outcome="working", fence=lease.fence,
+                    lease.mail_address,
+                    lease.group_name,
+                    msg_id,
+                    timeout_s=RENEW_TIMEOUT_S,
+                    outcome="working",
+                    fence=lease.fence,
                     ack_wait_s=lease.length_s,
                 )
             except (DeliveryLost, NotFound, TaskEnded) as failure:
                 if lease.unfinished.pop(msg_id, msg_id) is None:
                     lease.on_lost(msg_id, failure)
             except Mq9Error as failure:
-                log.debug("cannot renew the lease of message %d of %s: %s", msg_id, lease.mail_address, failure)
+                log.debug(
+                    "cannot renew the lease of message %d of %s: %s",
+                    msg_id,
+                    lease.mail_address,
+                    failure,
+                )
                 return
             else:
                 lease.begin(lease.fence, now_s, generation)

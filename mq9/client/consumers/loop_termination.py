@@ -16,7 +16,13 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final, Self
 
-from mq9.client.consumers.termination import DEFAULT_HANDLERS, GRACE_S, end_program, interrupt_main_thread, is_default
+from mq9.client.consumers.termination import (
+    DEFAULT_HANDLERS,
+    GRACE_S,
+    end_program,
+    interrupt_main_thread,
+    is_default,
+)
 from mq9.client.runtime import green
 
 LEAVE_S: Final = 0.1  # for closing the generator of a loop
@@ -36,7 +42,11 @@ class LoopSignals:
 
     def __enter__(self) -> Self:
         if green.is_main():
-            self._handlers = {number: each for number in DEFAULT_HANDLERS if is_default(number, each := signal.getsignal(number))}
+            self._handlers = {
+                number: each
+                for number in DEFAULT_HANDLERS
+                if is_default(number, each := signal.getsignal(number))
+            }
             for number in self._handlers:
                 signal.signal(number, self._on_signal)
         return self

@@ -20,11 +20,15 @@ from mq9.errors import Forbidden, Mq9Error, NotFound
 log = logging.getLogger("mq9.client")
 
 
-async def matching_addresses(client: CommandClient, pattern: str) -> AsyncGenerator[list[str], None]:
+async def matching_addresses(
+    client: CommandClient, pattern: str
+) -> AsyncGenerator[list[str], None]:
     """The addresses of the pattern, again and again. Raises only the error of the first request."""
     reply, problem = await client.command("MAILBOX.MATCH", fields={"pattern": pattern}), ""
     if not reply["addresses"]:
-        log.warning("no mailbox matches yet. A pattern needs the grant `receive` or, without access control, public mailboxes")
+        log.warning(
+            "no mailbox matches yet. A pattern needs the grant `receive` or, without access control, public mailboxes"
+        )
     while True:
         yield reply["addresses"]
         await asyncio.sleep(reply["again_ms"] / 1000)  # the broker does not announce new mailboxes
@@ -57,7 +61,11 @@ class PatternConsumer(Consumer):
     def start(self) -> None:
         if self.is_running or self._is_stopping:
             return
-        self._reading, self._program, self.is_running = self._read(), asyncio.get_running_loop(), True
+        self._reading, self._program, self.is_running = (
+            self._read(),
+            asyncio.get_running_loop(),
+            True,
+        )
         self._work_task = self._keep(asyncio.create_task(self._follow()))
         self._reading.add(self)
 

@@ -52,7 +52,9 @@ class Reading:
 
     def limit_closing(self) -> None:
         """The client closes now: a broker that does not respond must not delay this until the deadlines of the requests."""
-        call_on(self.loop, self.loop.call_later, CLOSE_TIMEOUT_S, self.client.channel.connection.abort)
+        call_on(
+            self.loop, self.loop.call_later, CLOSE_TIMEOUT_S, self.client.channel.connection.abort
+        )
 
     def release(self) -> None:
         """Nothing runs on the background thread any more."""

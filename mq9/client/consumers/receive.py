@@ -25,7 +25,15 @@ from mq9.client.data.sealing import refusal
 from mq9.client.requests.commands import CommandClient, Leased
 from mq9.client.runtime.background import process_number, run_on
 from mq9.client.transport.retry import Closed, backoff_s
-from mq9.errors import CapacityError, DeliveryLost, Mq9Error, NotFound, RequestTimeout, UnavailableError, error
+from mq9.errors import (
+    CapacityError,
+    DeliveryLost,
+    Mq9Error,
+    NotFound,
+    RequestTimeout,
+    UnavailableError,
+    error,
+)
 from mq9.limits import ACK_WAIT_MS_DEFAULT
 from mq9.protocol.address import public_address
 
@@ -49,7 +57,11 @@ class Receiver(NamedTuple):
     def current() -> Receiver:
         """The task or thread that has called the client."""
         thread = calling_thread.get()
-        return Receiver(asyncio.current_task(), asyncio.get_running_loop()) if thread is None else Receiver(thread, None)
+        return (
+            Receiver(asyncio.current_task(), asyncio.get_running_loop())
+            if thread is None
+            else Receiver(thread, None)
+        )
 
     @property
     def is_busy(self) -> bool:
@@ -64,7 +76,9 @@ class Receiver(NamedTuple):
 class Inbox:
     """The latest message that the program has received from one mailbox."""
 
-    def __init__(self, client: CommandClient, keeper: LeaseKeeper, mail_address: str, group_name: str) -> None:
+    def __init__(
+        self, client: CommandClient, keeper: LeaseKeeper, mail_address: str, group_name: str
+    ) -> None:
         self._client = client
         self._keeper = keeper
         self._mail_address = mail_address
@@ -101,11 +115,15 @@ class Inbox:
         """The task or thread of the latest `receive`."""
         return self._receiver.worker
 
-    async def receive(self, timeout_s: float | None, receiver: Receiver, *, sealed_only: bool = False) -> Message:
+    async def receive(
+        self, timeout_s: float | None, receiver: Receiver, *, sealed_only: bool = False
+    ) -> Message:
         """The next message. Acknowledges the previous one first. Raises RequestTimeout if none arrives in time."""
         # The next message acknowledges the previous one, so only one task may receive.
         if self._waiter is not None or (
-            self._message and self._receiver.is_busy and self._receiver.worker is not receiver.worker
+            self._message
+            and self._receiver.is_busy
+            and self._receiver.worker is not receiver.worker
         ):
             reason = (
                 f"another task receives from {self._mail_address}, and the next `receive` would acknowledge its message; "
@@ -149,7 +167,9 @@ class Inbox:
                     self._fetching.result()
             except (UnavailableError, CapacityError) as failure:
                 # the second one: too many workers wait already
-                if isinstance(failure, Closed) or (time.monotonic() >= end_s and isinstance(failure, UnavailableError)):
+                if isinstance(failure, Closed) or (
+                    time.monotonic() >= end_s and isinstance(failure, UnavailableError)
+                ):
                     raise
                 log.warning("cannot receive from %s: %s; retrying", self._mail_address, failure)
                 await asyncio.sleep(min(next(pauses_s), max(0.0, end_s - time.monotonic())))
@@ -164,7 +184,12 @@ class Inbox:
             await returning
         hold, self._is_reply_missing = not self._is_reply_missing, True
         messages = await self._client.fetch(
-            self._mail_address, group_name=self._group_name, num_msgs=1, max_wait_s=wait_s, hold=hold, fence=True
+            self._mail_address,
+            group_name=self._group_name,
+            num_msgs=1,
+            max_wait_s=wait_s,
+            hold=hold,
+            fence=True,
         )
         self._is_reply_missing = False
         if not messages:
@@ -174,7 +199,12 @@ class Inbox:
             await self._return(message, outcome="release")
             return
         if reason := refusal(message, sealed_only=self._sealed_only):
-            log.error("message %d of %s becomes a dead letter: %s", message.msg_id, self._mail_address, reason)
+            log.error(
+                "message %d of %s becomes a dead letter: %s",
+                message.msg_id,
+                self._mail_address,
+                reason,
+            )
             await self._return_quietly(message, outcome="dead", reason=reason)
             return
         lease_s = messages.lease_s if isinstance(messages, Leased) else ACK_WAIT_MS_DEFAULT / 1000
@@ -191,7 +221,12 @@ class Inbox:
         self._returning = asyncio.create_task(self._return_quietly(message, outcome="release"))
 
     def _on_lost(self, msg_id: int, reason: Mq9Error) -> None:
-        log.warning("the program should stop its work on message %d of %s: %s", msg_id, self._mail_address, reason)
+        log.warning(
+            "the program should stop its work on message %d of %s: %s",
+            msg_id,
+            self._mail_address,
+            reason,
+        )
 
     async def ack(self, message: Message) -> bool:
         """Acknowledge the message. Returns False if another worker has it, or will get it."""
@@ -207,10 +242,14 @@ class Inbox:
         message.set_source(ACKNOWLEDGED)
         return True
 
-    async def nack(self, message: Message, *, delay_s: float | None = None, reason: str = "") -> None:
+    async def nack(
+        self, message: Message, *, delay_s: float | None = None, reason: str = ""
+    ) -> None:
         """Return the message to the group; see `Message.nack`."""
         self._client.channel.check_open()  # as above
-        await run_on(self._loop, self._return(message, outcome="retry", delay_s=delay_s, reason=reason))
+        await run_on(
+            self._loop, self._return(message, outcome="retry", delay_s=delay_s, reason=reason)
+        )
 
     async def _return(self, message: Message, **options: Any) -> None:
         """Tell the broker what happened to the message. Afterwards, this inbox has none."""
@@ -218,7 +257,13 @@ class Inbox:
         if self._lease is not None and self._lease.fence == message.fence:
             self._lease.unfinished.pop(message.msg_id, None)
         try:
-            await self._client.ack(self._mail_address, self._group_name, [message.msg_id], fence=message.fence or None, **options)
+            await self._client.ack(
+                self._mail_address,
+                self._group_name,
+                [message.msg_id],
+                fence=message.fence or None,
+                **options,
+            )
         except UnavailableError:
             raise
         except Mq9Error:
@@ -232,11 +277,20 @@ class Inbox:
         except Mq9Error as failure:
             # the work would be repeated
             level = logging.WARNING if options["outcome"] == "done" else logging.DEBUG
-            log.log(level, "message %d of %s may come again: %s", message.msg_id, public_address(self._mail_address), failure)
+            log.log(
+                level,
+                "message %d of %s may come again: %s",
+                message.msg_id,
+                public_address(self._mail_address),
+                failure,
+            )
 
     def _forget(self, message: Message) -> None:
         current = self._message  # `Message.loaded` returns a copy
-        if current is not None and (current.msg_id, current.fence) == (message.msg_id, message.fence):
+        if current is not None and (current.msg_id, current.fence) == (
+            message.msg_id,
+            message.fence,
+        ):
             self._message = None
 
     async def close(self, *, is_handled: bool) -> None:
@@ -259,7 +313,12 @@ class Inboxes:
         self._inboxes: dict[tuple[str, str], Inbox] = {}
 
     async def receive(
-        self, key: tuple[str, str], timeout_s: float | None, receiver: Receiver, *, sealed_only: bool = False
+        self,
+        key: tuple[str, str],
+        timeout_s: float | None,
+        receiver: Receiver,
+        *,
+        sealed_only: bool = False,
     ) -> Message:
         """The next message of a mailbox and group."""
         inbox = self._inboxes.pop(key, None) or Inbox(self._client, self._keeper, *key)

@@ -69,7 +69,9 @@ class ReceiveLoops:
             return
         self._ending_process = process_number()
         main_task = termination.main_task_of(signal.getsignal(signal.SIGINT))
-        threading.Thread(target=self._end_program, args=[main_task], name="mq9-sigterm", daemon=True).start()
+        threading.Thread(
+            target=self._end_program, args=[main_task], name="mq9-sigterm", daemon=True
+        ).start()
 
     def _end_program(self, main_task: asyncio.Task[object] | None) -> None:
         """Wait for the loops in a thread, because the main thread runs one of them."""
@@ -86,7 +88,9 @@ class ReceiveLoops:
         """Whether the clients are closed, or the program waits, and so does each task or thread that has a message."""
         inboxes = self._open_inboxes()
         waiting = {each.worker for each in inboxes if each.is_receiving and not each.has_message}
-        return not inboxes or (bool(waiting) and all(each.worker in waiting for each in inboxes if each.has_message))
+        return not inboxes or (
+            bool(waiting) and all(each.worker in waiting for each in inboxes if each.has_message)
+        )
 
 
 receive_loops: Final = ReceiveLoops()

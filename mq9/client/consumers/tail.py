@@ -32,7 +32,9 @@ WAIT_S: Final = 5.0  # one FETCH waits this long for new messages
 _CHECK_S: Final = 10.0  # between two requests for the reason of missing messages
 
 
-async def watch(client: CommandClient, mail_address: str, start: StartOptions, *, urgent_first: bool) -> AsyncIterator[Message]:
+async def watch(
+    client: CommandClient, mail_address: str, start: StartOptions, *, urgent_first: bool
+) -> AsyncIterator[Message]:
     """All messages from the start position on, and then new ones as they arrive."""
     tail = Tail(client, mail_address, start)
     pauses_s = backoff_s()
@@ -67,13 +69,22 @@ class Tail:
             await self._resolve_latest()
         start = self._start
         if self._last is not None:
-            start = StartOptions(deliver="from_id", from_id=self._last.msg_id + 1, tags=self._start.get("tags"))
-        messages = await self._client.fetch(self._address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=max_wait_s, **start)
-        if len(messages) >= FETCH_MESSAGES_MAX or cast("Leased", messages).size_bytes >= COMPLETE_BELOW_BYTES:
+            start = StartOptions(
+                deliver="from_id", from_id=self._last.msg_id + 1, tags=self._start.get("tags")
+            )
+        messages = await self._client.fetch(
+            self._address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=max_wait_s, **start
+        )
+        if (
+            len(messages) >= FETCH_MESSAGES_MAX
+            or cast("Leased", messages).size_bytes >= COMPLETE_BELOW_BYTES
+        ):
             messages = await self._query(min(message.msg_id for message in messages)) or messages
         if messages:
             if start.get("deliver") == "from_id" and not start.get("tags"):
-                await self._report_removed(start["from_id"] or 0, min(message.msg_id for message in messages))
+                await self._report_removed(
+                    start["from_id"] or 0, min(message.msg_id for message in messages)
+                )
             self._last = max(messages, key=lambda message: message.msg_id)
         return messages
 
@@ -86,7 +97,9 @@ class Tail:
             if (await self._client.mailbox_info(self._address)).removed_msg_id >= wanted_id:
                 log.warning(
                     "%s: the messages %d to %d are missing. The mailbox was full, and its groups had acknowledged some of them",
-                    public_address(self._address), wanted_id, found_id - 1,
+                    public_address(self._address),
+                    wanted_id,
+                    found_id - 1,
                 )
 
     async def _resolve_latest(self) -> None:
@@ -96,9 +109,14 @@ class Tail:
         except NotFound:
             raise
         except RequestError as failure:
-            log.debug("this broker has no MAILBOX.INFO (%s): messages between two reads may be missing", failure)
+            log.debug(
+                "this broker has no MAILBOX.INFO (%s): messages between two reads may be missing",
+                failure,
+            )
         else:
-            self._start = StartOptions(deliver="from_id", from_id=last_id + 1, tags=self._start.get("tags"))
+            self._start = StartOptions(
+                deliver="from_id", from_id=last_id + 1, tags=self._start.get("tags")
+            )
         self.has_position = True
 
     async def _query(self, first_fetched_id: int) -> list[Message]:
@@ -109,5 +127,7 @@ class Tail:
             since, first_id = self._last.create_time_ms, self._last.msg_id + 1
         elif self._start.get("deliver") == "latest":
             first_id = first_fetched_id  # an older broker: see _resolve_latest
-        messages = await self._client.query(self._address, since=since, limit=QUERY_MESSAGES_MAX, tags=self._start.get("tags"))
+        messages = await self._client.query(
+            self._address, since=since, limit=QUERY_MESSAGES_MAX, tags=self._start.get("tags")
+        )
         return [message for message in messages if message.msg_id >= first_id]

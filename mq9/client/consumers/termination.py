@@ -91,7 +91,13 @@ class Termination:
         if self._consumer.is_running:
             text = "the worker of %s finishes its current messages, for up to %g s%s"
             again = "; press Ctrl+C again to stop at once" if number == signal.SIGINT else ""
-            log.log(logging.WARNING if again else logging.INFO, text, self._consumer.mail_address, GRACE_S, again)
+            log.log(
+                logging.WARNING if again else logging.INFO,
+                text,
+                self._consumer.mail_address,
+                GRACE_S,
+                again,
+            )
         await asyncio.sleep(GRACE_S + INTERRUPT_AFTER_S - TELL_AFTER_S)
         interrupt_main_thread(number)
 
@@ -135,7 +141,12 @@ class _Program:
             number, handler = self._handlers.popitem()
             main_task = main_task_of(handler)
             if signal.getsignal(number) == self._on_signal:
-                signal.signal(number, signal.default_int_handler if main_task is not None and main_task.done() else handler)
+                signal.signal(
+                    number,
+                    signal.default_int_handler
+                    if main_task is not None and main_task.done()
+                    else handler,
+                )
 
     async def wait(self) -> None:
         """Wait until all consumers have ended."""
@@ -167,7 +178,10 @@ class _Program:
             termination.begin(number)
 
 
-DEFAULT_HANDLERS: Final = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+DEFAULT_HANDLERS: Final = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGTERM: signal.SIG_DFL,
+}
 # of the client itself: a worker or a loop replaces them while it runs
 YIELDING_HANDLERS: Final[list[object]] = []
 _program: Final = _Program()
@@ -226,7 +240,9 @@ def _hide_interrupt() -> None:
         sys.excepthook = _print_exception
 
 
-def _print_exception(kind: type[BaseException], failure: BaseException, trace: TracebackType | None) -> None:
+def _print_exception(
+    kind: type[BaseException], failure: BaseException, trace: TracebackType | None
+) -> None:
     sys.excepthook = sys.__excepthook__
     if not issubclass(kind, KeyboardInterrupt):
         sys.__excepthook__(kind, failure, trace)

@@ -41,7 +41,13 @@ class Window:
     """See the module."""
 
     def __init__(
-        self, client: CommandClient, mail_address: str, group_name: str, lease_s: float, workers: int, take: Take
+        self,
+        client: CommandClient,
+        mail_address: str,
+        group_name: str,
+        lease_s: float,
+        workers: int,
+        take: Take,
     ) -> None:
         """`take` gets the messages."""
         self.is_open = False
@@ -70,7 +76,11 @@ class Window:
         `soon`: how many messages the workers can start soon. `others`: how many are in flight that a FETCH has got.
         """
         size = self._size_for(soon, others)
-        if size > 0 and self._refused_by != self._client.generation and time.monotonic() >= self._blocked_until_s:
+        if (
+            size > 0
+            and self._refused_by != self._client.generation
+            and time.monotonic() >= self._blocked_until_s
+        ):
             self._size = size
             self.is_open = True
             self._send(size)
@@ -81,11 +91,17 @@ class Window:
     @property
     def _next_size(self) -> int:
         """The smallest larger size that is worth a request."""
-        return 2 * self._size if self._workers <= self._size and 2 * self._size <= self._size_max else self._size + 1
+        return (
+            2 * self._size
+            if self._workers <= self._size and 2 * self._size <= self._size_max
+            else self._size + 1
+        )
 
     def _send(self, size: int) -> None:
         set_window = self._client.channel.set_window
-        self._token = set_window(self._token, self._mail_address, self._group_name, size, self._lease_s, self)
+        self._token = set_window(
+            self._token, self._mail_address, self._group_name, size, self._lease_s, self
+        )
 
     def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""
@@ -116,7 +132,9 @@ class Window:
 
     def on_taken(self, count: int, soon: int) -> None:
         """`count` messages are in flight. If the workers could start more, end `wait`."""
-        if count >= self._size and (max(soon, self._workers) >= self._next_size or self._size == self._size_max):
+        if count >= self._size and (
+            max(soon, self._workers) >= self._next_size or self._size == self._size_max
+        ):
             self._changed.set()
 
     def fit(self, count: int, soon: int, others: int) -> None:
@@ -124,9 +142,13 @@ class Window:
         if not self.is_open:
             return
         is_full = count >= self._size
-        if (is_full and self._size == self._size_max and soon > self._size) or time.monotonic() < self._blocked_until_s:
+        if (
+            is_full and self._size == self._size_max and soon > self._size
+        ) or time.monotonic() < self._blocked_until_s:
             self._end()
-        elif (is_full and self._size_for(soon, others) >= self._next_size) or max(2 * soon, self._workers) < self._size:
+        elif (is_full and self._size_for(soon, others) >= self._next_size) or max(
+            2 * soon, self._workers
+        ) < self._size:
             self.open(soon, others)
 
     def _end(self) -> asyncio.Future[None]:

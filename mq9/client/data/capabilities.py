@@ -32,7 +32,11 @@ def recipient_name(mail_address: str) -> str:
     if not isinstance(mail_address, Capability):
         return public_address(mail_address)
     text = " ".join(mail_address.split())
-    return text if len(text.encode()) <= _NAME_BYTES_MAX else hashlib.sha256(text.encode()).hexdigest()[:32]
+    return (
+        text
+        if len(text.encode()) <= _NAME_BYTES_MAX
+        else hashlib.sha256(text.encode()).hexdigest()[:32]
+    )
 
 
 def selection_of(mail_address: str) -> str:
@@ -45,5 +49,7 @@ def selection_of(mail_address: str) -> str:
 def with_candidates(failure: Mq9Error, fields: Mapping[str, Any]) -> Mq9Error:
     """Give NO_AGENT the candidates of its reply."""
     if failure.code == NO_AGENT:
-        failure.candidates = msgspec.convert(fields.get("candidates") or (), tuple[RoutingCandidate, ...])
+        failure.candidates = msgspec.convert(
+            fields.get("candidates") or (), tuple[RoutingCandidate, ...]
+        )
     return failure

@@ -70,7 +70,10 @@ class Download:
     def read_sync(self) -> bytes:
         """The same for a thread that may wait."""
         if self.store.would_deadlock():
-            raise error("INVALID_REQUEST", reason="this would block the client: use `async for` or `await content.aread()`")
+            raise error(
+                "INVALID_REQUEST",
+                reason="this would block the client: use `async for` or `await content.aread()`",
+            )
         return run_in_background(self.read())
 
 
@@ -142,7 +145,9 @@ class Content(io.BufferedReader):
     async def load(self, hint: str) -> bytes:
         """All of the content, for the client itself. Above the limit, raises PAYLOAD_TOO_LARGE with the hint."""
         if self.size > LOADED_BYTES_MAX:
-            raise too_large(f"{self.size} bytes, and the client loads up to {LOADED_BYTES_MAX}; {hint}")
+            raise too_large(
+                f"{self.size} bytes, and the client loads up to {LOADED_BYTES_MAX}; {hint}"
+            )
         return await self.aread()
 
     def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:

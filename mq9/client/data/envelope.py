@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from cryptography.exceptions import InvalidSignature, InvalidTag
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
-from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
+from cryptography.hazmat.primitives.asymmetric.utils import (
+    decode_dss_signature,
+    encode_dss_signature,
+)
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from mq9.client.data.keys import PUBLIC_BYTES, SUITE
@@ -56,7 +59,9 @@ def unseal(keys: Keyring, key_id: str, envelope: bytes) -> tuple[str, bytes, byt
         raise error("NOT_SEALED", reason="the key of its sender is not in the list of agents")
     body_start = HEAD_START + int.from_bytes(signed[PUBLIC_BYTES:HEAD_START])
     try:
-        der = encode_dss_signature(int.from_bytes(content[:32]), int.from_bytes(content[32:SIGNATURE_BYTES]))
+        der = encode_dss_signature(
+            int.from_bytes(content[:32]), int.from_bytes(content[32:SIGNATURE_BYTES])
+        )
         sender.public_keys()[0].verify(der, _signed_text(own, signed), ECDSA(SHA256()))
     except InvalidSignature:
         raise error("NOT_SEALED", reason="its signature is wrong") from None

@@ -26,7 +26,9 @@ class File:
     The sender has chosen `name`: do not use it as a path.
     """
 
-    def __init__(self, source: Any, *, name: str | None = None, media_type: str | None = None) -> None:
+    def __init__(
+        self, source: Any, *, name: str | None = None, media_type: str | None = None
+    ) -> None:
         self.source: Any = Path(source) if isinstance(source, str) else source
         known = getattr(self.source, "filename", None) or getattr(self.source, "name", None)
         self.name = name or (Path(known).name if isinstance(known, str) else "")
@@ -48,7 +50,10 @@ class File:
         if isinstance(self.source, os.PathLike):
             return Content(Path(self.source).read_bytes())
         if not isinstance(self.source, bytes):
-            raise error("INVALID_REQUEST", reason="this File only sends a file object: read the object itself")
+            raise error(
+                "INVALID_REQUEST",
+                reason="this File only sends a file object: read the object itself",
+            )
         return Content(self.source)
 
     def read(self) -> bytes:

@@ -23,7 +23,9 @@ try:
     from cryptography.hazmat.primitives import hpke
     from cryptography.hazmat.primitives.asymmetric import ec
 except ImportError:
-    raise error("NO_KEY", reason=f"encryption needs cryptography 47 or newer: `{install_command('sealed')}`") from None
+    raise error(
+        "NO_KEY", reason=f"encryption needs cryptography 47 or newer: `{install_command('sealed')}`"
+    ) from None
 
 log = logging.getLogger("mq9.client")
 
@@ -66,7 +68,10 @@ class Key:
 
     def private_keys(self) -> tuple[ec.EllipticCurvePrivateKey, ec.EllipticCurvePrivateKey]:
         """In the same order. Raises ValueError if the numbers do not belong to the points."""
-        signing, encryption = (ec.derive_private_key(int.from_bytes(self.secret[at : at + 32]), _CURVE) for at in (0, 32))
+        signing, encryption = (
+            ec.derive_private_key(int.from_bytes(self.secret[at : at + 32]), _CURVE)
+            for at in (0, 32)
+        )
         if _point(signing) + _point(encryption) != self.public:
             raise ValueError("the secret numbers do not belong to the points")
         return signing, encryption
@@ -81,9 +86,16 @@ class Key:
 def new_key(name: str) -> Key:
     """A random key for the agent with this name."""
     if not _is_name(name):
-        raise error("INVALID_REQUEST", reason="the name of a key is one line, without spaces at its ends and without # in front")
+        raise error(
+            "INVALID_REQUEST",
+            reason="the name of a key is one line, without spaces at its ends and without # in front",
+        )
     pairs = [ec.generate_private_key(_CURVE) for _ in range(2)]
-    return Key(name, b"".join(map(_point, pairs)), b"".join(each.private_numbers().private_value.to_bytes(32) for each in pairs))
+    return Key(
+        name,
+        b"".join(map(_point, pairs)),
+        b"".join(each.private_numbers().private_value.to_bytes(32) for each in pairs),
+    )
 
 
 class Keyring:
@@ -97,7 +109,10 @@ class Keyring:
         for each in (*self.own, *(read_keys(agents, PUBLIC) if agents else ())):
             other = self.by_public.setdefault(each.public, each)
             if other.name != each.name:
-                raise error("INVALID_REQUEST", reason=f"one key has two names: {other.name!r} and {each.name!r}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"one key has two names: {other.name!r} and {each.name!r}",
+                )
             self.by_name[each.name] = each
         if len({each.name for each in self.own}) > 1:
             raise error("INVALID_REQUEST", reason="the lines of a key file must have the same name")
@@ -133,7 +148,10 @@ def _read_file(path: str, prefix: str, option: str) -> str:
         if not may_be_key(path):
             raise
     # Outside of `except`, because a traceback would show the first error.
-    raise error("INVALID_REQUEST", reason=f"{option} is neither a readable text file nor `NAME {prefix}...` with a complete key")
+    raise error(
+        "INVALID_REQUEST",
+        reason=f"{option} is neither a readable text file nor `NAME {prefix}...` with a complete key",
+    )
 
 
 def _parse(text: str, prefix: str, place: str) -> Iterator[Key]:
@@ -141,15 +159,28 @@ def _parse(text: str, prefix: str, place: str) -> Iterator[Key]:
         if not line or line.startswith("#"):
             continue
         found = _match_line(line)
-        if not found or (found[2], len(found[3])) != (prefix, _KEY_CHARS[prefix]) or not _is_name(found[1]):
-            hint = "; it has a private key, which belongs only in `key`" if prefix == PUBLIC and PRIVATE in line else ""
-            raise error("INVALID_REQUEST", reason=f"line {number} of {place} is not `NAME {prefix}...` with a complete key{hint}")
+        if (
+            not found
+            or (found[2], len(found[3])) != (prefix, _KEY_CHARS[prefix])
+            or not _is_name(found[1])
+        ):
+            hint = (
+                "; it has a private key, which belongs only in `key`"
+                if prefix == PUBLIC and PRIVATE in line
+                else ""
+            )
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"line {number} of {place} is not `NAME {prefix}...` with a complete key{hint}",
+            )
         raw = base64.urlsafe_b64decode(found[3] + "=")
         key = Key(found[1], raw[:PUBLIC_BYTES], raw[PUBLIC_BYTES:])
         try:
             (key.private_keys if key.secret else key.public_keys)()
         except ValueError:
-            raise error("INVALID_REQUEST", reason=f"line {number} of {place} has a damaged key") from None
+            raise error(
+                "INVALID_REQUEST", reason=f"line {number} of {place} has a damaged key"
+            ) from None
         yield key
 
 

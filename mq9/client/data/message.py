@@ -53,7 +53,9 @@ class MessageSource(Protocol):
 
     async def ack(self, message: Message) -> bool: ...
 
-    async def nack(self, message: Message, *, delay_s: float | None = None, reason: str = "") -> None: ...
+    async def nack(
+        self, message: Message, *, delay_s: float | None = None, reason: str = ""
+    ) -> None: ...
 
 
 class _Acknowledged:
@@ -62,7 +64,9 @@ class _Acknowledged:
     async def ack(self, message: Message) -> bool:
         return True
 
-    async def nack(self, message: Message, *, delay_s: float | None = None, reason: str = "") -> None:
+    async def nack(
+        self, message: Message, *, delay_s: float | None = None, reason: str = ""
+    ) -> None:
         raise error("INVALID_REQUEST", reason=f"message {message.msg_id} is acknowledged already")
 
 
@@ -124,7 +128,11 @@ class Message:
     def value(self) -> Any:
         """What the sender has sent: text, a number, a dict, None ... Bytes that are valid UTF-8 arrive as text."""
         value = decode_payload(self._content(), self.headers)
-        return value if self._objects is None or not self.has_files else with_files(value, self._objects)
+        return (
+            value
+            if self._objects is None or not self.has_files
+            else with_files(value, self._objects)
+        )
 
     @property
     def has_files(self) -> bool:
@@ -151,7 +159,9 @@ class Message:
         if self.seal_error:
             raise error("NOT_SEALED", reason=self.seal_error)
         if self.is_reference:
-            raise too_large(f"the message has {self.size} bytes in the object store; read them with `open()` or `save(path)`")
+            raise too_large(
+                f"the message has {self.size} bytes in the object store; read them with `open()` or `save(path)`"
+            )
         return self.payload
 
     @property
@@ -175,7 +185,10 @@ class Message:
         if not self.is_reference:
             return Content(self._content())
         if self._objects is None:
-            raise error("INVALID_REQUEST", reason="only a message that a client has received can read its content")
+            raise error(
+                "INVALID_REQUEST",
+                reason="only a message that a client has received can read its content",
+            )
         return Content(Download(self._objects, read_reference(self.payload)))
 
     def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:
@@ -193,7 +206,9 @@ class Message:
         """The message with its content as the payload. Raises PAYLOAD_TOO_LARGE above 256 MiB."""
         if not self.is_reference:
             return self
-        payload = await self.open().load("use a parameter of the type `mq9.Message`, and its `open()` or `save(path)`")
+        payload = await self.open().load(
+            "use a parameter of the type `mq9.Message`, and its `open()` or `save(path)`"
+        )
         cause = OBJECT if OBJECT in map(str.lower, self.headers) else FILES
         headers = {name: value for name, value in self.headers.items() if name.lower() != cause}
         return replace(self, payload=payload, headers=headers)
@@ -274,7 +289,9 @@ class Mailbox(str):
     expires_at: int
     ttl = RenamedAttribute("ttl_s")
 
-    def __new__(cls, address: str, *, is_new: bool = False, ttl_s: int = 0, expires_at: int = 0) -> Self:
+    def __new__(
+        cls, address: str, *, is_new: bool = False, ttl_s: int = 0, expires_at: int = 0
+    ) -> Self:
         mailbox = super().__new__(cls, address)
         mailbox.is_new, mailbox.ttl_s, mailbox.expires_at = is_new, ttl_s, expires_at
         return mailbox
@@ -326,12 +343,20 @@ class Capability(str):
     ) -> Self:
         capability = super().__new__(cls, *text)
         listed = [tags] if isinstance(tags, str) else list(tags or ())
-        given = {"owner": owner, "verified": verified, "tags": listed, "wait_for_offline": wait_for_offline}
+        given = {
+            "owner": owner,
+            "verified": verified,
+            "tags": listed,
+            "wait_for_offline": wait_for_offline,
+        }
         capability.filters = {name: value for name, value in given.items() if value}
         if min_confidence is not None:
             # NaN would be `null` in JSON
             if not (hasattr(min_confidence, "__float__") and 0 <= min_confidence <= 1):
-                raise error("INVALID_REQUEST", reason=f"min_confidence must be a number from 0 to 1; it is {min_confidence!r}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"min_confidence must be a number from 0 to 1; it is {min_confidence!r}",
+                )
             capability.filters["min_confidence"] = float(min_confidence)
         return capability
 
@@ -352,7 +377,9 @@ class Receipt(int):
     delay_id: str
     mail_address: str = ""
 
-    def __new__(cls, msg_id: int, *, duplicate: bool = False, quarantined: bool = False, delay_id: str = "") -> Self:
+    def __new__(
+        cls, msg_id: int, *, duplicate: bool = False, quarantined: bool = False, delay_id: str = ""
+    ) -> Self:
         receipt = super().__new__(cls, msg_id)
         receipt.duplicate, receipt.quarantined, receipt.delay_id = duplicate, quarantined, delay_id
         return receipt

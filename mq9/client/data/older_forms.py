@@ -62,7 +62,9 @@ def _rename(arguments: dict[str, Any], older: str, method: str) -> None:
         arguments[new.implied] = True
 
 
-def accepts_handler(start: Callable[..., Any]) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
+def accepts_handler(
+    start: Callable[..., Any],
+) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
     """`await client.consume(address, handler)` calls `start`, for a consumer that runs `handler` in the background."""
 
     def decorate(consume: Callable[Params, Result]) -> Callable[Params, Result]:
@@ -103,7 +105,11 @@ def limit_of_older_reply(text: str) -> str:
 
 def warn(older: str, new: str, *, stacklevel: int) -> None:
     """Name the new form. `stacklevel` leads to the line of the program."""
-    warnings.warn(f"{older} is the form of an older release: use {new}", DeprecationWarning, stacklevel=stacklevel)
+    warnings.warn(
+        f"{older} is the form of an older release: use {new}",
+        DeprecationWarning,
+        stacklevel=stacklevel,
+    )
 
 
 def warn_program(older: str, new: str) -> None:

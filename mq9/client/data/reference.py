@@ -118,8 +118,13 @@ class PartChecker:
         self._hash.update(content)
         is_last = self.count + 1 == reference.parts
         if self._size > reference.size or (is_last and self._size < reference.size):
-            raise error("DATA_DAMAGED", reason=f"the content does not have the {reference.size} bytes of its reference")
+            raise error(
+                "DATA_DAMAGED",
+                reason=f"the content does not have the {reference.size} bytes of its reference",
+            )
         if is_last and self._hash.hexdigest() != reference.sha256:
-            raise error("DATA_DAMAGED", reason="the content does not have the SHA-256 of its reference")
+            raise error(
+                "DATA_DAMAGED", reason="the content does not have the SHA-256 of its reference"
+            )
         self.count += 1
         return content

@@ -84,7 +84,9 @@ def signed_address(address: str) -> str:
 
 def new_head(kind: str, address: str, envelope_id: str, re: str = "", caller: str = "") -> Head:
     """The head of an envelope that is made now."""
-    return Head(envelope_id, time.time_ns() // 1_000_000, signed_address(address), kind, re, caller=caller)
+    return Head(
+        envelope_id, time.time_ns() // 1_000_000, signed_address(address), kind, re, caller=caller
+    )
 
 
 def header(headers: Mapping[str, str], name: str) -> str | None:
@@ -99,7 +101,9 @@ def is_sealed_value(value: object) -> bool:
 
 def refusal(message: Message, *, sealed_only: bool) -> str:
     """Why a message becomes a dead letter before the program sees it; empty if it does not."""
-    reason = message.seal_error or ("this reader accepts only sealed messages" if sealed_only and not message.sender else "")
+    reason = message.seal_error or (
+        "this reader accepts only sealed messages" if sealed_only and not message.sender else ""
+    )
     return f"NOT_SEALED: {reason}" if reason else ""
 
 
@@ -107,11 +111,17 @@ class Sealer:
     """Seals and opens with the keys of one client. Without keys, it opens nothing and imports no cryptography."""
 
     def __init__(
-        self, key: str | os.PathLike[str] | None, agents: str | os.PathLike[str] | None, tenant: str | None = None
+        self,
+        key: str | os.PathLike[str] | None,
+        agents: str | os.PathLike[str] | None,
+        tenant: str | None = None,
     ) -> None:
         # the headers of copies have it, and signed addresses do not
         self._prefix = f"{tenant}." if tenant else ""
-        sources = os.fspath(key or os.environ.get("MQ9_KEY", "")), os.fspath(agents or os.environ.get("MQ9_AGENTS", ""))
+        sources = (
+            os.fspath(key or os.environ.get("MQ9_KEY", "")),
+            os.fspath(agents or os.environ.get("MQ9_AGENTS", "")),
+        )
         self._keys: Keyring | None = None
         if any(sources):
             from mq9.client.data import keys  # noqa: PLC0415  # needs cryptography
@@ -125,7 +135,10 @@ class Sealer:
     def require_keys(self) -> Keyring:
         """Raises NO_KEY if the client has no key of its own."""
         if self._keys is None or not self._keys.own:
-            raise error("NO_KEY", reason="the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`")
+            raise error(
+                "NO_KEY",
+                reason="the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`",
+            )
         return self._keys
 
     @property
@@ -139,14 +152,23 @@ class Sealer:
             from mq9.client.data.keys import may_be_key  # noqa: PLC0415  # needs cryptography
 
             agent = "this name, which looks like a key" if may_be_key(str(name)) else repr(name)
-            raise error("NO_KEY", reason=f"the list of agents (`agents` or MQ9_AGENTS) has no line for {agent}")
+            raise error(
+                "NO_KEY",
+                reason=f"the list of agents (`agents` or MQ9_AGENTS) has no line for {agent}",
+            )
         return key
 
     def name_of(self, key_id: str) -> str:
         """The agent that has this key. Raises NO_KEY."""
-        name = next((each.name for each in self.require_keys().by_public.values() if each.id == key_id), None)
+        name = next(
+            (each.name for each in self.require_keys().by_public.values() if each.id == key_id),
+            None,
+        )
         if name is None:
-            raise error("NO_KEY", reason=f"the list of agents (`agents` or MQ9_AGENTS) has no line with the key {key_id}")
+            raise error(
+                "NO_KEY",
+                reason=f"the list of agents (`agents` or MQ9_AGENTS) has no line with the key {key_id}",
+            )
         return name
 
     def _seal(self, name: str, head: Head, body: bytes) -> tuple[str, bytes]:
@@ -156,7 +178,9 @@ class Sealer:
 
         encoded = msgspec.json.encode(head, enc_hook=str)  # an address can be a Mailbox
         if len(encoded) > 0xFFFF:
-            raise error("INVALID_REQUEST", reason="the address or the type of the message is too long")
+            raise error(
+                "INVALID_REQUEST", reason="the address or the type of the message is too long"
+            )
         return f"{VERSION} {recipient.id}", seal(self.require_keys(), recipient, encoded, body)
 
     def _open(self, label: str, envelope: bytes) -> Opened:
@@ -164,7 +188,10 @@ class Sealer:
         if version != VERSION:
             raise error("NOT_SEALED", reason="this client does not know its version")
         if self._keys is None:
-            raise error("NOT_SEALED", reason="it is encrypted, and this program has no key: set `key` or MQ9_KEY")
+            raise error(
+                "NOT_SEALED",
+                reason="it is encrypted, and this program has no key: set `key` or MQ9_KEY",
+            )
         from mq9.client.data.envelope import unseal  # noqa: PLC0415  # needs cryptography
 
         sender, head, body = unseal(self._keys, key_id, envelope)
@@ -175,15 +202,23 @@ class Sealer:
 
     # --- Messages ---------------------------------------------------------------------------------------------
 
-    def seal_message(self, name: str, head: Head, payload: bytes, headers: Mapping[str, str]) -> tuple[bytes, dict[str, str]]:
+    def seal_message(
+        self, name: str, head: Head, payload: bytes, headers: Mapping[str, str]
+    ) -> tuple[bytes, dict[str, str]]:
         """The payload and the headers for the broker. The type of the value moves into the head."""
         for excluded in _EXCLUDED:
             if header(headers, excluded) is not None:
-                what = Capability.__name__ if excluded == "mq9-capability" else excluded.removeprefix("mq9-")
+                what = (
+                    Capability.__name__
+                    if excluded == "mq9-capability"
+                    else excluded.removeprefix("mq9-")
+                )
                 raise error("INVALID_REQUEST", reason=f"`seal_for` and `{what}` exclude each other")
         # the broker keeps these objects
         stored = {each: text for each in (OBJECT, FILES) if (text := header(headers, each))}
-        head = msgspec.structs.replace(head, type=header(headers, TYPE) or "", object=OBJECT in stored, files=FILES in stored)
+        head = msgspec.structs.replace(
+            head, type=header(headers, TYPE) or "", object=OBJECT in stored, files=FILES in stored
+        )
         label, envelope = self._seal(name, head, payload)
         return envelope, {**_other_headers(headers), **stored, SEALED: label}
 
@@ -192,21 +227,39 @@ class Sealer:
         label = header(message.headers, SEALED)
         if label is None:
             return
-        origin = next((value for name in _ORIGINS if (value := header(message.headers, name)) is not None), None)
+        origin = next(
+            (value for name in _ORIGINS if (value := header(message.headers, name)) is not None),
+            None,
+        )
         try:
-            _check(origin is None or not has_group, "it is a copy from another mailbox, which only readers without a group open")
+            _check(
+                origin is None or not has_group,
+                "it is a copy from another mailbox, which only readers without a group open",
+            )
             sender, head, body = self._open(label, message.payload)
             _check(head.kind in ("message", "answer"), "it is not a message")
             names = (head.to,) if origin is None else (head.to, self._prefix + head.to)
-            _check(signed_address(address if origin is None else origin) in names, "it was sent to another address")
+            _check(
+                signed_address(address if origin is None else origin) in names,
+                "it was sent to another address",
+            )
             stored = {OBJECT: _sealed_reference(body).header} if head.object else {}
         except Mq9Error as failure:
             message.seal_error = failure.text.partition(": ")[2]
             return
         if head.files:
             stored[FILES] = "sealed"
-        message.payload, message.sender, message.sealed_id, message._head = body, sender, head.id, head  # noqa: SLF001
-        message.headers = {**_other_headers(message.headers), **({TYPE: head.type} if head.type else {}), **stored}
+        message.payload, message.sender, message.sealed_id, message._head = (  # noqa: SLF001
+            body,
+            sender,
+            head.id,
+            head,
+        )
+        message.headers = {
+            **_other_headers(message.headers),
+            **({TYPE: head.type} if head.type else {}),
+            **stored,
+        }
 
     # --- Values of tasks --------------------------------------------------------------------------------------
 

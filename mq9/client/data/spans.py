@@ -28,7 +28,9 @@ def trace_request(
         def on_reply(msg: RawReply) -> None:
             if span.is_recording():
                 for part in parts or ():
-                    tracing.add_link(span, part.headers or {}, (part.headers or {}).get("mq9-msg-id", ""))
+                    tracing.add_link(
+                        span, part.headers or {}, (part.headers or {}).get("mq9-msg-id", "")
+                    )
                 tracing.on_reply(span, msg.data)
 
         yield on_reply

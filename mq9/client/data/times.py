@@ -21,7 +21,9 @@ def seconds(name: str, value: object) -> float:
     """A duration in seconds. Raises INVALID_REQUEST, with `name` in its text."""
     number = value.total_seconds() if isinstance(value, timedelta) else _number(value)
     if number is None or number < 0:
-        raise _invalid(f"{name} must be a number of seconds or a timedelta, and not negative; it is {value!r:.60}")
+        raise _invalid(
+            f"{name} must be a number of seconds or a timedelta, and not negative; it is {value!r:.60}"
+        )
     return int(number) if isinstance(value, timedelta) and not value.microseconds else number
 
 
@@ -36,11 +38,15 @@ def moment_s(name: str, value: object) -> float:
     """A point in time in seconds since 1970. Raises INVALID_REQUEST, with `name` in its text."""
     if isinstance(value, datetime):
         if value.utcoffset() is None:  # it would mean another time on each machine
-            raise _invalid(f"{name} has no time zone: give the datetime a `tzinfo`, or use `.astimezone()` for local time")
+            raise _invalid(
+                f"{name} has no time zone: give the datetime a `tzinfo`, or use `.astimezone()` for local time"
+            )
         return value.timestamp()
     number = _number(value)
     if number is None or number < MOMENT_S_MIN:
-        raise _invalid(f"{name} must be a datetime with a time zone, or seconds since 1970; it is {value!r:.60}")
+        raise _invalid(
+            f"{name} must be a datetime with a time zone, or seconds since 1970; it is {value!r:.60}"
+        )
     return number / 1000 if number >= MOMENT_MS_MIN else number
 
 

@@ -72,7 +72,9 @@ def is_file(value: Any) -> bool:
     """Whether the value is a path or a file object. objects.py sends their content."""
     if type(value) in _COMMON:
         return False
-    is_stream = callable(getattr(value, "read", None)) and (hasattr(value, "readable") or hasattr(value, "seek"))
+    is_stream = callable(getattr(value, "read", None)) and (
+        hasattr(value, "readable") or hasattr(value, "seek")
+    )
     return is_stream or isinstance(value, os.PathLike | File)
 
 
@@ -92,14 +94,18 @@ def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
 
 def _type_in(headers: Mapping[str, str]) -> str:
     """Header names are not case sensitive, and some clients change them."""
-    return headers.get(TYPE) or next((value for name, value in headers.items() if name.lower() == TYPE), "")
+    return headers.get(TYPE) or next(
+        (value for name, value in headers.items() if name.lower() == TYPE), ""
+    )
 
 
 def _utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as failure:
-        raise _invalid(f"the text contains {text[failure.start]!r}, which is half of a character") from None
+        raise _invalid(
+            f"the text contains {text[failure.start]!r}, which is half of a character"
+        ) from None
 
 
 # --- JSON ---------------------------------------------------------------------------------------------------------
@@ -112,7 +118,9 @@ def encode_json(value: Any, name: str) -> bytes:
     except RecursionError:
         raise _invalid(f"{name} contains itself, or is nested too deeply") from None
     except UnicodeEncodeError as failure:
-        raise _invalid(f"{name} contains {failure.object[failure.start]!r}, which is half of a character") from None
+        raise _invalid(
+            f"{name} contains {failure.object[failure.start]!r}, which is half of a character"
+        ) from None
 
 
 def encode_with_files(value: Any, name: str) -> tuple[bytes, dict[str, Any]]:
@@ -131,7 +139,9 @@ def file_mark(file: Any, *, path: str = "a field") -> str:
         hint = "a file can be the whole payload of `Client.send`, or anywhere in the payload of `submit` and in a result"
         failure = _invalid(f"JSON cannot represent a {type(file).__name__} ({path}): {hint}")
         raise FileInValue(failure.code, failure.text, status=failure.status)
-    mark = next((mark for mark, each in files.items() if each is file), None) or secrets.token_hex(16)
+    mark = next((mark for mark, each in files.items() if each is file), None) or secrets.token_hex(
+        16
+    )
     files[mark] = file
     return mark
 
@@ -202,10 +212,17 @@ def _converted(value: Any, path: str) -> Any:
         return _plain(_dumped(value), path)
     if hasattr(value, "__array__") and hasattr(value, "tolist"):  # numpy and similar libraries
         return _plain(value.tolist(), path)
-    if isinstance(value, msgspec.Struct) or hasattr(value, "__dataclass_fields__") or hasattr(value, "__attrs_attrs__"):
+    if (
+        isinstance(value, msgspec.Struct)
+        or hasattr(value, "__dataclass_fields__")
+        or hasattr(value, "__attrs_attrs__")
+    ):
         return _plain_record(value, path)
     if isinstance(value, _BYTES):
-        warn_program("JSON with bytes, which arrive as base64 text,", "text, or send the bytes as a message or a file")
+        warn_program(
+            "JSON with bytes, which arrive as base64 text,",
+            "text, or send the bytes as a message or a file",
+        )
         return base64.b64encode(bytes(value)).decode()
     if isinstance(value, set | frozenset):
         warn_program("JSON with a set, which arrives as a list,", "a list")
@@ -227,7 +244,10 @@ def _dumped(model: Any) -> Any:
 def _plain_record(value: Any, path: str) -> Any:
     """A dataclass, or a similar object. A parameter of the same class gets an equal one, also with bytes and sets in it."""
     try:
-        return _plain(msgspec.to_builtins(value, str_keys=True, enc_hook=lambda item: _converted(item, path)), path)
+        return _plain(
+            msgspec.to_builtins(value, str_keys=True, enc_hook=lambda item: _converted(item, path)),
+            path,
+        )
     except TypeError as failure:
         raise _invalid(f"{path}: {failure}") from None
 

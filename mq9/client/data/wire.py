@@ -29,7 +29,15 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from mq9.client.data.capabilities import capability_headers, with_candidates
-from mq9.client.data.message import Capability, MailboxInfo, MailboxPage, Message, Priority, RawReply, Receipt
+from mq9.client.data.message import (
+    Capability,
+    MailboxInfo,
+    MailboxPage,
+    Message,
+    Priority,
+    RawReply,
+    Receipt,
+)
 from mq9.client.data.older_forms import limit_of_older_reply
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
@@ -50,13 +58,17 @@ ATTEMPT_TIMEOUT: Final = "mq9-attempt-timeout"
 Payload = Any  # bytes, text, or a value that JSON can represent: see values.py
 
 # A subject is one line of tokens. The excluded characters would change its meaning, or that of the whole line.
-_match_tokens: Final = re.compile(r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+").fullmatch
+_match_tokens: Final = re.compile(
+    r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+"
+).fullmatch
 _UNSAFE_HEADER: Final = re.compile(r"[\r\n\x00]")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _match_usual_block: Final = USUAL_DELIVERY.fullmatch
 
 # The priorities of other dialects and brokers too. An unknown word means normal.
-_PRIORITIES: Final = {str(priority): priority for priority in Priority} | {"high": Priority.CRITICAL}
+_PRIORITIES: Final = {str(priority): priority for priority in Priority} | {
+    "high": Priority.CRITICAL
+}
 _NORMAL: Final = Priority.NORMAL
 
 
@@ -215,7 +227,10 @@ def check_mailbox(mail_address: str, call: str = "") -> None:
     """Raise INVALID_REQUEST for a Capability. Otherwise the broker would take its words for an address."""
     if isinstance(mail_address, Capability):
         caller = f"`{call}`" if call else "this call"
-        raise error("INVALID_REQUEST", reason=f"{caller} needs an address, not a Capability: find one with `agent_route`")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{caller} needs an address, not a Capability: find one with `agent_route`",
+        )
 
 
 def mailbox_fields(options: Mapping[str, object]) -> dict[str, object]:
@@ -224,10 +239,15 @@ def mailbox_fields(options: Mapping[str, object]) -> dict[str, object]:
     for name in [each for each in options if each.endswith("_s")]:
         value = fields.pop(name)
         if value is not None:
-            fields[name.removesuffix("_s")] = seconds_list(name, value) if name == "retry_delay_s" else seconds(name, value)
+            fields[name.removesuffix("_s")] = (
+                seconds_list(name, value) if name == "retry_delay_s" else seconds(name, value)
+            )
     # JSON would contain `null`
     if isinstance(rate := fields.get("rate_limit"), float) and not math.isfinite(rate):
-        raise error("INVALID_REQUEST", reason=f"rate_limit must be a number, or 0 for no limit; it is {rate}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"rate_limit must be a number, or 0 for no limit; it is {rate}",
+        )
     return fields
 
 
@@ -244,7 +264,10 @@ def subject(command: str, *arguments: str) -> str:
     The broker checks the naming rules."""
     for token in arguments:
         if not token or not _match_tokens(token):
-            raise error("INVALID_ADDRESS", reason="it is empty, or has a character or dot that is not allowed in a subject")
+            raise error(
+                "INVALID_ADDRESS",
+                reason="it is empty, or has a character or dot that is not allowed in a subject",
+            )
     return ".".join((PREFIX + command, *arguments))
 
 
@@ -291,12 +314,19 @@ def send_headers(options: SendOptions, msg_id: str = "") -> dict[str, str]:
     headers = {"mq9-msg-id": msg_id} if msg_id else {}
     priority = options.get("priority") or Priority.NORMAL
     if priority not in Priority.__members__.values():
-        raise error("INVALID_HEADER", name="mq9-priority", reason=f"{priority!r} is not one of {', '.join(Priority)}")
+        raise error(
+            "INVALID_HEADER",
+            name="mq9-priority",
+            reason=f"{priority!r} is not one of {', '.join(Priority)}",
+        )
     if priority != Priority.NORMAL:
         headers["mq9-priority"] = str(priority)
     if key := options.get("key"):
         headers["mq9-key"] = key
-    for name, duration in (("mq9-delay", options.get("delay_s")), ("mq9-ttl", options.get("ttl_s"))):
+    for name, duration in (
+        ("mq9-delay", options.get("delay_s")),
+        ("mq9-ttl", options.get("ttl_s")),
+    ):
         if duration:
             headers[name] = _seconds(name, duration)
     if tags := options.get("tags"):
@@ -311,7 +341,11 @@ def send_headers(options: SendOptions, msg_id: str = "") -> dict[str, str]:
     headers.update(options.get("headers") or {})
     for name, value in headers.items():
         if not _HEADER_NAME.fullmatch(name) or _UNSAFE_HEADER.search(value):
-            raise error("INVALID_HEADER", name=repr(name), reason="a header cannot contain this name or value")
+            raise error(
+                "INVALID_HEADER",
+                name=repr(name),
+                reason="a header cannot contain this name or value",
+            )
     return headers
 
 
@@ -323,16 +357,26 @@ def _attempt_headers(options: AttemptOptions) -> dict[str, str]:
         headers[ATTEMPT_TIMEOUT] = _seconds(ATTEMPT_TIMEOUT, limit)
     if count := options.get("max_deliver"):
         if type(count) is not int or count < 0:
-            raise error("INVALID_HEADER", name="mq9-max-deliver", reason="`max_deliver` is a number of attempts")
+            raise error(
+                "INVALID_HEADER",
+                name="mq9-max-deliver",
+                reason="`max_deliver` is a number of attempts",
+            )
         headers["mq9-max-deliver"] = str(count)
     if (pauses := options.get("retry_delay_s")) is not None:
-        items = pauses if isinstance(pauses, Iterable) and not isinstance(pauses, str | bytes | Mapping) else [pauses]
+        items = (
+            pauses
+            if isinstance(pauses, Iterable) and not isinstance(pauses, str | bytes | Mapping)
+            else [pauses]
+        )
         if text := ",".join(_seconds("mq9-retry-delay", item) for item in items):
             headers["mq9-retry-delay"] = text
     return headers
 
 
-def send_item(mail_address: str, payload: Payload, options: SendOptions, sealer: Sealer | None = None) -> dict[str, Any]:
+def send_item(
+    mail_address: str, payload: Payload, options: SendOptions, sealer: Sealer | None = None
+) -> dict[str, Any]:
     """A message for the field `sends` of an ACK or a TASK.UPDATE. `seal_for` needs the `sealer` of the client."""
     raw, headers = encode_message(payload, send_headers(options))
     if isinstance(mail_address, Capability):
@@ -356,7 +400,9 @@ def ack_selections(msg_id: int | Iterable[int], *, has_sends: bool) -> Iterator[
     msg_ids = [int(each) for each in msg_id]
     # they belong to exactly one request
     if has_sends and not 0 < len(msg_ids) <= FETCH_MESSAGES_MAX:
-        raise error("INVALID_REQUEST", reason=f"an ACK with sends needs 1 to {FETCH_MESSAGES_MAX} ids")
+        raise error(
+            "INVALID_REQUEST", reason=f"an ACK with sends needs 1 to {FETCH_MESSAGES_MAX} ids"
+        )
     for first in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
         batch = msg_ids[first : first + FETCH_MESSAGES_MAX]
         yield {"msg_id": batch[-1], "msg_ids": batch, "mode": "single"}
@@ -378,7 +424,11 @@ def encode_message(payload: Payload, headers: dict[str, str]) -> tuple[bytes, di
 
 def _context_bytes(value: object) -> str:
     if type(value) is not int:
-        raise error("INVALID_HEADER", name=CONTEXT, reason="`context` is a number of bytes; the broker selects the messages")
+        raise error(
+            "INVALID_HEADER",
+            name=CONTEXT,
+            reason="`context` is a number of bytes; the broker selects the messages",
+        )
     return str(value)
 
 
@@ -395,7 +445,10 @@ class Reply(dict[str, Any]):
     """The fields of a JSON reply. A missing one raises an error that says why."""
 
     def __missing__(self, name: str) -> Any:
-        raise error("INVALID_REQUEST", reason=f"the broker is older than this client, and must be upgraded: it sent no `{name}`")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the broker is older than this client, and must be upgraded: it sent no `{name}`",
+        )
 
 
 def reply_fields(data: bytes) -> Reply:
@@ -403,12 +456,20 @@ def reply_fields(data: bytes) -> Reply:
     try:
         fields = msgspec.json.decode(data)
     except msgspec.DecodeError:
-        raise error("INVALID_REQUEST", reason="the reply is not JSON; is this an mq9 broker?") from None
+        raise error(
+            "INVALID_REQUEST", reason="the reply is not JSON; is this an mq9 broker?"
+        ) from None
     if not isinstance(fields, dict):
-        raise error("INVALID_REQUEST", reason="the reply is not a JSON object; is this an mq9 broker?")
+        raise error(
+            "INVALID_REQUEST", reason="the reply is not a JSON object; is this an mq9 broker?"
+        )
     if fields.get("error"):
-        failure = _reply_error(fields.get("error_code") or fields.get("code", ""), str(fields["error"]))
-        if failure.code == "LIMIT_EXCEEDED" and (limit := fields.get("limit") or limit_of_older_reply(failure.text)):
+        failure = _reply_error(
+            fields.get("error_code") or fields.get("code", ""), str(fields["error"])
+        )
+        if failure.code == "LIMIT_EXCEEDED" and (
+            limit := fields.get("limit") or limit_of_older_reply(failure.text)
+        ):
             failure.fields["limit"] = limit
         raise with_candidates(failure, fields)
     return Reply(fields)
@@ -417,13 +478,21 @@ def reply_fields(data: bytes) -> Reply:
 # The v1 dialect has numbers instead of codes; a CREATE with `public` gets such a reply.
 # `error_code` is more precise, if present.
 _CODES_BY_STATUS: Final = {
-    400: "INVALID_REQUEST", 403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 409: "MAILBOX_EXISTS", 413: "PAYLOAD_TOO_LARGE",
-    429: "LIMIT_EXCEEDED", 503: "UNAVAILABLE", 507: "STORAGE_FULL",
+    400: "INVALID_REQUEST",
+    403: "FORBIDDEN",
+    404: "MAILBOX_NOT_FOUND",
+    409: "MAILBOX_EXISTS",
+    413: "PAYLOAD_TOO_LARGE",
+    429: "LIMIT_EXCEEDED",
+    503: "UNAVAILABLE",
+    507: "STORAGE_FULL",
 }
 
 
 def _reply_error(code: object, text: str) -> Mq9Error:
-    return from_reply(_CODES_BY_STATUS.get(code, str(code)) if isinstance(code, int) else str(code), text)
+    return from_reply(
+        _CODES_BY_STATUS.get(code, str(code)) if isinstance(code, int) else str(code), text
+    )
 
 
 # --- Messages ---------------------------------------------------------------------------------------------------
@@ -470,10 +539,19 @@ def json_messages(data: bytes) -> list[Message]:
         return [message_from(item) for item in reply_fields(data)["messages"]]
     return [
         Message(
-            item.msg_id, item.payload, _PRIORITIES.get(item.priority, Priority.NORMAL),
-            item.create_time or item.create_time_ms // 1000, item.create_time_ms or item.create_time * 1000,
-            _sender_headers(item.headers), item.key or None, item.tags, item.deliveries, item.expires_at or 0, item.fence,
-            item.task, _integer(item.headers.get("mq9-attempt")),
+            item.msg_id,
+            item.payload,
+            _PRIORITIES.get(item.priority, Priority.NORMAL),
+            item.create_time or item.create_time_ms // 1000,
+            item.create_time_ms or item.create_time * 1000,
+            _sender_headers(item.headers),
+            item.key or None,
+            item.tags,
+            item.deliveries,
+            item.expires_at or 0,
+            item.fence,
+            item.task,
+            _integer(item.headers.get("mq9-attempt")),
         )
         for item in reply.messages
     ]
@@ -482,7 +560,11 @@ def json_messages(data: bytes) -> list[Message]:
 def message_payload(item: dict[str, Any]) -> bytes:
     """The payload of a message in a reply. Without `payload_encoding`, it is base64, as in the published SDK."""
     payload = item.get("payload") or ""
-    return payload.encode() if item.get("payload_encoding") == "text" else base64.b64decode(payload, validate=True)
+    return (
+        payload.encode()
+        if item.get("payload_encoding") == "text"
+        else base64.b64decode(payload, validate=True)
+    )
 
 
 def message_item(message: Message) -> dict[str, Any]:
@@ -494,7 +576,11 @@ def message_item(message: Message) -> dict[str, Any]:
             **message.headers,
             CONTEXT: json.dumps({"messages": message.context, "omitted": message.context_omitted}),
         }
-    return {**item, "priority": str(message.priority), "payload": base64.b64encode(message.payload).decode()}
+    return {
+        **item,
+        "priority": str(message.priority),
+        "payload": base64.b64encode(message.payload).decode(),
+    }
 
 
 def replay_config(version: str | None) -> dict[str, Any]:
@@ -508,14 +594,25 @@ def message_from(item: dict[str, Any]) -> Message:
         raw = message_payload(item)
         seconds = int(item.get("create_time") or 0)
         return Message(
-            int(item["msg_id"]), raw, _PRIORITIES.get(str(item.get("priority")), Priority.NORMAL), seconds,
-            int(item.get("create_time_ms") or seconds * 1000), _sender_headers(item.get("headers") or {}),
-            item.get("key") or None, list(item.get("tags") or []), int(item.get("deliveries") or 0),
-            int(item.get("expires_at") or 0), item.get("fence") or "", item.get("task") or "",
+            int(item["msg_id"]),
+            raw,
+            _PRIORITIES.get(str(item.get("priority")), Priority.NORMAL),
+            seconds,
+            int(item.get("create_time_ms") or seconds * 1000),
+            _sender_headers(item.get("headers") or {}),
+            item.get("key") or None,
+            list(item.get("tags") or []),
+            int(item.get("deliveries") or 0),
+            int(item.get("expires_at") or 0),
+            item.get("fence") or "",
+            item.get("task") or "",
             _integer((item.get("headers") or {}).get("mq9-attempt")),
         )
     except (AttributeError, KeyError, TypeError, ValueError, binascii.Error) as failure:
-        raise error("INVALID_REQUEST", reason=f"the reply contains a message of an unknown form: {failure!r}") from failure
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the reply contains a message of an unknown form: {failure!r}",
+        ) from failure
 
 
 class _Earlier(msgspec.Struct):
@@ -538,12 +635,17 @@ def take_context(message: Message) -> None:
     # a message that the client cannot open stays as it is stored
     if text is None or message.seal_error:
         return
-    message.headers = {name: value for name, value in message.headers.items() if name.lower() != CONTEXT}
+    message.headers = {
+        name: value for name, value in message.headers.items() if name.lower() != CONTEXT
+    }
     try:
         context = msgspec.json.decode(text, type=_Context)
     except (ValueError, RecursionError):  # an older broker delivers the number of the sender
         return
-    message.context, message.context_omitted = list(map(msgspec.structs.asdict, context.messages)), context.omitted
+    message.context, message.context_omitted = (
+        list(map(msgspec.structs.asdict, context.messages)),
+        context.omitted,
+    )
 
 
 def is_streamed(headers: Mapping[str, str] | None) -> bool:
@@ -556,11 +658,19 @@ def streamed_message(headers: Mapping[str, str], payload: bytes) -> Message:
     created_ms = _integer(headers.get("mq9-create-time"))
     tags = headers.get("mq9-tags", "")
     return Message(
-        _integer(headers["mq9-msg-id"]), payload, _PRIORITIES.get(headers.get("mq9-priority", ""), Priority.NORMAL),
-        created_ms // 1000, created_ms,
-        _sender_headers(headers), headers.get("mq9-key") or None, [tag for each in tags.split(",") if (tag := each.strip())],
-        _integer(headers.get("mq9-deliveries")), _integer(headers.get("mq9-expires-at")), headers.get("mq9-fence", ""),
-        headers.get("mq9-task", ""), _integer(headers.get("mq9-attempt")),
+        _integer(headers["mq9-msg-id"]),
+        payload,
+        _PRIORITIES.get(headers.get("mq9-priority", ""), Priority.NORMAL),
+        created_ms // 1000,
+        created_ms,
+        _sender_headers(headers),
+        headers.get("mq9-key") or None,
+        [tag for each in tags.split(",") if (tag := each.strip())],
+        _integer(headers.get("mq9-deliveries")),
+        _integer(headers.get("mq9-expires-at")),
+        headers.get("mq9-fence", ""),
+        headers.get("mq9-task", ""),
+        _integer(headers.get("mq9-attempt")),
     )
 
 
@@ -572,7 +682,18 @@ def usual_message(block: bytes, payload: bytes) -> Message | None:
     task, attempt, msg_id, created, deliveries, fence = found.groups("")
     created_ms = int(created)
     return Message(
-        int(msg_id), payload, _NORMAL, created_ms // 1000, created_ms, {}, None, [], int(deliveries), 0, fence, task,
+        int(msg_id),
+        payload,
+        _NORMAL,
+        created_ms // 1000,
+        created_ms,
+        {},
+        None,
+        [],
+        int(deliveries),
+        0,
+        fence,
+        task,
         int(attempt or 0),
     )
 
@@ -583,7 +704,11 @@ def _integer(text: str | None) -> int:
 
 def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """The headers that the sender set."""
-    return {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS} if headers else {}
+    return (
+        {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS}
+        if headers
+        else {}
+    )
 
 
 def read_receipt(data: bytes) -> Receipt:
@@ -594,7 +719,12 @@ def read_receipt(data: bytes) -> Receipt:
 def as_receipt(fields: Mapping[str, Any]) -> Receipt:
     """The same from its fields."""
     duplicate, quarantined = bool(fields.get("duplicate")), bool(fields.get("quarantined"))
-    receipt = Receipt(fields["msg_id"], duplicate=duplicate, quarantined=quarantined, delay_id=fields.get("delay_id") or "")
+    receipt = Receipt(
+        fields["msg_id"],
+        duplicate=duplicate,
+        quarantined=quarantined,
+        delay_id=fields.get("delay_id") or "",
+    )
     if "agent" in fields:
         receipt.mail_address = fields["mail_address"]
     return receipt
@@ -658,7 +788,9 @@ class ReplyForm:
         """Record whether the messages of this mailbox are large. An empty list changes nothing."""
         if not messages:
             return
-        if sum(len(message.payload) for message in messages) < self.STREAM_FROM_BYTES * len(messages):
+        if sum(len(message.payload) for message in messages) < self.STREAM_FROM_BYTES * len(
+            messages
+        ):
             self._large.pop(mail_address, None)
             return
         if len(self._large) >= self.MAILBOXES_MAX:

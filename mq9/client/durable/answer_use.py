@@ -52,10 +52,14 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
     def _as_object(self, answer: Any) -> dict[str, Any]:
         fields = parsed(answer)
         if not isinstance(fields, dict):
-            fields = {name: required_consent(answer) for name in self.flags if name in CONSENT_FIELDS}
+            fields = {
+                name: required_consent(answer) for name in self.flags if name in CONSENT_FIELDS
+            }
             if not fields:
                 raise ValueError("the answer must be an object")
-        return fields | {name: required_consent(fields[name]) for name in self.flags if fields.get(name)}
+        return fields | {
+            name: required_consent(fields[name]) for name in self.flags if fields.get(name)
+        }
 
 
 def required_consent(answer: Any) -> bool:

@@ -35,10 +35,14 @@ def with_inferred_type(options: AskOptions) -> AskOptions:
     return {**options, "type": use_of_ask(caller.f_code, caller.f_lasti)}
 
 
-async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, options: AskOptions) -> Any:
+async def ask(
+    run: Run, snapshot: Snapshot, question: Any, name: str | None, options: AskOptions
+) -> Any:
     """See `RunningTask.ask`."""
     if not run.link.current.task:
-        raise TaskFailed(f"nobody can answer {question!r}, because the message was not sent with `submit`")
+        raise TaskFailed(
+            f"nobody can answer {question!r}, because the message was not sent with `submit`"
+        )
     question = msgspec.json.decode(encode_json(question, "question"))  # as the next run finds it
     rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
@@ -50,7 +54,9 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
         call.placed, call.exact = name is not None, name is None
         if not call.optional:
             run.add_hint(call)
-        value = _saved_answer(run, snapshot, call) or await _answer(run, snapshot, call, question=question, rules=rules)
+        value = _saved_answer(run, snapshot, call) or await _answer(
+            run, snapshot, call, question=question, rules=rules
+        )
         if value.get("default"):
             return rules.use.false_if_no(options.get("default", deepcopy(value["result"])))
         with suppress(ValueError):  # then the caller gets the question again
@@ -58,19 +64,27 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
             return rules.accepted(deepcopy(result_in(value)))
 
 
-async def _answer(run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules) -> dict[str, Any]:
+async def _answer(
+    run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules
+) -> dict[str, Any]:
     async with run.begin(call) as opened:
         if not opened.is_new:
             value = await opened.value()
             if value.get("fits") and (problem := _problem_of(value, rules)):
                 await opened.pause_for_type(problem)
             return value
-        while (asked := next((each for each in snapshot.answered if _belongs_to(each, call)), None)) is None:
+        while (
+            asked := next((each for each in snapshot.answered if _belongs_to(each, call)), None)
+        ) is None:
             await _wait_for_answer(run, snapshot, opened, question=question, rules=rules)
         await run.begin_new_work()
         asked.is_used = True
         await run.dispatcher.in_order_of_time(asked.time_ms or snapshot.answered.index(asked))
-        asked.row = opened.row(ANSWER, asked.row.value | {"fits": not _problem_of(asked.row.value, rules)}, ref=asked.row.ref)
+        asked.row = opened.row(
+            ANSWER,
+            asked.row.value | {"fits": not _problem_of(asked.row.value, rules)},
+            ref=asked.row.ref,
+        )
         opened.end(asked.row)
         return await opened.value()
 
@@ -98,23 +112,38 @@ def _belongs_to(asked: Asked, call: Call) -> bool:
 def _saved_answer(run: Run, snapshot: Snapshot, call: Call) -> dict[str, Any] | None:
     """For a function that has saved before it became durable, and does not skip the question. A loop asks it again."""
     saved = [each for each in snapshot.answered if each.is_saved]
-    asked = next((each for each in saved if not each.is_used and each.row.key == f"{call.input}.0" and call.exact), None)
+    asked = next(
+        (
+            each
+            for each in saved
+            if not each.is_used and each.row.key == f"{call.input}.0" and call.exact
+        ),
+        None,
+    )
     if asked is None:
         return None
     newer = [each for each in snapshot.answered if not each.is_saved]
-    newer_inputs = {row.key.partition(".")[0] for row in (*run.store.rows, *(each.row for each in newer))}
+    newer_inputs = {
+        row.key.partition(".")[0] for row in (*run.store.rows, *(each.row for each in newer))
+    }
     is_loop = any(each.row.key.partition(".")[0] in newer_inputs for each in saved)
-    if run.replay.matcher.has_read_snapshot and (is_loop or not newer_inputs or run.replay.position):
+    if run.replay.matcher.has_read_snapshot and (
+        is_loop or not newer_inputs or run.replay.position
+    ):
         return None
     asked.is_used = True
     return dict(asked.row.value)
 
 
-async def _wait_for_answer(run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules) -> None:
+async def _wait_for_answer(
+    run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules
+) -> None:
     """This returns only in a parked run."""
     if not run.is_durable:
         await run.dispatcher.settled()  # a branch beside this one may begin with a step
-        if not run.dispatcher.is_sequential and any(each.row.kind == RESULT for each in run.writer.queue):
+        if not run.dispatcher.is_sequential and any(
+            each.row.kind == RESULT for each in run.writer.queue
+        ):
             run.become_durable()  # the question can depend on the order of these results
         if await has_timer():
             run.become_durable()
@@ -123,10 +152,16 @@ async def _wait_for_answer(run: Run, snapshot: Snapshot, opened: OpenCall, *, qu
     await run.waits.wait(Wait(question=asked), at_once=not run.is_durable)
 
 
-def _new_question(run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules) -> Asked:
+def _new_question(
+    run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules
+) -> Asked:
     """A question that another wait has interrupted keeps its deadline."""
     # The record of a run that is not durable has no marks unless it needs them.
-    ref = secrets.randbits(_REF_BITS) if run.is_durable else max((each.row.ref for each in snapshot.answered), default=0) + 1
+    ref = (
+        secrets.randbits(_REF_BITS)
+        if run.is_durable
+        else max((each.row.ref for each in snapshot.answered), default=0) + 1
+    )
     asked = Asked(question, opened.row(ANSWER, ref=ref), fields=dict(rules.fields))
     asked.call = record_of(opened.call).began.id if run.is_durable else 0
     if run.is_durable and "timeout_ms" in rules.fields:

@@ -17,7 +17,14 @@ from mq9.client.durable.answer_use import AnswerUse
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
-_PARSERS: Final = ("int", "float", "loads", "fromisoformat", "model_validate", "model_validate_json")
+_PARSERS: Final = (
+    "int",
+    "float",
+    "loads",
+    "fromisoformat",
+    "model_validate",
+    "model_validate_json",
+)
 _LOG_CALLS: Final = ("print", "debug", "info", "warning", "error", "exception", "critical", "log")
 _OUTPUT_CALLS: Final = ("progress", "emit")
 _FILES_MAX: Final = 16  # parsed files in memory; few files of a program ask questions
@@ -36,11 +43,17 @@ class CallSite:
 
     def answer_use(self, boolean_keys: frozenset[str] = frozenset()) -> AnswerUse:
         """For the call that asks. A value that the function stores under one of `boolean_keys` is a condition."""
-        if self._node is None or _called_name(self._node) != self._asks or not (uses := self._uses(self._node)):
+        if (
+            self._node is None
+            or _called_name(self._node) != self._asks
+            or not (uses := self._uses(self._node))
+        ):
             return AnswerUse()
         if self._are_tests(uses, boolean_keys) and not self._is_logged_after(self._node, uses):
             return AnswerUse(is_condition=True)
-        if self._are_tests([each for each in uses if not self._is_shown(each, _OUTPUT_CALLS)], boolean_keys):
+        if self._are_tests(
+            [each for each in uses if not self._is_shown(each, _OUTPUT_CALLS)], boolean_keys
+        ):
             return AnswerUse(is_shown=True)
         comparisons = [self._compared_words(each) for each in uses]
         words = tuple(word for each in comparisons for word in each)
@@ -48,18 +61,26 @@ class CallSite:
             return AnswerUse(words=words, is_inspected=True)
         fields = [field for each in uses if (field := self._field_of(each))]
         if len(fields) == len(uses):
-            return AnswerUse(is_object=True, flags=self._flags_among(fields, boolean_keys), is_inspected=True)
+            return AnswerUse(
+                is_object=True, flags=self._flags_among(fields, boolean_keys), is_inspected=True
+            )
         return AnswerUse(is_inspected=any(map(self._is_inspected, uses)))
 
     def reads_answer(self) -> bool:
         """Whether the instruction takes the latest answer apart, or parses it."""
         if self._node is None:
             return False
-        calls = [each for each in self._scope if isinstance(each, ast.Call) and _called_name(each) == self._asks]
+        calls = [
+            each
+            for each in self._scope
+            if isinstance(each, ast.Call) and _called_name(each) == self._asks
+        ]
         earlier = [each for each in calls if _end_of(each) <= _end_of(self._node)]
         parts: list[ast.AST] = [max(earlier, key=_end_of)] if earlier else []
         for part in parts:  # the list grows
-            readers = {self._parents[each] for each in self._uses(part) if self._is_taken_apart(each)}
+            readers = {
+                self._parents[each] for each in self._uses(part) if self._is_taken_apart(each)
+            }
             parts.extend(readers.difference(parts))
         return self._node in parts
 
@@ -81,9 +102,11 @@ class CallSite:
                 yield from self._values(parent, followed)
             case ast.AnnAssign(annotation=ast.Name("bool")):
                 yield node
-            case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)) | ast.NamedExpr(ast.Name(name)) if (
-                name not in followed and self._is_local(name)
-            ):
+            case (
+                ast.Assign([ast.Name(name)])
+                | ast.AnnAssign(ast.Name(name))
+                | ast.NamedExpr(ast.Name(name))
+            ) if name not in followed and self._is_local(name):
                 for each in self._variables(name, ast.Load):
                     yield from self._values(each, (*followed, name))
                 if isinstance(parent, ast.NamedExpr):
@@ -98,14 +121,22 @@ class CallSite:
 
     def _is_shown(self, node: ast.AST, calls: tuple[str, ...]) -> bool:
         parent = self._parents[node]
-        is_formatting = isinstance(parent, ast.FormattedValue | ast.JoinedStr | ast.BinOp | ast.keyword | ast.Tuple | ast.Dict)
+        is_formatting = isinstance(
+            parent,
+            ast.FormattedValue | ast.JoinedStr | ast.BinOp | ast.keyword | ast.Tuple | ast.Dict,
+        )
         if is_formatting or _called_name(parent) in ("str", "repr", "format"):
             return self._is_shown(parent, calls)
-        return _called_name(parent) in calls and isinstance(self._parents[parent], ast.Expr | ast.Await)
+        return _called_name(parent) in calls and isinstance(
+            self._parents[parent], ast.Expr | ast.Await
+        )
 
     def _is_local(self, name: str) -> bool:
         """Whether only this function reads the variable, and puts nothing else into it."""
-        is_shared = any(isinstance(each, ast.Global | ast.Nonlocal) and name in each.names for each in self._scope)
+        is_shared = any(
+            isinstance(each, ast.Global | ast.Nonlocal) and name in each.names
+            for each in self._scope
+        )
         if is_shared or any(_called_name(each) in ("locals", "vars") for each in self._scope):
             return False
         assignments = [self._parents[each] for each in self._variables(name, ast.Store)]
@@ -117,12 +148,18 @@ class CallSite:
         return isinstance(node, ast.Constant) or _called_name(node) == self._asks
 
     def _variables(self, name: str, access: type[ast.expr_context]) -> list[ast.Name]:
-        return [each for each in self._scope if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, access)]
+        return [
+            each
+            for each in self._scope
+            if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, access)
+        ]
 
     def _are_tests(self, uses: list[ast.AST], boolean_keys: frozenset[str]) -> bool:
         """Beside a test, `{"approved": answer}` only records its outcome."""
         is_tested = any(self._is_condition(each, boolean_keys) for each in uses)
-        return is_tested and all(self._is_condition(each, boolean_keys.union(CONSENT_FIELDS)) for each in uses)
+        return is_tested and all(
+            self._is_condition(each, boolean_keys.union(CONSENT_FIELDS)) for each in uses
+        )
 
     def _is_condition(self, node: ast.AST, boolean_keys: frozenset[str]) -> bool:
         match parent := self._parents[node]:
@@ -132,7 +169,9 @@ class CallSite:
                 return node in tests
             case ast.BoolOp():
                 return self._is_condition(parent, boolean_keys)
-            case ast.keyword(name) | ast.Assign([ast.Subscript(slice=ast.Constant(str(name))) | ast.Attribute(attr=name)]):
+            case ast.keyword(name) | ast.Assign(
+                [ast.Subscript(slice=ast.Constant(str(name))) | ast.Attribute(attr=name)]
+            ):
                 return name in boolean_keys
             case ast.Return():
                 returned = getattr(self._function_of(node), "returns", None)
@@ -156,7 +195,9 @@ class CallSite:
                 return self._compared_words(self._parents[parent])
             case ast.Compare(_, [ast.Eq() | ast.NotEq()], [ast.Constant(str(word))]):
                 return [word]
-            case ast.Compare(_, [ast.In() | ast.NotIn()], [ast.Tuple(items) | ast.List(items) | ast.Set(items)]):
+            case ast.Compare(
+                _, [ast.In() | ast.NotIn()], [ast.Tuple(items) | ast.List(items) | ast.Set(items)]
+            ):
                 words = [_text_in(each) for each in items]
                 return words if all(words) else []
         return []
@@ -171,7 +212,9 @@ class CallSite:
                 return name, call
         return None
 
-    def _flags_among(self, fields: list[tuple[str, ast.AST]], boolean_keys: frozenset[str]) -> tuple[str, ...]:
+    def _flags_among(
+        self, fields: list[tuple[str, ast.AST]], boolean_keys: frozenset[str]
+    ) -> tuple[str, ...]:
         uses: dict[str, list[ast.AST]] = {}
         for name, node in fields:
             uses.setdefault(name, []).extend(self._uses(node))
@@ -192,7 +235,9 @@ class CallSite:
                 # the value of `routes[answer]` is no part of the answer
                 return value is node or parent is self._node
             case ast.Call(function):
-                return (function is node and isinstance(node, ast.Attribute)) or _called_name(parent) in _PARSERS
+                return (function is node and isinstance(node, ast.Attribute)) or _called_name(
+                    parent
+                ) in _PARSERS
         return False
 
 
@@ -203,14 +248,20 @@ def use_of_ask(code: CodeType, offset: int) -> AnswerUse:
 
 
 @lru_cache(_FILES_MAX)
-def _syntax_of(source: str) -> tuple[dict[ast.AST, ast.AST], dict[tuple[int | None, int | None], ast.expr]]:
+def _syntax_of(
+    source: str,
+) -> tuple[dict[ast.AST, ast.AST], dict[tuple[int | None, int | None], ast.expr]]:
     """The parent of each node, and the calls and lookups by their end: the compiler can move the start of an instruction."""
     try:
         nodes = list(ast.walk(ast.parse(source)))
     except (SyntaxError, ValueError):  # the file has changed since its import
         return {}, {}
     parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
-    return parents, {_end_of(each): each for each in nodes if isinstance(each, ast.Call | ast.Attribute | ast.Subscript)}
+    return parents, {
+        _end_of(each): each
+        for each in nodes
+        if isinstance(each, ast.Call | ast.Attribute | ast.Subscript)
+    }
 
 
 def _end_of(node: ast.expr) -> tuple[int, int]:

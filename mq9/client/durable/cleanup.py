@@ -36,7 +36,11 @@ async def add_cleanup(run: Run, plan: StepPlan, plans: list[StepPlan], snapshot:
         elif opened.is_new:
             await run.begin_new_work()
             has_freed = run.floor and len(run.store.rows) < run.store.rows[-1].number
-            opened.end(opened.row(CLEANUP, {"floor": run.floor, "snapshot": snapshot.json} if has_freed else None))
+            opened.end(
+                opened.row(
+                    CLEANUP, {"floor": run.floor, "snapshot": snapshot.json} if has_freed else None
+                )
+            )
 
 
 async def starting_point(store: StepStore) -> Snapshot:
@@ -50,7 +54,11 @@ async def starting_point(store: StepStore) -> Snapshot:
 def unreached(run: Run) -> list[str]:
     """The names of the stored clean-ups that the function has not passed to `on_abort`."""
     records = run.replay.journal.records.values()
-    return [each.began.name for each in records if each.began.kind == CLEANUP and each.ended and not each.is_claimed]
+    return [
+        each.began.name
+        for each in records
+        if each.began.kind == CLEANUP and each.ended and not each.is_claimed
+    ]
 
 
 async def hold_cleanup(link: TaskLink, lease: Lease, is_working: Callable[[], bool]) -> None:
@@ -60,9 +68,15 @@ async def hold_cleanup(link: TaskLink, lease: Lease, is_working: Callable[[], bo
         is_stopping = is_working()
         if not is_stopping or link.loop.time() >= renewal_s:
             renewal_s = link.loop.time() + lease.length_s / 3
-            fields = {"fence": lease.fence, "stopping": is_stopping, "ack_wait_ms": round(lease.length_s * 1000)}
+            fields = {
+                "fence": lease.fence,
+                "stopping": is_stopping,
+                "ack_wait_ms": round(lease.length_s * 1000),
+            }
             with suppress(Mq9Error):  # then the clean-up begins after the lease
-                await link.client.command("TASK.UPDATE", lease.mail_address, link.name, fields=fields)
+                await link.client.command(
+                    "TASK.UPDATE", lease.mail_address, link.name, fields=fields
+                )
         if not is_stopping:
             return
         await asyncio.sleep(_POLL_S)
@@ -82,7 +96,9 @@ async def collect(run: Run, function: Coroutine[Any, Any, Any]) -> BaseException
     return None if collector.cancelled() else collector.exception()
 
 
-async def clean_up(collected: Run, plans: list[StepPlan], step: Callable[[StepPlan], Awaitable[Any]]) -> None:
+async def clean_up(
+    collected: Run, plans: list[StepPlan], step: Callable[[StepPlan], Awaitable[Any]]
+) -> None:
     """Run the steps. One that has failed for good does not stop the others. Raises TaskFailed unless all have ended well."""
     problems = []
     for plan in reversed(plans):
@@ -91,6 +107,8 @@ async def clean_up(collected: Run, plans: list[StepPlan], step: Callable[[StepPl
         except TaskFailed as failure:
             problems.append(f"{plan.name}: {failure.reason}")
     if missing := unreached(collected):
-        problems.append(f"the function has not reached `on_abort` for {', '.join(missing)}: its code has changed")
+        problems.append(
+            f"the function has not reached `on_abort` for {', '.join(missing)}: its code has changed"
+        )
     if problems:
         raise TaskFailed(f"the clean-up is not complete: {'; '.join(problems)}")

@@ -6,7 +6,19 @@ import logging
 from collections.abc import Collection
 from typing import Any, Final
 
-from mq9.client.replay.journal import CALLS, CHECKPOINT, CLEANUP, RESULT, SEND, SIGNAL, STEP, WARNING, Marked, Patched, Row
+from mq9.client.replay.journal import (
+    CALLS,
+    CHECKPOINT,
+    CLEANUP,
+    RESULT,
+    SEND,
+    SIGNAL,
+    STEP,
+    WARNING,
+    Marked,
+    Patched,
+    Row,
+)
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.matching import Mismatch
 from mq9.client.replay.reports import RAISED, pause_fields, summary
@@ -22,7 +34,15 @@ log = logging.getLogger("mq9.client")
 KEPT_ROWS_MAX: Final = 100
 FUTILE_RUNS_MAX: Final = 5  # each has stored only steps that no replay uses
 PAUSE_S: Final = 30  # an older broker cannot pause a task, so the task returns after this time
-_BUGS: Final = (TypeError, LookupError, AttributeError, NameError, ImportError, AssertionError, ArithmeticError)
+_BUGS: Final = (
+    TypeError,
+    LookupError,
+    AttributeError,
+    NameError,
+    ImportError,
+    AssertionError,
+    ArithmeticError,
+)
 # a subclass can come from a bad response
 _EXACT_BUGS: Final = (ValueError, NotImplementedError, SyntaxError, RecursionError)
 
@@ -57,31 +77,52 @@ def recorded_floor(run: Run) -> int:
     replay, missing = run.replay, run.replay.missing()
     for row in run.store.rows if replay.position > replay.journal.last_saved else ():
         # format 1
-        if not row.order and row.number == replay.position and row.kind not in (CALLS, WARNING, SEND, CHECKPOINT):
+        if (
+            not row.order
+            and row.number == replay.position
+            and row.kind not in (CALLS, WARNING, SEND, CHECKPOINT)
+        ):
             return row.number
         match row.order:
-            case [Marked(last), *rest] if last >= replay.position and all(isinstance(each, Patched) for each in rest):
+            case [Marked(last), *rest] if last >= replay.position and all(
+                isinstance(each, Patched) for each in rest
+            ):
                 return row.number if missing is None or missing.began.id > last else run.floor
     return run.floor
 
 
 def _has_undelivered_outcome(run: Run) -> bool:
-    return any(call.record is not None and call.record.ended is not None for call in run.replay.open)
+    return any(
+        call.record is not None and call.record.ended is not None for call in run.replay.open
+    )
 
 
 def _last_before_snapshot(run: Run) -> int:
     """The last row of the calls that the function makes before it reads its snapshot."""
-    return max((row.number for call in run.before_snapshot if call.record for row in call.record.rows), default=0)
+    return max(
+        (row.number for call in run.before_snapshot if call.record for row in call.record.rows),
+        default=0,
+    )
 
 
 def replaced_rows(run: Run, floor: int) -> list[Row]:
     """The rows that no run needs after a snapshot with this floor. docs/design/replay.md#snapshots has the rules."""
-    if run.store.is_unordered or _has_undelivered_outcome(run) or not run.replay.matcher.has_read_snapshot:
+    if (
+        run.store.is_unordered
+        or _has_undelivered_outcome(run)
+        or not run.replay.matcher.has_read_snapshot
+    ):
         return []
     kept = _last_before_snapshot(run)
     rows = [row for row in run.store.rows if kept < row.number < floor]
-    older = {row.name for row in rows if row.number <= run.floor and row.kind not in (CALLS, WARNING)}
-    newer = [row for row in rows if row.number > run.floor or (row.number, row.kind) == (run.floor, CALLS)]
+    older = {
+        row.name for row in rows if row.number <= run.floor and row.kind not in (CALLS, WARNING)
+    }
+    newer = [
+        row
+        for row in rows
+        if row.number > run.floor or (row.number, row.kind) == (run.floor, CALLS)
+    ]
     is_loop = floor > KEPT_ROWS_MAX or any(row.name in older for row in newer)
     return newer if is_loop and not any(row.kind == CLEANUP for row in rows) else []
 
@@ -91,7 +132,9 @@ async def free_fields(run: Run, rows: list[Row], read_signals: Collection[int]) 
     results = [await run.value(row) for row in rows if row.kind == RESULT]
     return {
         "steps": [[rows[0].number, rows[-1].number]],
-        "signals": sorted({row.ref for row in rows if row.kind == SIGNAL and row.ref and row.ref in read_signals}),
+        "signals": sorted(
+            {row.ref for row in rows if row.kind == SIGNAL and row.ref and row.ref in read_signals}
+        ),
         "children": [each["node"] for each in results if each.get("node")],
     }
 
@@ -104,7 +147,11 @@ def mismatch_at_end(run: Run, failure: Exception | None) -> Mismatch | None:
     if run.dispatcher.mismatch is not None:
         return run.dispatcher.mismatch
     if failure is not None:
-        is_new = not run.has_new_work and run.replay.is_behind() and (run.is_checking or _blames_release(run, failure))
+        is_new = (
+            not run.has_new_work
+            and run.replay.is_behind()
+            and (run.is_checking or _blames_release(run, failure))
+        )
         return Mismatch(RAISED, run.replay.missing(), detail=describe(failure)) if is_new else None
     try:
         run.replay.complete()
@@ -121,7 +168,9 @@ def _blames_release(run: Run, failure: Exception) -> bool:
         is_invalid = type(each).__name__ == "ValidationError" or each in run.link.final_errors
         if isinstance(each, _BUGS) or type(each) in _EXACT_BUGS or is_invalid:
             return True
-        if isinstance(each, TaskFailed) and (worker.is_strict or worker.version != run.replay.journal.version):
+        if isinstance(each, TaskFailed) and (
+            worker.is_strict or worker.version != run.replay.journal.version
+        ):
             return True
     return bool(run.calls_behind(failure, with_context=False)) and run.replay.missing() is not None
 
@@ -134,8 +183,15 @@ async def record_failure(run: Run, failure: Exception) -> None:
         advice = "each attempt makes new calls in place of the stored ones: their names and inputs must not be random"
         raise TaskFailed(f"{describe(failure)}; {advice}") from failure
     direct = run.calls_behind(failure, with_context=False)
-    is_ordinary = not any(isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False))
-    if direct and is_ordinary and not any(call in again for call in direct) and run.replay.missing() is None:
+    is_ordinary = not any(
+        isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False)
+    )
+    if (
+        direct
+        and is_ordinary
+        and not any(call in again for call in direct)
+        and run.replay.missing() is None
+    ):
         began = record_of(direct[0]).began
         advice = "give the step `attempts`" if began.kind == STEP else "call it in a loop"
         reason = f"{describe(failure)}; the function has reacted to this error of {began.name!r}, so it is final"
@@ -148,13 +204,20 @@ def _is_futile(run: Run) -> bool:
     for record in run.replay.journal.records.values():
         for row in record.rows:
             if row.kind in (STEP, RESULT) and not row.error:
-                is_used[row.attempt] = is_used.get(row.attempt) or record.is_claimed or record.is_saved or record.is_by_name
+                is_used[row.attempt] = (
+                    is_used.get(row.attempt)
+                    or record.is_claimed
+                    or record.is_saved
+                    or record.is_by_name
+                )
     latest = sorted(is_used)[-FUTILE_RUNS_MAX:]
     return len(latest) == FUTILE_RUNS_MAX and not any(is_used[attempt] for attempt in latest)
 
 
 async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:
     """Returns what the worker must report instead, if the broker is too old."""
-    log.error("task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed))
+    log.error(
+        "task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed)
+    )
     reply = await link.send_update({"pause": pause_fields(mismatch, is_sealed=link.is_sealed)})
     return None if "journal" in reply else RetryLater(PAUSE_S, summary(mismatch, is_sealed=True))

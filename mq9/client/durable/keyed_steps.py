@@ -39,7 +39,11 @@ class KeyedSteps:
         self.is_sealed = task.link.is_sealed
         self._task, self._link, self._run = task, task.link, task.open_run()
         self._repeats_output = repeats_output
-        self._answers = [each for each in self._run.replay.journal.records.values() if each.began.kind == ANSWER and each.ended]
+        self._answers = [
+            each
+            for each in self._run.replay.journal.records.values()
+            if each.began.kind == ANSWER and each.ended
+        ]
         if self.can_store:
             current_branch.set(branch_of(task.link)._replace(is_framework=True))
             if not repeats_output:
@@ -51,7 +55,13 @@ class KeyedSteps:
         return bool(self._task.id) and self._run.step is None
 
     async def step(
-        self, name: str, function: Callable[[], Awaitable[Any]], *, key: str, position: str = "", replays_errors: bool = False
+        self,
+        name: str,
+        function: Callable[[], Awaitable[Any]],
+        *,
+        key: str,
+        position: str = "",
+        replays_errors: bool = False,
     ) -> Any:
         """The stored JSON for this key, or else that for this `position`, or else the result of the function.
 
@@ -59,7 +69,14 @@ class KeyedSteps:
         """
         run = self._run
         self._link.check_running("step")
-        plan = StepPlan(name, partial(function), input=b"", is_async=True, convert=None, repeats_output=self._repeats_output)
+        plan = StepPlan(
+            name,
+            partial(function),
+            input=b"",
+            is_async=True,
+            convert=None,
+            repeats_output=self._repeats_output,
+        )
         plan.key, plan.replays_errors = key if self.can_store else position or key, replays_errors
         step = Step(run, plan, self._task._live_output, self._task._in_thread)
         if not self.can_store:
@@ -78,7 +95,13 @@ class KeyedSteps:
     async def repeat_output(self) -> None:
         """Emit the parts of all stored steps that this run has not used."""
         records = () if self._run.is_collecting else self._run.replay.journal.records.values()
-        rows = [row for each in records if not (each.is_claimed or each.is_saved) for row in each.rows if row.kind == STEP]
+        rows = [
+            row
+            for each in records
+            if not (each.is_claimed or each.is_saved)
+            for row in each.rows
+            if row.kind == STEP
+        ]
         for row in sorted(rows, key=lambda row: row.number):
             for part in (await self._run.value(row)).get("parts", ()):
                 self._task._live_output().add(msgspec.json.encode(part))
@@ -94,8 +117,14 @@ class KeyedSteps:
     def has_answer(self, name: str) -> bool:
         """Whether the caller has answered the question with this name, and this run has not used the answer."""
         name = stored_name(self._run.secret, name)
-        is_new = any(each.row.name == name and not (each.is_used or each.is_saved) for each in self._task._stored.answered)
-        return is_new or any(each.began.name == name and not (each.is_claimed or each.is_saved) for each in self._answers)
+        is_new = any(
+            each.row.name == name and not (each.is_used or each.is_saved)
+            for each in self._task._stored.answered
+        )
+        return is_new or any(
+            each.began.name == name and not (each.is_claimed or each.is_saved)
+            for each in self._answers
+        )
 
     def skip_answers(self) -> None:
         """The framework has continued behind the questions of earlier runs, so their unused answers are no sign of a change."""
@@ -112,7 +141,13 @@ class KeyedSteps:
             return
         run.become_durable()
         await run.begin_new_work()
-        row = Row(CHECKPOINT, stored_name(run.secret, CHECKPOINT), digest(run.secret, b""), ref=ref, value={"result": value})
+        row = Row(
+            CHECKPOINT,
+            stored_name(run.secret, CHECKPOINT),
+            digest(run.secret, b""),
+            ref=ref,
+            value={"result": value},
+        )
         if wait:
             await run.record(row)
         else:
@@ -123,12 +158,20 @@ class KeyedSteps:
         run = self._run
         run.has_new_work = True
         rows = [row for row in run.store.rows if (row.kind, row.ref) == (CHECKPOINT, ref)]
-        return [(await run.value(row))["result"] for row in rows if run.floor < row.number <= run.last_loaded]
+        return [
+            (await run.value(row))["result"]
+            for row in rows
+            if run.floor < row.number <= run.last_loaded
+        ]
 
     async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
         """Those of another task of this mailbox. Raises NotFound if they are gone, and NOT_SEALED if it had another caller."""
         store = StepStore(self._link, earlier_task, is_earlier_task=True)
-        return [(await store.value(row))["result"] for row in await store.load() if (row.kind, row.ref) == (CHECKPOINT, ref)]
+        return [
+            (await store.value(row))["result"]
+            for row in await store.load()
+            if (row.kind, row.ref) == (CHECKPOINT, ref)
+        ]
 
     # --- Requests ---------------------------------------------------------------------------------------------
 
@@ -138,9 +181,15 @@ class KeyedSteps:
 
     async def usage(self) -> Usage:
         """What the task and its subtasks have stored so far."""
-        reply = await self._link.read("TASK.GET", self._link.name, {"limit": 0}) if self._task.id else {}
+        reply = (
+            await self._link.read("TASK.GET", self._link.name, {"limit": 0})
+            if self._task.id
+            else {}
+        )
         return msgspec.convert(reply.get("usage", {}), Usage)
 
     async def list_tasks(self, **filters: Any) -> dict[str, Any]:
         """The reply to TASK.LIST for this mailbox."""
-        return await self._link.repeat(lambda lease: self._link.client.command("TASK.LIST", lease.mail_address, fields=filters))
+        return await self._link.repeat(
+            lambda lease: self._link.client.command("TASK.LIST", lease.mail_address, fields=filters)
+        )

@@ -21,7 +21,14 @@ from mq9.client.durable.step_types import received_converter
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 
-_TYPES: Final = {"boolean": bool, "integer": int, "number": float, "string": str, "object": dict, "array": list}
+_TYPES: Final = {
+    "boolean": bool,
+    "integer": int,
+    "number": float,
+    "string": str,
+    "object": dict,
+    "array": list,
+}
 
 
 class AskOptions(TypedDict, total=False):
@@ -79,7 +86,10 @@ def _check_default(options: AskOptions, *, is_sealed: bool) -> None:
     if "default" not in options:
         return
     if is_sealed:
-        raise error("INVALID_REQUEST", reason="`default` is not for sealed tasks: the broker cannot sign an answer")
+        raise error(
+            "INVALID_REQUEST",
+            reason="`default` is not for sealed tasks: the broker cannot sign an answer",
+        )
     if options.get("timeout_s") is None:
         raise error("INVALID_REQUEST", reason="`default` needs `timeout_s`")
 
@@ -89,7 +99,9 @@ def _class_of(kind: Any) -> Any:
     if not isinstance(kind, str):
         return kind
     if kind not in _TYPES:
-        raise error("INVALID_REQUEST", reason=f"`type` must be a class, or one of {', '.join(_TYPES)}")
+        raise error(
+            "INVALID_REQUEST", reason=f"`type` must be a class, or one of {', '.join(_TYPES)}"
+        )
     return _TYPES[kind]
 
 
@@ -109,7 +121,9 @@ def _choices_of(choices: Iterable[Any] | None, kind: Any) -> list[tuple[Any, Any
 
 def _json_type(kind: Any) -> str:
     """Empty if the values of this annotation have no single type."""
-    is_model = hasattr(kind, "model_validate") and not getattr(kind, "__pydantic_root_model__", False)
+    is_model = hasattr(kind, "model_validate") and not getattr(
+        kind, "__pydantic_root_model__", False
+    )
     if is_model or is_dataclass(kind) or is_typeddict(kind):
         return "object"
     return next((name for name, each in _TYPES.items() if each is (get_origin(kind) or kind)), "")

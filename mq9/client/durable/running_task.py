@@ -33,7 +33,15 @@ from mq9.client.data.times import Duration, Moment
 from mq9.client.data.values import encode_json, is_file
 from mq9.client.data.wire import Payload, SendOptions
 from mq9.client.durable import asking, endings, sleeps
-from mq9.client.durable.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect, hold_cleanup, starting_point, unreached
+from mq9.client.durable.cleanup import (
+    CLEANUP_OF,
+    add_cleanup,
+    clean_up,
+    collect,
+    hold_cleanup,
+    starting_point,
+    unreached,
+)
 from mq9.client.durable.questions import AskOptions
 from mq9.client.durable.steps import InThread, Step, StepOptions, StepPlan, call_of, plan_step
 from mq9.client.durable.subtasks import Subtasks
@@ -91,7 +99,11 @@ class RunningTask:
     release: RetryLater | None = None
 
     def __init__(
-        self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
+        self,
+        client: CommandClient,
+        message: Message,
+        lease: Callable[[], Lease | None],
+        reading: Reading | None = None,
         make_room: Callable[[RunningTask], None] | None = None,
     ) -> None:
         """`lease` returns the lease of the message, or None if it has ended. `reading` sends the live output.
@@ -103,7 +115,9 @@ class RunningTask:
         self._has_warned_of_keys = False
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
         self.link = TaskLink(client, message, lease)
-        self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
+        self._cleanup_of = (
+            header(message.headers, CLEANUP_OF) if message.headers and message.task else None
+        )
         # nothing is saved
         self.is_loaded = not self.link.is_sealed and (message.attempt == 1 or not message.task)
         self._reading = reading
@@ -130,19 +144,43 @@ class RunningTask:
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, attempts: int | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Awaitable[Result]],
+        /,
+        *args: Any,
+        attempts: int | None,
+        **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Result], /, *args: Any, attempts: int | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        attempts: int | None,
+        **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Awaitable[Result]],
+        /,
+        *args: Any,
+        timeout_s: Duration | None,
+        **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        timeout_s: Duration | None,
+        **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
     def step(
@@ -155,7 +193,12 @@ class RunningTask:
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
     def step(
-        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
+        self,
+        name: str | StepOptions,
+        function: Callable[Params, Result],
+        /,
+        *args: Params.args,
+        **keywords: Params.kwargs,
     ) -> Coroutine[Any, Any, Result]: ...
     def step(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
@@ -180,7 +223,9 @@ class RunningTask:
         with self.link.own_call():
             return self._begin_step(plan_step("step", name, function, args, keywords), in_thread)
 
-    def _begin_step(self, plan: StepPlan, in_thread: InThread | None = None) -> Coroutine[Any, Any, Any]:
+    def _begin_step(
+        self, plan: StepPlan, in_thread: InThread | None = None
+    ) -> Coroutine[Any, Any, Any]:
         """This is no coroutine, so that steps that run at the same time are counted in the order of their calls."""
         run = self.open_run()
         step = Step(run, plan, self._live_output, in_thread or self._in_thread)
@@ -209,10 +254,15 @@ class RunningTask:
         scope = current_step.get()
         if scope is None or scope.link is not self.link:
             with self.link.own_call():
-                raise error("INVALID_REQUEST", reason="only the function of a step of a task has a `step_key`")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason="only the function of a step of a task has a `step_key`",
+                )
         return scope.key
 
-    def count_model_call(self, model: str, *, input_tokens: int = 0, output_tokens: int = 0) -> None:
+    def count_model_call(
+        self, model: str, *, input_tokens: int = 0, output_tokens: int = 0
+    ) -> None:
         """Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks."""
         scope = current_step.get()
         with self.link.own_call():
@@ -220,9 +270,14 @@ class RunningTask:
             if scope is not None and scope.link is self.link:
                 scope.model_calls.append((str(model), usage))
             elif self.id:
-                raise error("INVALID_REQUEST", reason="call `count_model_call` inside the step that calls the model")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason="call `count_model_call` inside the step that calls the model",
+                )
 
-    async def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
+    async def sleep(
+        self, name: str, duration: Duration | None = None, *, at: Moment | None = None
+    ) -> None:
         """Wait for a duration or until a time, up to a year: `await task.sleep("follow-up", timedelta(days=1))`
 
         The task needs no worker meanwhile. The run ends here, and in the next one this call returns.
@@ -231,7 +286,14 @@ class RunningTask:
         with self.link.own_call():
             await sleeps.sleep(self.open_run(), name, duration, at)
 
-    async def wait_for(self, name: str, *, timeout_s: Duration | None = None, default: Any = None, type: Any = None) -> Any:  # noqa: A002
+    async def wait_for(
+        self,
+        name: str,
+        *,
+        timeout_s: Duration | None = None,
+        default: Any = None,
+        type: Any = None,  # noqa: A002
+    ) -> Any:
         """The value of the next signal with this name, from `Task.signal`. The task waits for it without a worker.
 
         After `timeout_s`, this returns `default`; with 0, it only looks. With `type`, it ignores values that do not fit.
@@ -241,7 +303,9 @@ class RunningTask:
         with self.link.own_call():
             return await self._signals.wait_for(name, timeout_s, default, type)
 
-    async def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
+    async def ask(
+        self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]
+    ) -> Any:
         """Ask the caller, and return the answer: `await task.ask("Refund?", type=bool, timeout_s=3600, default=False)`
 
         The run ends here. When the answer has arrived, the function starts again, and this call returns the answer.
@@ -249,9 +313,13 @@ class RunningTask:
         """
         self.link.check_running("ask")
         with self.link.own_call():
-            return await asking.ask(self.open_run(), self._stored, question, name, asking.with_inferred_type(options))
+            return await asking.ask(
+                self.open_run(), self._stored, question, name, asking.with_inferred_type(options)
+            )
 
-    async def on_abort(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+    async def on_abort(
+        self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
+    ) -> None:
         """Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.
 
         The arguments are those of `step`. Call this before the step that it undoes, because the task can end during that step.
@@ -259,13 +327,21 @@ class RunningTask:
         self.link.check_running("on_abort")
         with self.link.own_call():
             await add_cleanup(
-                self.open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups, self._stored
+                self.open_run(),
+                plan_step("on_abort", name, function, args, keywords),
+                self._cleanups,
+                self._stored,
             )
 
     # --- For the function: other agents -----------------------------------------------------------------------
 
     async def submit(
-        self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        **options: Unpack[SendOptions],
     ) -> Task:
         """Open a subtask, as `Client.submit` opens a task. The end of this task cancels it, so wait for its result.
 
@@ -273,11 +349,23 @@ class RunningTask:
         """
         self.link.check_running("submit")
         if self._subtasks is None:
-            self._subtasks = Subtasks(self.open_run(), self._live_output, self._give_up_place, yields_place=self.yields_place)
+            self._subtasks = Subtasks(
+                self.open_run(),
+                self._live_output,
+                self._give_up_place,
+                yields_place=self.yields_place,
+            )
         with self.link.own_call():
             return await self._subtasks.submit(mail_address, payload, name, options)
 
-    async def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
+    async def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        **options: Unpack[SendOptions],
+    ) -> Any:
         """Open a subtask as `submit` does, and return its result. Raises TaskFailed if it has none.
 
         With a `name`, or after a step, the task waits without a worker.
@@ -340,7 +428,10 @@ class RunningTask:
     def _check_keys(self, snapshot: Any) -> None:
         if not self._has_warned_of_keys and has_other_keys(snapshot):
             self._has_warned_of_keys = True
-            log.warning("task %s saves a dict whose keys are not text, but a replay gets them as text", self.id)
+            log.warning(
+                "task %s saves a dict whose keys are not text, but a replay gets them as text",
+                self.id,
+            )
 
     async def _save(self, run: Run, value: msgspec.Raw) -> None:
         await run.waits.enter()
@@ -358,14 +449,22 @@ class RunningTask:
     async def _store_snapshot(self, run: Run, value: msgspec.Raw) -> None:
         sends, floor = await self._take_sends(), await endings.new_floor(run)
         rows = endings.replaced_rows(run, floor)
-        free = await endings.free_fields(run, rows, self._signals.taken if self._signals else ()) if rows else None
+        free = (
+            await endings.free_fields(run, rows, self._signals.taken if self._signals else ())
+            if rows
+            else None
+        )
         first = None if self.link.first is self.link.current else self.message
-        await self.link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends, free=free)
+        await self.link.update(
+            snapshot=self._stored.stored(value, first, floor=floor), sends=sends, free=free
+        )
         self._stored.on_saved(self._snapshot, value, floor)
         run.floor = floor
         run.send_counts.clear()
         if free is not None:
-            run.store.rows = [row for row in run.store.rows if not rows[0].number <= row.number <= rows[-1].number]
+            run.store.rows = [
+                row for row in run.store.rows if not rows[0].number <= row.number <= rows[-1].number
+            ]
             if self._signals is not None:
                 self._signals.forget(free["signals"])
 
@@ -423,7 +522,9 @@ class RunningTask:
         """Get what earlier runs have stored. Raises NOT_SEALED if the message and the snapshot do not belong together."""
         link = self.link
         self._stored = stored = await load_snapshot(link)
-        link.first.headers = {name: value for name, value in link.first.headers.items() if name != CONTINUED}
+        link.first.headers = {
+            name: value for name, value in link.first.headers.items() if name != CONTINUED
+        }
         self.message, self._snapshot, self.is_loaded = link.first, stored.value, True
         if stored.step_count or stored.is_record:
             store = StepStore(link, link.name)
@@ -435,7 +536,11 @@ class RunningTask:
     async def execute(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]]) -> Any:
         """Run the function, or the clean-up of its task."""
         try:
-            result = await (function(self) if self._cleanup_of is None else self._clean_up(function, self._cleanup_of))
+            result = await (
+                function(self)
+                if self._cleanup_of is None
+                else self._clean_up(function, self._cleanup_of)
+            )
         except Exception as failure:  # other branches may still run
             if self._run is not None and self._run.is_durable:
                 await self._after_failure(self._run, failure)
@@ -455,12 +560,19 @@ class RunningTask:
         await run.writer.flush()
         if mismatch is not None:
             await self._pause(mismatch)
-        elif unused := [each for each in self._stored.answered if not (each.is_used or each.is_saved)]:
-            log.warning("a task ends without using %d of its answers: its questions have changed", len(unused))
+        elif unused := [
+            each for each in self._stored.answered if not (each.is_used or each.is_saved)
+        ]:
+            log.warning(
+                "a task ends without using %d of its answers: its questions have changed",
+                len(unused),
+            )
 
     async def _after_failure(self, run: Run, failure: Exception) -> None:
         end_s = time.monotonic() + FINISH_S
-        await run.waits.finish(FINISH_S if self._cleanups or not isinstance(failure, TaskFailed) else 0)
+        await run.waits.finish(
+            FINISH_S if self._cleanups or not isinstance(failure, TaskFailed) else 0
+        )
         while self._cleanups and self._busy_threads and time.monotonic() < end_s:  # noqa: ASYNC110  # threads change it
             await asyncio.sleep(SETTLE_S)
         if not self._has_task:
@@ -474,7 +586,9 @@ class RunningTask:
         self.release = await endings.pause(self.link, mismatch)
         self._has_updated_state = True
 
-    async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
+    async def _clean_up(
+        self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str
+    ) -> None:
         store = StepStore(self.link, name)
         await store.load()
         # the function must make the same calls as for the first task
@@ -491,7 +605,10 @@ class RunningTask:
         await clean_up(collected, self._cleanups, self._begin_step)
 
     async def replay_only(
-        self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], store: StepStore, snapshot: Snapshot
+        self,
+        function: Callable[[RunningTask], Coroutine[Any, Any, Any]],
+        store: StepStore,
+        snapshot: Snapshot,
     ) -> tuple[Run, Exception | None]:
         """Run the function with these rows, and let it do nothing new. Returns that run, and the exception of the function."""
 
@@ -513,9 +630,15 @@ class RunningTask:
     def hold_cleanup(self) -> Coroutine[Any, Any, None] | None:
         """For a run that was stopped: what keeps the clean-up of its task waiting for its steps. It returns this only once."""
         run, lease, self._lease = self._run, self._lease, None
-        if run is None or lease is None or not (self._cleanups or any(row.kind == CLEANUP for row in run.store.rows)):
+        if (
+            run is None
+            or lease is None
+            or not (self._cleanups or any(row.kind == CLEANUP for row in run.store.rows))
+        ):
             return None
-        return hold_cleanup(self.link, lease, lambda: bool(run.waits.has_work or self._busy_threads))
+        return hold_cleanup(
+            self.link, lease, lambda: bool(run.waits.has_work or self._busy_threads)
+        )
 
     async def can_continue_with(self, delivery: RunningTask) -> bool:
         """For a parked run: whether nothing has happened to its task but the end of its wait. This reads the answer."""
@@ -532,7 +655,9 @@ class RunningTask:
     def continue_with(self, delivery: RunningTask) -> None:
         """A parked run takes over the next message of its task."""
         link, new = self.link, delivery.link
-        new.first.headers = {name: value for name, value in new.first.headers.items() if name != CONTINUED}
+        new.first.headers = {
+            name: value for name, value in new.first.headers.items() if name != CONTINUED
+        }
         link.current, link.first, link.head = new.current, new.first, new.head
         link.lease, link.started_s = new.lease, time.monotonic()
         self.message, self._lease = new.first, new.lease()
@@ -581,8 +706,14 @@ class RunningTask:
         except Exception as failure:
             # the program's own classes can raise anything while they become JSON
             text = failure.text if isinstance(failure, Mq9Error) else describe(failure)
-            hint = "; the setting max_payload of the broker is the limit" if "payload too large" in text and sends else ""
-            raise TaskFailed(f"the function has ended, but its result cannot be stored: {text}{hint}") from failure
+            hint = (
+                "; the setting max_payload of the broker is the limit"
+                if "payload too large" in text and sends
+                else ""
+            )
+            raise TaskFailed(
+                f"the function has ended, but its result cannot be stored: {text}{hint}"
+            ) from failure
         finally:
             if is_file(result):
                 await close_file(result)
@@ -611,12 +742,19 @@ class RunningTask:
         """Report the outcome of the message; see `Client.ack`."""
         client, msg_ids = self.link.client, [self.link.current.msg_id]
         await self.link.repeat(
-            lambda lease: client.ack(lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None, **options)
+            lambda lease: client.ack(
+                lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None, **options
+            )
         )
 
     async def wait_for_end(self) -> None:
         """Wait until somebody cancels the task, or its deadline passes."""
-        fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(WAIT_S * 1000), "objects": True}
+        fields = {
+            "after": GENERATION_MAX,
+            "limit": 0,
+            "max_wait_ms": round(WAIT_S * 1000),
+            "objects": True,
+        }
         while True:
             try:
                 await self.link.command("TASK.GET", fields)
@@ -625,7 +763,9 @@ class RunningTask:
 
     async def update(self, *, state: str = "working", **fields: Any) -> None:
         """Send a TASK.UPDATE with these fields. With another state than `working`, the run ends without a further report."""
-        values = {name: _json(value, name) if name in VALUES else value for name, value in fields.items()}
+        values = {
+            name: _json(value, name) if name in VALUES else value for name, value in fields.items()
+        }
         if state != "working":
             await self.flush_output()
         await self.link.update(state=state, **values)
@@ -642,8 +782,15 @@ class RunningTask:
     def _new_run(self, store: StepStore) -> Run:
         """The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again."""
         known = {row.ref for row in store.rows if row.kind == ANSWER}
-        self._stored.answered = [each for each in self._stored.answered if each.row.ref not in known]
-        run = Run(self.link, store, Waits(self.link, self._hand_over, self._has_backlog), self._stored.floor)
+        self._stored.answered = [
+            each for each in self._stored.answered if each.row.ref not in known
+        ]
+        run = Run(
+            self.link,
+            store,
+            Waits(self.link, self._hand_over, self._has_backlog),
+            self._stored.floor,
+        )
         run.replay.matcher.has_read_snapshot = self._has_read_snapshot
         run.waits.park, self._lease = self._park, self.link.lease()
         if store.rows:
@@ -657,7 +804,9 @@ class RunningTask:
             return None
         survey = run.waits.survey()
         has_timeout = survey.has_timeout or survey.deadlines()
-        return None if survey.is_busy or has_timeout or survey.holds_resources() else self.park(self)
+        return (
+            None if survey.is_busy or has_timeout or survey.holds_resources() else self.park(self)
+        )
 
     def _live_output(self) -> RunOutput:
         with self._lock:
@@ -701,7 +850,9 @@ class RunningTask:
         if run.dispatcher.mismatch is not None:
             await self._pause(run.dispatcher.mismatch)
             return
-        waits = waits if run.waits.is_urgent or not run.is_durable else [*waits, *run.timeout_waits()]
+        waits = (
+            waits if run.waits.is_urgent or not run.is_durable else [*waits, *run.timeout_waits()]
+        )
         await run.flush()
         if run.waits.is_urgent:
             self.release = RetryLater(0, "its worker shuts down")
@@ -714,13 +865,21 @@ class RunningTask:
         if run.is_durable:
             self._sends = unsent(run, self._sends)  # they stay if the broker refuses the request
             fields["wait"] = wait_fields(waits, is_asking=asked is not None) or None
-            fields["steps"] = [run.store.item(send.row) for send in self._sends if send.row is not None] or None
+            fields["steps"] = [
+                run.store.item(send.row) for send in self._sends if send.row is not None
+            ] or None
         fields["sends"] = await send_items(self.link, self._sends)
         # The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
         is_as_saved = run.is_durable and self._snapshot is stored.value
-        snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self._snapshot, "snapshot"))
+        snapshot = partial(
+            stored.stored, stored.json if is_as_saved else _json(self._snapshot, "snapshot")
+        )
         if asked is not None:
-            fields |= {"state": "input-required", "event": _json(asked.question, "question"), "ask": asked.fields or None}
+            fields |= {
+                "state": "input-required",
+                "event": _json(asked.question, "question"),
+                "ask": asked.fields or None,
+            }
             asked.call = 0 if run.store.is_unordered else asked.call
             fields["snapshot"] = snapshot(self.message, new=asked)
             if asked.call and not self.link.is_sealed:
@@ -739,7 +898,11 @@ class RunningTask:
 def _next_question(waits: list[Wait], interrupted: Asked | None) -> Asked | None:
     """The one that is open, or else the first. Later runs ask the others."""
     questions = [wait.question for wait in waits if wait.question is not None]
-    return min(questions, key=lambda each: (interrupted is None or each.call != interrupted.call, each.call), default=None)
+    return min(
+        questions,
+        key=lambda each: (interrupted is None or each.call != interrupted.call, each.call),
+        default=None,
+    )
 
 
 async def _hand_over_nothing(_: list[Wait]) -> None:
@@ -747,7 +910,9 @@ async def _hand_over_nothing(_: list[Wait]) -> None:
 
 
 def _failure_of_child(mail_address: str, failure: TaskFailed) -> TaskFailed:
-    return TaskFailed(f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}")
+    return TaskFailed(
+        f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}"
+    )
 
 
 def _json(value: Any, name: str) -> msgspec.Raw:

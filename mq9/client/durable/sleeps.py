@@ -22,11 +22,20 @@ async def sleep(run: Run, name: str, duration: Duration | None, at: Moment | Non
     """See `RunningTask.sleep`."""
     check_name(name, "sleep")
     if (duration is None) == (at is None):
-        raise error("INVALID_REQUEST", reason="`sleep` needs a name, and then either a duration or `at`")
+        raise error(
+            "INVALID_REQUEST", reason="`sleep` needs a name, and then either a duration or `at`"
+        )
     now_ms = milliseconds(time.time())
-    end_ms = now_ms + milliseconds(seconds("the duration", duration)) if at is None else milliseconds(moment_s("at", at))
+    end_ms = (
+        now_ms + milliseconds(seconds("the duration", duration))
+        if at is None
+        else milliseconds(moment_s("at", at))
+    )
     if end_ms - now_ms > DELAY_S_MAX * 1000:
-        raise error("INVALID_REQUEST", reason=f"a sleep can last {DELAY_S_MAX // 86_400} days; sleep several times for more")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"a sleep can last {DELAY_S_MAX // 86_400} days; sleep several times for more",
+        )
     run.begin_wait("sleep")
     run.become_durable()
     call = run.describe(SLEEP, name)
@@ -37,7 +46,9 @@ async def sleep(run: Run, name: str, duration: Duration | None, at: Moment | Non
         if opened.is_new:
             if not opened.rows:
                 await run.begin_new_work()
-                await opened.note(opened.row(SLEEP, {"end_ms": end_ms} if run.link.is_sealed else None), **times)
+                await opened.note(
+                    opened.row(SLEEP, {"end_ms": end_ms} if run.link.is_sealed else None), **times
+                )
             await _wait_for_end(run, opened)
 
 
@@ -49,7 +60,10 @@ async def _wait_for_end(run: Run, opened: OpenCall) -> None:
     due_ms = row.due_ms
     await run.sleep_until(row.name, due_ms)
     # The broker must not be able to shorten the sleep of a sealed task.
-    while run.link.is_sealed and (remaining_ms := row.value["end_ms"] - milliseconds(time.time()) - _CLOCK_ERROR_MS) > 0:
+    while (
+        run.link.is_sealed
+        and (remaining_ms := row.value["end_ms"] - milliseconds(time.time()) - _CLOCK_ERROR_MS) > 0
+    ):
         await run.sleep_until(row.name, run.store.now_ms() + remaining_ms)
     await run.dispatcher.in_order_of_time(due_ms)
     # Another branch can be about to make a call, whose outcome would overtake an end that is not stored.

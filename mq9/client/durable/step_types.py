@@ -13,9 +13,22 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 import msgspec
 
 from mq9.client.inspection.subclasses import fields_of, subclass_parts, with_subclass_parts
-from mq9.client.tasks.inputs import json_converter, record_converters, union_members, value_converter
+from mq9.client.tasks.inputs import (
+    json_converter,
+    record_converters,
+    union_members,
+    value_converter,
+)
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
-from mq9.client.tasks.unions import AMBIGUOUS, Records, are_alike, closest, is_record, name_of, only_closest
+from mq9.client.tasks.unions import (
+    AMBIGUOUS,
+    Records,
+    are_alike,
+    closest,
+    is_record,
+    name_of,
+    only_closest,
+)
 from mq9.errors import error
 
 # Annotations that are text, by the file and the code of their function. The function itself would keep its variables alive.
@@ -60,7 +73,9 @@ class ResultType:
     def first(self, result: Any, value: dict[str, Any]) -> Any:
         """For the run that has the result: convert its JSON, and note in `value` what a replay needs. Raises ValueError."""
         converted = self._first_declared(result, value)
-        if any(map(type.__subclasses__, self._bases)) and (parts := list(subclass_parts(result, converted))):
+        if any(map(type.__subclasses__, self._bases)) and (
+            parts := list(subclass_parts(result, converted))
+        ):
             value["subclasses"] = parts
         return with_subclass_parts(converted, value.get("subclasses", ()))
 
@@ -71,11 +86,16 @@ class ResultType:
     def _first_declared(self, result: Any, value: dict[str, Any]) -> Any:
         json = msgspec.json.encode(value["result"])
         if isinstance(result, dict) and (fitting := closest(self._records, value["result"])):
-            value |= {"types": list(fitting)[:1]} if are_alike(fitting.values()) else {"unfit": True}
+            value |= (
+                {"types": list(fitting)[:1]} if are_alike(fitting.values()) else {"unfit": True}
+            )
             return self._declared(value)
         with suppress(ValueError):
             converted = self._convert(json)
-            if not self._rivals or (type(result).__name__ not in self._members and self._keeps_classes(result, converted)):
+            if not self._rivals or (
+                type(result).__name__ not in self._members
+                and self._keeps_classes(result, converted)
+            ):
                 return converted
         for name, convert in self._members.items():
             with suppress(ValueError):
@@ -86,9 +106,17 @@ class ResultType:
         return self._declared(value)
 
     def _declared(self, value: dict[str, Any]) -> Any:
-        json, name = msgspec.json.encode(value.get("result")), next(iter(value.get("types", ())), "")
+        json, name = (
+            msgspec.json.encode(value.get("result")),
+            next(iter(value.get("types", ())), ""),
+        )
         converted = self._members.get(name, self._convert)(json)
-        if name and name not in self._members and (self._members or fields_of(converted)) and type(converted).__name__ != name:
+        if (
+            name
+            and name not in self._members
+            and (self._members or fields_of(converted))
+            and type(converted).__name__ != name
+        ):
             raise ValueError(f"it is a {name}")
         if value.get("unfit") and self._rivals:
             raise ValueError(AMBIGUOUS)
@@ -98,7 +126,11 @@ class ResultType:
         declared = next((each for each in type(result).__mro__ if each in self._rivals), None)
         if declared is not None and type(converted) is not declared:
             return False
-        return all(map(self._keeps_classes, _parts_of(result), _parts_of(converted))) if type(result) is type(converted) else True
+        return (
+            all(map(self._keeps_classes, _parts_of(result), _parts_of(converted)))
+            if type(result) is type(converted)
+            else True
+        )
 
 
 def received_converter(kind: Any) -> Callable[[Any], Any]:
@@ -113,7 +145,11 @@ def _received(records: Records, convert: Callable[[bytes], Any], value: Any) -> 
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
-    return value if isinstance(value, list | tuple) else (value if isinstance(value, dict) else fields_of(value)).values()
+    return (
+        value
+        if isinstance(value, list | tuple)
+        else (value if isinstance(value, dict) else fields_of(value)).values()
+    )
 
 
 def _alternatives(kind: Any) -> list[Any]:
@@ -125,7 +161,12 @@ def _alternatives(kind: Any) -> list[Any]:
 def _classes_in_unions(kinds: list[Any]) -> set[type]:
     """Also the items of a member."""
     members = (member for each in kinds for member in _alternatives(each))
-    classes = {one for each in members for one in (get_origin(each) or each, *get_args(each)) if isinstance(one, type)}
+    classes = {
+        one
+        for each in members
+        for one in (get_origin(each) or each, *get_args(each))
+        if isinstance(one, type)
+    }
     # JSON keeps numbers apart, and a whole one is a valid float
     return classes - {bool, int, float, object}
 

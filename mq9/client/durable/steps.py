@@ -31,7 +31,15 @@ from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
 from mq9.client.replay.matching import Call
 from mq9.client.replay.stored_errors import restored_error, stored_error
-from mq9.client.runs.history import captured_by, digest, function_name, input_json, is_opaque, shape_of, traits_of
+from mq9.client.runs.history import (
+    captured_by,
+    digest,
+    function_name,
+    input_json,
+    is_opaque,
+    shape_of,
+    traits_of,
+)
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import OpenCall, Run, StepScope, current_step
@@ -101,7 +109,13 @@ class StepPlan:
         return delays_s[min(failures, len(delays_s)) - 1]
 
 
-def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> StepPlan:
+def plan_step(
+    call: str,
+    name: str | StepOptions,
+    function: object,
+    args: tuple[Any, ...],
+    keywords: dict[str, Any],
+) -> StepPlan:
     """Raises INVALID_REQUEST."""
     if inspect.iscoroutine(function):
         function.close()  # avoids the warning that it was never awaited
@@ -109,7 +123,11 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
     if not callable(function):
         reason = f"`{call}` needs the function itself, and then its arguments: {call}({name!r}, write, topic), not write(topic)"
         raise error("INVALID_REQUEST", reason=reason)
-    taken = {} if isinstance(name, StepOptions) else {each: keywords.pop(each) for each in _KEYWORDS if each in keywords}
+    taken = (
+        {}
+        if isinstance(name, StepOptions)
+        else {each: keywords.pop(each) for each in _KEYWORDS if each in keywords}
+    )
     options = name if isinstance(name, StepOptions) else StepOptions(name, **taken)
     # this also joins the arguments of a partial function
     bound = partial(function, *args, **keywords)
@@ -137,9 +155,14 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
 
 def _check_options(attempts: object, key: object) -> None:
     if attempts is not None and (type(attempts) is not int or attempts < 1):
-        raise error("INVALID_REQUEST", reason=f"attempts must be a whole number from 1; it is {attempts!r:.60}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"attempts must be a whole number from 1; it is {attempts!r:.60}",
+        )
     if key is not None and not (isinstance(key, str) and key):
-        raise error("INVALID_REQUEST", reason=f"the key of a step must be a text; it is {key!r:.60}")
+        raise error(
+            "INVALID_REQUEST", reason=f"the key of a step must be a text; it is {key!r:.60}"
+        )
 
 
 def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
@@ -149,7 +172,9 @@ def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
     except (TypeError, ValueError):  # some built-in functions have no signature
         return
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    positional = [name for name, each in parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    positional = [
+        name for name, each in parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD
+    ]
     for name in options.keys() - bound.keywords.keys() - set(positional[: len(bound.args)]):
         if name not in parameters and not takes_any:
             continue
@@ -178,13 +203,19 @@ def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
     call.placed = kind != STEP or (call.main and bool(plan.input))
     values = [*bound.args, *bound.keywords.values()]
     if not (call.main and run.dispatcher.is_sequential):
-        call.shape = digest(run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)]))[:8]
+        call.shape = digest(
+            run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)])
+        )[:8]
         run.take_earlier_input(call, _earlier_inputs(plan))
     call.work = digest(run.secret, function_name(bound.func).encode(errors="replace"))[:6]
     if is_bare := all(map(is_opaque, values)):
         run.add_hint(call, traits_of([*values, *captured_by(bound.func)]))
     else:
-        run.add_hint(call, traits_of([*values, getattr(bound.func, "__self__", None)], only_opaque=True), is_bare=False)
+        run.add_hint(
+            call,
+            traits_of([*values, getattr(bound.func, "__self__", None)], only_opaque=True),
+            is_bare=False,
+        )
     call.specific = bool(call.hint) or not is_bare
     return call
 
@@ -202,7 +233,9 @@ def _earlier_inputs(plan: StepPlan) -> Iterator[bytes]:
 class Step:
     """One call of a step in one run."""
 
-    def __init__(self, run: Run, plan: StepPlan, output: Callable[[], RunOutput], in_thread: InThread) -> None:
+    def __init__(
+        self, run: Run, plan: StepPlan, output: Callable[[], RunOutput], in_thread: InThread
+    ) -> None:
         self._run = run
         self._plan = plan
         self._output = output
@@ -211,7 +244,9 @@ class Step:
         self._outer = outer = run.step
         self._positions = outer.nested.positions if outer and outer.nested else {}
         identity = plan.input if plan.key is None else plan.key.encode(errors="replace")
-        self._nested_key = outer.nested.next_key(plan.name, identity) if outer and outer.nested else ""
+        self._nested_key = (
+            outer.nested.next_key(plan.name, identity) if outer and outer.nested else ""
+        )
 
     async def result_without_rows(self) -> Any:
         """Inside another step, or without a task."""
@@ -234,10 +269,16 @@ class Step:
         plan = self._plan
         if opened.rows[-1].kind == FAILURE:
             raise (
-                restored_error(value["exception"]) if "exception" in value else TaskFailed(value["reason"], state=value["state"])
+                restored_error(value["exception"])
+                if "exception" in value
+                else TaskFailed(value["reason"], state=value["state"])
             )
         try:
-            return result_in(value) if plan.convert is None or value.get("bytes") else plan.convert.replayed(value)
+            return (
+                result_in(value)
+                if plan.convert is None or value.get("bytes")
+                else plan.convert.replayed(value)
+            )
         except ValueError as problem:
             if value.get("unfit"):
                 raise self._unfit(problem) from None
@@ -269,7 +310,9 @@ class Step:
         run, source, started_s = self._run, Source(), time.monotonic()
         key = run.stable_key(opened.call)
         nested = None if self._shares_key else NestedKeys(key, self._positions)
-        scope = StepScope(run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested)
+        scope = StepScope(
+            run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested
+        )
         token = current_step.set(scope)
         try:
             with source.collecting(), run.writer.running(opened.call.name):
@@ -307,14 +350,22 @@ class Step:
             and not call.keyed
             and input_json(_arguments_of(bound)) != self._plan.input
         ):
-            run.warn(call.name, "mutated", "a step changes its arguments, which a replay does not repeat: return the new value")
+            run.warn(
+                call.name,
+                "mutated",
+                "a step changes its arguments, which a replay does not repeat: return the new value",
+            )
 
-    async def _on_failure(self, opened: OpenCall, number: int, failure: Exception, measured: dict[str, Any]) -> None:
+    async def _on_failure(
+        self, opened: OpenCall, number: int, failure: Exception, measured: dict[str, Any]
+    ) -> None:
         plan = self._plan
         row = opened.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
         if self._positions:
             row.value[_POSITIONS] = dict(self._positions)
-        row.error = type(failure).__name__ if self._run.link.is_sealed else short_reason(describe(failure))
+        row.error = (
+            type(failure).__name__ if self._run.link.is_sealed else short_reason(describe(failure))
+        )
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
             log.warning("try %d of the step %s has failed: %s", number, row.name, row.error)
@@ -336,7 +387,9 @@ class Step:
             return failure
         if self._plan.attempts is None or number < self._plan.attempts:
             return None
-        final = TaskFailed(f"the step {self._plan.name} has failed in try {number}: {describe(failure)}")
+        final = TaskFailed(
+            f"the step {self._plan.name} has failed in try {number}: {describe(failure)}"
+        )
         final.__cause__ = failure
         return final
 
@@ -380,7 +433,9 @@ class Step:
         function = self._plan.function
         if self._plan.is_async:
             return await function()
-        result, failure = await self._in_thread(partial(contextvars.copy_context().run, _outcome_of, function))
+        result, failure = await self._in_thread(
+            partial(contextvars.copy_context().run, _outcome_of, function)
+        )
         if failure is not None:
             raise failure
         return await result if inspect.isawaitable(result) else result
@@ -390,7 +445,9 @@ class Step:
         try:
             return result_value(result, "its result")
         except Mq9Error as failure:
-            raise TaskFailed(f"the step {self._plan.name} has ended, but cannot be stored: {failure.text}") from None
+            raise TaskFailed(
+                f"the step {self._plan.name} has ended, but cannot be stored: {failure.text}"
+            ) from None
 
     def _converted(self, result: Any, value: dict[str, Any]) -> Any:
         if self._plan.convert is None or value.get("bytes"):
@@ -401,7 +458,9 @@ class Step:
             raise self._unfit(problem) from None
 
     def _unfit(self, problem: ValueError) -> TaskFailed:
-        return TaskFailed(f"the result of the step {self._plan.name} does not have its declared type: {problem}")
+        return TaskFailed(
+            f"the result of the step {self._plan.name} does not have its declared type: {problem}"
+        )
 
 
 async def first_of(run: Run, name: str, futures: list[concurrent.futures.Future[Any]]) -> int:

@@ -26,7 +26,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from mq9.backoff import next_pause
-from mq9.client.data.capabilities import NO_AGENT, capability_headers, recipient_name, selection_of, with_candidates
+from mq9.client.data.capabilities import (
+    NO_AGENT,
+    capability_headers,
+    recipient_name,
+    selection_of,
+    with_candidates,
+)
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import FileInValue, encode_payload, is_file
@@ -79,22 +85,37 @@ class _Order(NamedTuple):
 class Subtasks:
     """`make_room` provides another worker. With `yields_place`, the parent calls it when its children are blocked."""
 
-    def __init__(self, run: Run, output: Callable[[], RunOutput], make_room: Callable[[], None], *, yields_place: bool) -> None:
+    def __init__(
+        self,
+        run: Run,
+        output: Callable[[], RunOutput],
+        make_room: Callable[[], None],
+        *,
+        yields_place: bool,
+    ) -> None:
         self._run = run
         self._client = run.link.client
         self._output = output
         self._make_room = make_room
         self._yields_place = yields_place
-        self._rounds = {f"{row.name}.{row.ref}": row.round for row in run.store.rows if row.round is not None}
-        self._last_number = max((row.ref for row in run.store.rows if row.kind == SUBTASK), default=0)
+        self._rounds = {
+            f"{row.name}.{row.ref}": row.round for row in run.store.rows if row.round is not None
+        }
+        self._last_number = max(
+            (row.ref for row in run.store.rows if row.kind == SUBTASK), default=0
+        )
         self._watcher: asyncio.Task[None] | None = None
 
-    async def submit(self, mail_address: str, payload: Payload, name: str | None, options: SendOptions) -> Subtask:
+    async def submit(
+        self, mail_address: str, payload: Payload, name: str | None, options: SendOptions
+    ) -> Subtask:
         """Start a child, or find it."""
         run = self._run
         _check(run, mail_address, name, options)
         if run.step is not None:
-            child = await self._submit_in_step(await self._order(mail_address, payload, name, options), run.step)
+            child = await self._submit_in_step(
+                await self._order(mail_address, payload, name, options), run.step
+            )
         elif name is not None:
             child = await self._submit_named(mail_address, payload, name, options)
         else:
@@ -106,21 +127,33 @@ class Subtasks:
             await self._raise_refusal(child)
         return Subtask(run, child, self._output)
 
-    async def _order(self, mail_address: str, payload: Payload, name: str | None, options: SendOptions) -> _Order:
+    async def _order(
+        self, mail_address: str, payload: Payload, name: str | None, options: SendOptions
+    ) -> _Order:
         link = self._run.link
         address = await address_of(link, mail_address)
         if has_files := _has_files(payload):
             if self._run.is_checking:  # it must not upload them
                 await self._run.waits.halt()
             holder = link.address if isinstance(mail_address, Capability) else mail_address
-            payload, options = await self._client.objects.task_message(holder, payload, options, None, link.name)
+            payload, options = await self._client.objects.task_message(
+                holder, payload, options, None, link.name
+            )
         stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
         recipient = recipient_name(address) if isinstance(address, Capability) else address
-        return _Order(mail_address, payload, options, recipient=recipient, stem=stem + selection_of(mail_address))
+        return _Order(
+            mail_address,
+            payload,
+            options,
+            recipient=recipient,
+            stem=stem + selection_of(mail_address),
+        )
 
     async def _submit_in_step(self, order: _Order, step: StepScope) -> _Child:
         keys = (f"{step.stored_key}.{order.stem}.{number}" for number in count(1))
-        key = order.options.get("msg_id") or next(each for each in keys if (order.recipient, each) not in step.subtasks)
+        key = order.options.get("msg_id") or next(
+            each for each in keys if (order.recipient, each) not in step.subtasks
+        )
         step.subtasks.add((order.recipient, key))
         try:
             return await self._start(order, key)
@@ -128,12 +161,18 @@ class Subtasks:
             step.subtasks.discard((order.recipient, key))
             raise
 
-    async def _submit_named(self, mail_address: str, payload: Payload, name: str, options: SendOptions) -> _Child:
+    async def _submit_named(
+        self, mail_address: str, payload: Payload, name: str, options: SendOptions
+    ) -> _Child:
         run = self._run
         run.become_durable()
         # a hash would let the broker guess a sealed payload
         shown = None if options.get("seal_for") else payload
-        call = run.describe(SUBTASK, name, input_json([recipient_name(mail_address) + selection_of(mail_address), shown]))
+        call = run.describe(
+            SUBTASK,
+            name,
+            input_json([recipient_name(mail_address) + selection_of(mail_address), shown]),
+        )
         call.placed, call.shape = True, digest(run.secret, shape_of(shown).encode())[:8]
         run.add_hint(call, is_bare=shown is None)
         async with run.begin(call) as opened:
@@ -147,7 +186,8 @@ class Subtasks:
                 with run.waits.work():
                     child = await self._stored(opened, key)
                     child = child or await self._start(
-                        await self._order(mail_address, payload, name, options), f"{call.name}.{key}"
+                        await self._order(mail_address, payload, name, options),
+                        f"{call.name}.{key}",
                     )
             except NotFound as refusal:
                 child = _Child("", refusal=refusal)
@@ -162,7 +202,12 @@ class Subtasks:
             order = order._replace(stem=stem.decode())
         async with run.begin(call, is_repeatable=True) as opened:
             key = record_of(opened.call).began.key
-            parts = (order.stem, branch_of(run.link).scope and call.input, run.floor, key.partition(".")[2])
+            parts = (
+                order.stem,
+                branch_of(run.link).scope and call.input,
+                run.floor,
+                key.partition(".")[2],
+            )
             child_key = order.options.get("msg_id") or ".".join(str(each) for each in parts if each)
             try:
                 child = await self._stored(opened, key) or await self._start(order, child_key)
@@ -176,10 +221,18 @@ class Subtasks:
         """The child, if the run needs no request for it: an earlier one has seen its end, or has given it up."""
         run = self._run
         record = run.replay.matcher.keyed(RESULT, opened.call.name, key)
-        value = await run.value(record.rows[-1]) if record and record.ended and not record.dropped else {}
+        value = (
+            await run.value(record.rows[-1])
+            if record and record.ended and not record.dropped
+            else {}
+        )
         if "id" in value:
             return _Child(value["id"])
-        return _Child(f"{run.link.address}/unknown") if run.is_collecting or record_of(opened.call).dropped else None
+        return (
+            _Child(f"{run.link.address}/unknown")
+            if run.is_collecting or record_of(opened.call).dropped
+            else None
+        )
 
     async def _raise_refusal(self, child: _Child) -> None:
         """It is stored like a result, so a replay takes the same path."""
@@ -192,7 +245,9 @@ class Subtasks:
                     "reason": failure.text,
                     "candidates": msgspec.to_builtins(failure.candidates),
                 }
-                opened.end(opened.row(RESULT, value, error=failure.code), is_final=failure.code == NO_AGENT)
+                opened.end(
+                    opened.row(RESULT, value, error=failure.code), is_final=failure.code == NO_AGENT
+                )
             else:
                 value = await opened.value()
                 failure = with_candidates(from_reply(opened.rows[-1].error, value["reason"]), value)
@@ -204,7 +259,10 @@ class Subtasks:
         """After a retry from a step, a child is new unless the task has kept the row of its submission."""
         run, client = self._run, self._client
         mail_address, payload, options, *_ = order
-        used, is_routed = client.own_mailboxes.get(mail_address), isinstance(mail_address, Capability)
+        used, is_routed = (
+            client.own_mailboxes.get(mail_address),
+            isinstance(mail_address, Capability),
+        )
         address = mail_address if is_routed else client.channel.destination(mail_address)
         if child_round := self._rounds.get(key, run.store.round):
             key = f"{key}.r{child_round}"
@@ -229,7 +287,9 @@ class Subtasks:
             self._make_room()
         elif self._yields_place and self._watcher is None and not run.link.has_ended:
             self._watcher = asyncio.create_task(self._make_room_when_blocked())
-        task = submitted_task(client, reply["mail_address"], reply["task"], options.get("seal_for"), new_id(msg_id))
+        task = submitted_task(
+            client, reply["mail_address"], reply["task"], options.get("seal_for"), new_id(msg_id)
+        )
         return _Child(task.id, reply.get("node", ""), is_known=bool(reply.get("duplicate")))
 
     async def _make_room_when_blocked(self) -> None:
@@ -238,7 +298,9 @@ class Subtasks:
         with suppress(Mq9Error):  # then the run ends too
             while True:
                 await asyncio.sleep(pause_s)
-                if not self._run.waits.can_end and (await self._run.link.read_queue()).get("blocked"):
+                if not self._run.waits.can_end and (await self._run.link.read_queue()).get(
+                    "blocked"
+                ):
                     self._make_room()
                     return
                 pause_s = next_pause(pause_s, FIRST_CHECK_S, CHECK_S_MAX)
@@ -253,7 +315,11 @@ def _result_call(run: Run, child: _Child, *, is_optional: bool = False) -> OpenC
     call = run.describe(RESULT, child.name)
     call.input, call.keyed = child.key, True
     call.optional = is_optional or branch_of(run.link).is_framework
-    return run.begin(call, is_repeatable=call.optional or run.withdrawn.get((RESULT, call.name, call.input)) is not None)
+    return run.begin(
+        call,
+        is_repeatable=call.optional
+        or run.withdrawn.get((RESULT, call.name, call.input)) is not None,
+    )
 
 
 class _SubtaskReader(TaskReader):
@@ -328,7 +394,10 @@ class _SubtaskReader(TaskReader):
         # the rows of a plain parent are plain
         if self.seal is not None and not self._run.link.is_sealed:
             outcome = {}
-        opened.end(opened.row(RESULT, {"id": self.id, "node": self._child.node, **outcome}, error=state), is_final=bool(state))
+        opened.end(
+            opened.row(RESULT, {"id": self.id, "node": self._child.node, **outcome}, error=state),
+            is_final=bool(state),
+        )
 
     async def _wait_for_end(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         run, child, completed = self._run, self._child, partial(super().completed, timeout_s)
@@ -362,12 +431,16 @@ class Subtask(Task):
     async def result(self, *, timeout_s: float | None = None) -> Any:
         return await self.reader.result(timeout_s)
 
-    async def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> AsyncIterator[Part]:
+    async def stream(
+        self, *, after: str | None = None, questions: bool = False, typed: bool = False
+    ) -> AsyncIterator[Part]:
         async for part in self._items(after, questions=questions, typed=typed):
             with self._handling(part):
                 yield part
 
-    async def _items(self, after: str | None, *, questions: bool, typed: bool) -> AsyncIterator[Part]:
+    async def _items(
+        self, after: str | None, *, questions: bool, typed: bool
+    ) -> AsyncIterator[Part]:
         """`Task.stream`. The run does not end meanwhile, because its task would not continue for a part."""
         if not self._run.is_collecting:
             with self._run.waits.work():
@@ -404,7 +477,10 @@ def _check(run: Run, mail_address: str, name: str | None, options: SendOptions) 
         if options.get("msg_id"):
             raise error("INVALID_REQUEST", reason="a subtask has either a `name` or a `msg_id`")
     elif options.get("seal_for") is not None and not options.get("msg_id"):
-        raise error("INVALID_REQUEST", reason="a sealed subtask needs a `name` or a `msg_id`, by which the next attempt finds it")
+        raise error(
+            "INVALID_REQUEST",
+            reason="a sealed subtask needs a `name` or a `msg_id`, by which the next attempt finds it",
+        )
 
 
 def _digest(payload: Payload, *, has_files: bool) -> str:

@@ -104,25 +104,48 @@ class SyncRunningTask:
         """Names the running step for other systems; see `RunningTask.step_key`."""
         return self._task.step_key
 
-    def count_model_call(self, model: str, *, input_tokens: int = 0, output_tokens: int = 0) -> None:
+    def count_model_call(
+        self, model: str, *, input_tokens: int = 0, output_tokens: int = 0
+    ) -> None:
         """Inside a step: it has called a language model; see `RunningTask.count_model_call`."""
         self._task.count_model_call(model, input_tokens=input_tokens, output_tokens=output_tokens)
 
     @overload
-    def step(self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any) -> Any: ...
+    def step(
+        self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any
+    ) -> Any: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Result], /, *args: Any, attempts: int | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        attempts: int | None,
+        **keywords: Any,
     ) -> Result: ...
     @overload
     def step(
-        self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+        self,
+        name: str,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        timeout_s: Duration | None,
+        **keywords: Any,
     ) -> Result: ...
     @overload
     def step(
-        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
+        self,
+        name: str | StepOptions,
+        function: Callable[Params, Result],
+        /,
+        *args: Params.args,
+        **keywords: Params.kwargs,
     ) -> Result: ...
-    def step(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
+    def step(
+        self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
+    ) -> Any:
         """Call a function once, and store its result; see `RunningTask.step`. Without `timeout_s`, it runs in this thread."""
         if self._is_on_loop:
             return self._task.step(name, function, *args, **keywords)
@@ -135,7 +158,9 @@ class SyncRunningTask:
             return asyncio.wrap_future(outcome)
 
         async def step() -> Any:
-            timeout_s = name.timeout_s if isinstance(name, StepOptions) else keywords.get("timeout_s")
+            timeout_s = (
+                name.timeout_s if isinstance(name, StepOptions) else keywords.get("timeout_s")
+            )
             in_thread = None if timeout_s else in_this_thread
             return await self._task._step(name, function, args, keywords, in_thread)  # noqa: SLF001  # for this package
 
@@ -168,15 +193,28 @@ class SyncRunningTask:
 
         return self._wait(first())
 
-    def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
+    def sleep(
+        self, name: str, duration: Duration | None = None, *, at: Moment | None = None
+    ) -> None:
         """Wait without a worker; see `RunningTask.sleep`."""
         return self._wait(self._task.sleep(name, duration, at=at))
 
-    def wait_for(self, name: str, *, timeout_s: Duration | None = None, default: Any = None, type: Any = None) -> Any:  # noqa: A002
+    def wait_for(
+        self,
+        name: str,
+        *,
+        timeout_s: Duration | None = None,
+        default: Any = None,
+        type: Any = None,  # noqa: A002
+    ) -> Any:
         """The value of the next signal with this name; see `RunningTask.wait_for`."""
-        return self._wait(self._task.wait_for(name, timeout_s=timeout_s, default=default, type=type))
+        return self._wait(
+            self._task.wait_for(name, timeout_s=timeout_s, default=default, type=type)
+        )
 
-    def on_abort(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+    def on_abort(
+        self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
+    ) -> None:
         """Add a step for the case that the task is canceled or fails; see `RunningTask.on_abort`."""
         return self._wait(self._task.on_abort(name, function, *args, **keywords))
 
@@ -196,13 +234,27 @@ class SyncRunningTask:
         """Ask the caller, and return the answer; see `RunningTask.ask`."""
         return self._wait(self._task.ask(question, name=name, **with_inferred_type(options)))
 
-    def submit(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> SyncTask:
+    def submit(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        **options: Unpack[SendOptions],
+    ) -> SyncTask:
         """Open a subtask; see `RunningTask.submit`."""
         child: Any = self._wait(self._task.submit(mail_address, payload, name=name, **options))
         # see `_is_on_loop`
         return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
-    def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
+    def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        **options: Unpack[SendOptions],
+    ) -> Any:
         """Open a subtask, and return its result; see `RunningTask.call`."""
         return self._wait(self._task.call(mail_address, payload, name=name, **options))
 
@@ -223,7 +275,9 @@ class _SyncSubtask(SyncTask):
         super().__init__(wait, child)
         self._child = child
 
-    def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> Iterator[Part]:
+    def stream(
+        self, *, after: str | None = None, questions: bool = False, typed: bool = False
+    ) -> Iterator[Part]:
         items = self._child._items(after, questions=questions, typed=typed)  # noqa: SLF001  # for this package
         for part in iterate(self._wait, items):
             with self._child._handling(part):  # noqa: SLF001  # as above

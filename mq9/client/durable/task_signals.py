@@ -41,8 +41,15 @@ class Signals:
         self._last = 0  # the number of the newest one
         self._by_number: dict[int, _Signal] = {}
         self._untaken: dict[str, dict[int, _Signal]] = {}  # by name and number
-        self._unread = {row for record in run.replay.journal.records.values() if record.dropped for row in record.rows}
-        self.taken = {row.ref for row in run.store.rows if row.kind == SIGNAL and row not in self._unread}
+        self._unread = {
+            row
+            for record in run.replay.journal.records.values()
+            if record.dropped
+            for row in record.rows
+        }
+        self.taken = {
+            row.ref for row in run.store.rows if row.kind == SIGNAL and row not in self._unread
+        }
         self._envelopes: set[str] = set()
 
     async def wait_for(self, name: str, timeout_s: Duration | None, default: Any, kind: Any) -> Any:
@@ -62,9 +69,15 @@ class Signals:
                     signal, time_ms = await self._take(opened, convert, timeout_ms)
                     await run.dispatcher.in_order_of_time(time_ms)
                     opened.end(opened.row(SIGNAL, ref=signal.number if signal else _NO_SIGNAL))
-                return default if opened.rows[-1].ref == _NO_SIGNAL else await self._value(opened, convert)
+                return (
+                    default
+                    if opened.rows[-1].ref == _NO_SIGNAL
+                    else await self._value(opened, convert)
+                )
         except asyncio.CancelledError:
-            rows = [row for row in call.record.rows if row not in self._unread] if call.record else []
+            rows = (
+                [row for row in call.record.rows if row not in self._unread] if call.record else []
+            )
             self._give_back(signal.number if signal else rows[-1].ref if rows else _NO_SIGNAL)
             raise
 
@@ -80,7 +93,9 @@ class Signals:
     def _give_back(self, number: int) -> None:
         self.taken.discard(number)
         if (signal := self._by_number.get(number)) is not None:
-            self._untaken[signal.name] = dict(sorted({**self._untaken.get(signal.name, {}), number: signal}.items()))
+            self._untaken[signal.name] = dict(
+                sorted({**self._untaken.get(signal.name, {}), number: signal}.items())
+            )
             self._run.waits.wake(signal.name)
 
     def forget(self, numbers: list[int]) -> None:
@@ -89,7 +104,9 @@ class Signals:
         for number in numbers:
             self._by_number.pop(number, None)
 
-    async def _take(self, opened: OpenCall, convert: Callable[[Any], Any], timeout_ms: int | None) -> tuple[_Signal | None, int]:
+    async def _take(
+        self, opened: OpenCall, convert: Callable[[Any], Any], timeout_ms: int | None
+    ) -> tuple[_Signal | None, int]:
         """The signal for a call, or None after its deadline; and the time of either."""
         run, name = self._run, opened.call.name
         # None: no run has begun this wait; 0: it has no deadline
@@ -97,7 +114,9 @@ class Signals:
         await self._read_all()
         while (signal := self._find(name, convert, due_ms)) is None:
             if due_ms is None and timeout_ms != 0:
-                await opened.note(opened.row(WAIT), **({"delay_ms": timeout_ms} if timeout_ms else {}))
+                await opened.note(
+                    opened.row(WAIT), **({"delay_ms": timeout_ms} if timeout_ms else {})
+                )
                 due_ms = opened.rows[-1].due_ms
             elif due_ms is None or 0 < due_ms <= run.store.now_ms():
                 return None, due_ms or run.store.now_ms()
@@ -119,7 +138,11 @@ class Signals:
                 convert(signal.value)
             except ValueError as failure:
                 problem = "" if self._run.link.is_sealed else f": {failure}"
-                log.warning("signal %d of a task does not have the type that `wait_for` needs%s", signal.number, problem)
+                log.warning(
+                    "signal %d of a task does not have the type that `wait_for` needs%s",
+                    signal.number,
+                    problem,
+                )
             else:
                 return signal
         return None
@@ -128,7 +151,9 @@ class Signals:
         """Return when there is a new signal with this name, or the deadline has passed. Another branch may have read it."""
         while not any(number > wait.signals_after for number in self._untaken.get(wait.signal, ())):
             wait.signals_after = self._last
-            remaining_ms = wait.until_ms - self._run.store.now_ms() if wait.until_ms else milliseconds(WAIT_S)
+            remaining_ms = (
+                wait.until_ms - self._run.store.now_ms() if wait.until_ms else milliseconds(WAIT_S)
+            )
             has_more = await self._read(min(max(remaining_ms, 0), milliseconds(WAIT_S)))
             if remaining_ms <= 0 and not has_more:
                 return
@@ -141,12 +166,18 @@ class Signals:
     async def _read(self, wait_ms: int) -> bool:
         """Read the next page. Returns whether there is a further one."""
         store = self._run.store
-        reply = await self._run.link.read("TASK.SIGNALS", store.name, {"after": self._last, "max_wait_ms": wait_ms})
+        reply = await self._run.link.read(
+            "TASK.SIGNALS", store.name, {"after": self._last, "max_wait_ms": wait_ms}
+        )
         store.on_reply(reply)
         for fields in reply["signals"]:
             if fields["number"] > self._last:
                 self._last = fields["number"]
-                self._add(_Signal(fields["number"], fields["name"], fields.get("value"), fields["time_ms"]))
+                self._add(
+                    _Signal(
+                        fields["number"], fields["name"], fields.get("value"), fields["time_ms"]
+                    )
+                )
         return bool(reply.get("more"))
 
     def _add(self, signal: _Signal) -> None:

@@ -46,7 +46,9 @@ class Joins:
     def on_call(self, call: Call) -> None:
         """The current task makes this call."""
         if self._errors and (task := asyncio.current_task()) is not None:
-            origin = next((each for each in (task, *awaiters_of(task)) if each in self._older), task)
+            origin = next(
+                (each for each in (task, *awaiters_of(task)) if each in self._older), task
+            )
             is_next_item = origin is not task and call.name in self._names
             call.joined = frozenset(() if is_next_item else self._errors.get(origin, ()))
         if self._job_errors and self._is_new_job() and call.name not in self._names:

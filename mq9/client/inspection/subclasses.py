@@ -45,17 +45,25 @@ def with_subclass_parts(converted: Any, parts: Iterable[Sequence[Any]]) -> Any:
     return _with_parts(converted, by_path, ()) if by_path else converted
 
 
-def _with_parts(whole: Any, parts: dict[tuple[str, ...], tuple[str, Any]], path: tuple[str, ...]) -> Any:
+def _with_parts(
+    whole: Any, parts: dict[tuple[str, ...], tuple[str, Any]], path: tuple[str, ...]
+) -> Any:
     if path in parts:
         whole = _as_subclass(type(whole), *parts[path])
-    items = {key: _with_parts(item, parts, (*path, str(key))) for key, item in _items_of(whole).items()}
+    items = {
+        key: _with_parts(item, parts, (*path, str(key))) for key, item in _items_of(whole).items()
+    }
     if isinstance(whole, tuple):
         return tuple.__new__(type(whole), items.values())
     for key, item in items.items():
         if isinstance(whole, list | dict):
             whole[key] = item
         elif item is not getattr(whole, key, None):
-            set_frozen = msgspec.structs.force_setattr if isinstance(whole, msgspec.Struct) else object.__setattr__
+            set_frozen = (
+                msgspec.structs.force_setattr
+                if isinstance(whole, msgspec.Struct)
+                else object.__setattr__
+            )
             set_frozen(whole, key, item)
     return whole
 
@@ -76,5 +84,7 @@ def _items_of(value: Any) -> dict[Any, Any]:
 def fields_of(value: Any) -> dict[str, Any]:
     """Those of a dataclass or a model."""
     kind = type(value)
-    names = kind.__dataclass_fields__ if is_dataclass(kind) else getattr(kind, "__struct_fields__", ())
+    names = (
+        kind.__dataclass_fields__ if is_dataclass(kind) else getattr(kind, "__struct_fields__", ())
+    )
     return {name: getattr(value, name, None) for name in names or getattr(kind, "model_fields", ())}

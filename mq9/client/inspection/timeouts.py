@@ -63,14 +63,22 @@ class Timeouts:
 
     def _recorded(self) -> Iterator[tuple[asyncio.Task[Any], int]]:
         """The branches that await a call, with its id."""
-        return ((task, call.record.began.id) for task, call in self.calls.items() if call.record and call in self._replay.open)
+        return (
+            (task, call.record.began.id)
+            for task, call in self.calls.items()
+            if call.record and call in self._replay.open
+        )
 
     # --- In a replay ------------------------------------------------------------------------------------------
 
     def next_expired(self) -> tuple[asyncio.Task[Any], int] | None:
         """A branch and its call, whose timeout must fire before the next outcome."""
-        calls = (each for each in self._recorded() if each[1] in self._expired) if self._expired else ()
-        return next((each for each in calls if self._expired[each[1]][0] <= self._replay.position), None)
+        calls = (
+            (each for each in self._recorded() if each[1] in self._expired) if self._expired else ()
+        )
+        return next(
+            (each for each in calls if self._expired[each[1]][0] <= self._replay.position), None
+        )
 
     def repeat(self, task: asyncio.Task[Any], call_id: int) -> None:
         """For the result of `next_expired`, when the function has settled."""
@@ -85,10 +93,18 @@ class Timeouts:
     def watch(self) -> None:
         """A timeout that cancels no call would leave no trace in the journal."""
         latest = islice(reversed(self.calls.items()), _WATCHED_MAX)
-        working = (task for task, call in latest if call.record is not None and call.record.ended is None)
+        working = (
+            task for task, call in latest if call.record is not None and call.record.ended is None
+        )
         task = next(filter(outlives_timeouts, working), None)
-        if task is not None and (timer := timer_of_awaiter(task)) is not None and timer not in self._watched:
-            self._watched[timer] = task.get_loop().call_at(timer.when - _EARLY_S, self._on_time, timer)
+        if (
+            task is not None
+            and (timer := timer_of_awaiter(task)) is not None
+            and timer not in self._watched
+        ):
+            self._watched[timer] = task.get_loop().call_at(
+                timer.when - _EARLY_S, self._on_time, timer
+            )
             task.add_done_callback(self._forget_inactive)
 
     def _forget_inactive(self, _: object) -> None:
@@ -106,16 +122,25 @@ class Timeouts:
         """Only waits remain. Returns whether a timeout of an earlier run has fired."""
         now_ms = self._store.now_ms()
         for task, call_id in self._recorded() if self._deadlines else ():
-            if self._deadlines.get(call_id, now_ms + 1) <= now_ms and (timer := timer_around(task)) is not None:
+            if (
+                self._deadlines.get(call_id, now_ms + 1) <= now_ms
+                and (timer := timer_around(task)) is not None
+            ):
                 self._expire(timer, call_id)
                 return True
         return False
 
     def _expire(self, timer: Timer, call_id: int) -> None:
-        ended = [each for task, each in self._recorded() if each in self._deadlines and timer_around(task) == timer]
+        ended = [
+            each
+            for task, each in self._recorded()
+            if each in self._deadlines and timer_around(task) == timer
+        ]
         for each in ended:
             del self._deadlines[each]
-        self._write(Row(CALLS, CALLS, value={"expired": [call_id, self._replay.position], "ended": ended}))
+        self._write(
+            Row(CALLS, CALLS, value={"expired": [call_id, self._replay.position], "ended": ended})
+        )
         timer.fire()
 
     def store_deadlines(self) -> dict[float, int]:
@@ -125,9 +150,13 @@ class Timeouts:
         for task, call_id in self._recorded():
             if (timer := timer_around(task)) is not None:
                 if call_id not in self._deadlines:
-                    self._deadlines[call_id] = self._store.now_ms() + milliseconds(max(timer.when - task.get_loop().time(), 0))
+                    self._deadlines[call_id] = self._store.now_ms() + milliseconds(
+                        max(timer.when - task.get_loop().time(), 0)
+                    )
                     new.append([call_id, self._deadlines[call_id]])
-                deadlines[timer.when] = min(self._deadlines[call_id], deadlines.get(timer.when, self._deadlines[call_id]))
+                deadlines[timer.when] = min(
+                    self._deadlines[call_id], deadlines.get(timer.when, self._deadlines[call_id])
+                )
         if new:
             self._write(Row(CALLS, CALLS, value={"deadlines": new}))
         return deadlines

@@ -210,12 +210,23 @@ class Journal:
         identity = kind, row.name, row.key, is_saved
         record = self._open_by_key.get(identity)
         if record is None:
-            began = Began(id=row.number, kind=kind, name=row.name, key=row.key, place=row.place, after=row.number - 1)
-            record = self.records[row.number] = self._open_by_key[identity] = Record(began, is_by_name=True, is_saved=is_saved)
+            began = Began(
+                id=row.number,
+                kind=kind,
+                name=row.name,
+                key=row.key,
+                place=row.place,
+                after=row.number - 1,
+            )
+            record = self.records[row.number] = self._open_by_key[identity] = Record(
+                began, is_by_name=True, is_saved=is_saved
+            )
         record.rows.append(row)
         self.last = max(self.last, row.number)
         is_error = row.ref == LAST_TRY if row.kind == FAILURE else bool(row.error)
-        is_outcome = row.number > self._retried_at if is_error else row.kind not in (FAILURE, WAIT, SLEEP)
+        is_outcome = (
+            row.number > self._retried_at if is_error else row.kind not in (FAILURE, WAIT, SLEEP)
+        )
         if is_outcome:
             record.ended = Ended(record.began.id, row.number, error=is_error, final=is_error)
             del self._open_by_key[identity]

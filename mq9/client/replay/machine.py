@@ -12,8 +12,32 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mq9.client.replay.journal import SLEEP, STEP, Began, Dropped, Ended, Event, Journal, Marked, Patched, Record, Voided, Wrote
-from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, SHUFFLED, Call, Matcher, Mismatch
+from mq9.client.replay.journal import (
+    SLEEP,
+    STEP,
+    Began,
+    Dropped,
+    Ended,
+    Event,
+    Journal,
+    Marked,
+    Patched,
+    Record,
+    Voided,
+    Wrote,
+)
+from mq9.client.replay.matching import (
+    ADDED,
+    AMBIGUOUS,
+    CANCELED,
+    CHANGED,
+    MISSING,
+    PATCH,
+    SHUFFLED,
+    Call,
+    Matcher,
+    Mismatch,
+)
 
 FIRST_STALL_MS: Final = 1000  # for code outside steps that was quick in the first run
 NEXT_STALL_MS: Final = 20  # the order is lost already
@@ -32,7 +56,9 @@ class Replay:
         self.may_have_raced = False
         self._is_strict = is_strict
         self._version = version
-        self._events = journal.unwritten + ([Marked(journal.last, version)] if version != journal.version else [])
+        self._events = journal.unwritten + (
+            [Marked(journal.last, version)] if version != journal.version else []
+        )
         self._last = journal.last
         self._held: dict[Call, None] = {}  # without a record
         self._unstarted: dict[Call, None] = {}  # with a record, but without an outcome
@@ -46,7 +72,11 @@ class Replay:
         # errors and cancellations, each with the number of calls before it
         self._errors: dict[Call, int] = {}
         records = journal.records.values()
-        self._expected = deque(sorted((each for each in records if each.is_required), key=lambda each: each.began.after))
+        self._expected = deque(
+            sorted(
+                (each for each in records if each.is_required), key=lambda each: each.began.after
+            )
+        )
         self._undropped: dict[Call, Dropped] = {}  # the first run has canceled them
         self._last_after = max((each.began.after for each in records), default=0)
 
@@ -80,7 +110,11 @@ class Replay:
             return
         self._errors[call] = len(self._calls)
         if record.dropped is None:
-            if record.is_required and record.ended is not None and record.ended.at <= self._last_after:
+            if (
+                record.is_required
+                and record.ended is not None
+                and record.ended.at <= self._last_after
+            ):
                 raise Mismatch(CANCELED, record, call)
             record.dropped = Dropped(record.began.id, self.position, late_ms)
             self._events.append(record.dropped)
@@ -97,8 +131,15 @@ class Replay:
         """Whether an earlier run has come further."""
         if self.position > self.journal.last:
             return False
-        ahead = (each for each in reversed(self.journal.records.values()) if each.began.after >= self.position)
-        return any(not each.is_claimed and not (each.is_saved and self.matcher.has_read_snapshot) for each in ahead)
+        ahead = (
+            each
+            for each in reversed(self.journal.records.values())
+            if each.began.after >= self.position
+        )
+        return any(
+            not each.is_claimed and not (each.is_saved and self.matcher.has_read_snapshot)
+            for each in ahead
+        )
 
     def ignore_order(self) -> None:
         """A framework continues from its own checkpoint, and skips calls."""
@@ -167,14 +208,21 @@ class Replay:
 
     def patience_ms(self) -> int | None:
         """If there is nothing to execute or deliver: the silence after which the client calls `stall`. None: never."""
-        is_stuck = self._held or self._unstarted or self._undropped or (self._next_outcome() and self.missing())
+        is_stuck = (
+            self._held
+            or self._unstarted
+            or self._undropped
+            or (self._next_outcome() and self.missing())
+        )
         if not is_stuck:
             return None
         return (NEXT_STALL_MS if self._has_stalled else FIRST_STALL_MS) + 2 * self.late_ms()
 
     def late_ms(self) -> int:
         """How long the first run has needed for the calls and cancellations that are due."""
-        times_ms = [each.late_ms for each in self._undropped.values() if each.after <= self.position]
+        times_ms = [
+            each.late_ms for each in self._undropped.values() if each.after <= self.position
+        ]
         for record in self._expected:
             if record.began.after > self.position:
                 break
@@ -190,7 +238,9 @@ class Replay:
                 raise Mismatch(PATCH, self.missing(), next(iter(self._held), None), name)
         position = self._next_outcome()
         # Where timing counts, the other branches first get their outcomes, and claim their own records.
-        is_others_turn = position is not None and self.journal.is_timed and self._is_blocked(position)
+        is_others_turn = (
+            position is not None and self.journal.is_timed and self._is_blocked(position)
+        )
         if not is_others_turn and self._claim_similar(hidden=hidden):
             return
         has_skipped = self._skip_expected(position or self._last + 1)
@@ -203,7 +253,9 @@ class Replay:
 
     def missing(self) -> Record | None:
         """The first call that the function must still make."""
-        while self._expected and (self._expected[0].is_claimed or not self._expected[0].is_required):
+        while self._expected and (
+            self._expected[0].is_claimed or not self._expected[0].is_required
+        ):
             self._expected.popleft()
         return self._expected[0] if self._expected else None
 
@@ -226,7 +278,9 @@ class Replay:
             if (record := self.matcher.same_input(call, hidden=hidden)) is not None:
                 self._claim(call, record)
         for call in list(self._held) if len(self._held) == count else ():
-            if (record := self.matcher.similar(call, self._held, self.position, hidden=hidden)) is not None:
+            if (
+                record := self.matcher.similar(call, self._held, self.position, hidden=hidden)
+            ) is not None:
                 self._claim(call, record)
         return len(self._held) < count
 
@@ -263,8 +317,19 @@ class Replay:
         self.matcher.make_unique(call)
         self._last += 1
         began = Began(
-            id=self._last, kind=call.kind, name=call.name, key=call.key, place=call.place, after=self.position, cause=call.cause,
-            shape=call.shape, hint=call.hint, late_ms=call.late_ms, main=call.main, optional=call.optional, work=call.work,
+            id=self._last,
+            kind=call.kind,
+            name=call.name,
+            key=call.key,
+            place=call.place,
+            after=self.position,
+            cause=call.cause,
+            shape=call.shape,
+            hint=call.hint,
+            late_ms=call.late_ms,
+            main=call.main,
+            optional=call.optional,
+            work=call.work,
         )
         call.record = Record(began, is_claimed=True)
         self._events.append(began)
@@ -286,7 +351,11 @@ class Replay:
     def saved(self) -> None:
         """Directly after that row is made: continue like a run that starts from the snapshot."""
         # After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
-        ahead = [each for each in self.journal.records.values() if not (each.is_claimed or self.matcher.has_read_snapshot)]
+        ahead = [
+            each
+            for each in self.journal.records.values()
+            if not (each.is_claimed or self.matcher.has_read_snapshot)
+        ]
         self.journal = Journal([])
         for record in ahead:
             record.is_saved, record.is_required = True, False
@@ -312,17 +381,39 @@ class Replay:
 
     def _lost_reaction(self) -> Record | None:
         """A step that only an error has caused, such as a refund, although the failed call has run again."""
-        lost = (each for each in self.journal.records.values() if each.is_after_void and not (each.is_claimed or each.is_saved))
-        return next((each for each in lost if each.began.kind == STEP and each.ended and not each.began.optional), None)
+        lost = (
+            each
+            for each in self.journal.records.values()
+            if each.is_after_void and not (each.is_claimed or each.is_saved)
+        )
+        return next(
+            (
+                each
+                for each in lost
+                if each.began.kind == STEP and each.ended and not each.began.optional
+            ),
+            None,
+        )
 
     def fail(self, causes: Collection[Call]) -> list[Call]:
         """The function has raised an exception, which comes from the errors of `causes`. Returns the calls that run again."""
         if self.missing() is not None:
             return []
-        again = [call for call, count in self._errors.items() if not self._is_handled(call, count, causes)]
+        again = [
+            call
+            for call, count in self._errors.items()
+            if not self._is_handled(call, count, causes)
+        ]
         # An error cancels the other branches of its group. If it runs again, so do they.
-        first = min((ended.at for call in again if _has_error(call) and (ended := record_of(call).ended)), default=self._last + 1)
-        again += [call for call in self._errors if (dropped := record_of(call).dropped) and dropped.after >= first]
+        first = min(
+            (ended.at for call in again if _has_error(call) and (ended := record_of(call).ended)),
+            default=self._last + 1,
+        )
+        again += [
+            call
+            for call in self._errors
+            if (dropped := record_of(call).dropped) and dropped.after >= first
+        ]
         again = list(dict.fromkeys([*again, *filter(_has_error, self.open)]))
         for record in map(record_of, again):
             is_final = record.dropped is None and record.ended is not None and record.ended.final
@@ -333,7 +424,9 @@ class Replay:
         later = (self._calls[index] for index in range(calls_before, len(self._calls)))
         if causes and call not in causes:
             return any(later)
-        reactions = (each for each in later if each.joins or each.follows is call or call in each.joined)
+        reactions = (
+            each for each in later if each.joins or each.follows is call or call in each.joined
+        )
         return any(each in self._delivered or not causes for each in reactions)
 
 
@@ -345,4 +438,9 @@ def record_of(call: Call) -> Record:
 
 def _has_error(call: Call) -> bool:
     record = call.record
-    return record is not None and record.dropped is None and record.ended is not None and record.ended.error
+    return (
+        record is not None
+        and record.dropped is None
+        and record.ended is not None
+        and record.ended.error
+    )

@@ -59,7 +59,13 @@ class Call:
 class Mismatch(Exception):
     """A difference between the replay and the journal. If it is raised, the task pauses."""
 
-    def __init__(self, code: str, expected: Record | None = None, actual: Call | None = None, detail: str = "") -> None:
+    def __init__(
+        self,
+        code: str,
+        expected: Record | None = None,
+        actual: Call | None = None,
+        detail: str = "",
+    ) -> None:
         super().__init__(code)
         self.code = code
         self.expected = expected
@@ -92,7 +98,11 @@ class Matcher:
 
     def count(self, call: Call) -> None:
         """Give a call its key and its place."""
-        call.key = call.input if call.keyed else f"{call.input}.{self._next(call.kind, call.name, call.input)}"
+        call.key = (
+            call.input
+            if call.keyed
+            else f"{call.input}.{self._next(call.kind, call.name, call.input)}"
+        )
         if call.placed:
             call.place = self._next(call.kind, call.name)
 
@@ -105,7 +115,9 @@ class Matcher:
 
     def reserve(self, record: Record) -> None:
         began = record.began
-        self._used.update([(began.kind, began.name, began.key), (began.kind, began.name, began.place)])
+        self._used.update(
+            [(began.kind, began.name, began.key), (began.kind, began.name, began.place)]
+        )
 
     def restart_counts(self) -> None:
         self._counts.clear()
@@ -171,7 +183,9 @@ class Matcher:
 
     def keyed(self, kind: str, name: str, key: str) -> Record | None:
         """The record that a call with this explicit key would get."""
-        return (self._first("saved", kind, name, key) if self.uses_saved else None) or self._first("key", kind, name, key)
+        return (self._first("saved", kind, name, key) if self.uses_saved else None) or self._first(
+            "key", kind, name, key
+        )
 
     def exact(self, call: Call) -> Record | None:
         """The record that belongs to a call without doubt. Raises Mismatch if another call has taken it."""
@@ -180,8 +194,14 @@ class Matcher:
         topic, identity = (call.kind, call.name), self.identity(call)
         record = None
         if self.uses_saved:
-            record = self._first("saved", *topic, call.input, call.cause) or self._first("saved", *topic, call.input)
-        record = record or self._first("key", *topic, call.key) or self._first("key", *topic, f"{call.input}.0")
+            record = self._first("saved", *topic, call.input, call.cause) or self._first(
+                "saved", *topic, call.input
+            )
+        record = (
+            record
+            or self._first("key", *topic, call.key)
+            or self._first("key", *topic, f"{call.input}.0")
+        )
         record = record or self._first(*identity, call.hint)
         if record is None and call.main and call.hint:
             record = self._by_hint(call)
@@ -190,7 +210,11 @@ class Matcher:
         taken = self._guessed.get((*identity, call.hint)) or self._guessed.get((*topic, call.input))
         if record is None and taken is not None:
             raise Mismatch(TAKEN, taken, call)
-        return record if record is not None and record.began.work in ("", call.work) else self._by_work(call, record)
+        return (
+            record
+            if record is not None and record.began.work in ("", call.work)
+            else self._by_work(call, record)
+        )
 
     def _by_work(self, call: Call, other: Record | None) -> Record | None:
         """For equal calls of different functions. A release can also rename a function, and then the call takes `other`."""
@@ -253,7 +277,9 @@ class Matcher:
     def _guess(self, record: Record) -> Record:
         began = record.began
         if began.kind != SLEEP:
-            self._guessed["cause", began.kind, began.name, record.input, self._cause(began.cause), began.hint] = record
+            self._guessed[
+                "cause", began.kind, began.name, record.input, self._cause(began.cause), began.hint
+            ] = record
         return record
 
     def in_sequence(self, call: Call) -> Record | None:
@@ -262,24 +288,36 @@ class Matcher:
         record = self._first("input", *topic, call.input)
         if record is None and not (call.exact or call.keyed):
             record = self._first("name", *topic)
-        return record if record is not None and record.began.main else self._first("place", *topic, call.place)
+        return (
+            record
+            if record is not None and record.began.main
+            else self._first("place", *topic, call.place)
+        )
 
     def _due_with_other_input(self, call: Call, position: int) -> list[Record]:
         named = self._all("name", call.kind, call.name)
         return [each for each in named if each.began.after <= position and each.input != call.input]
 
-    def similar(self, call: Call, held: Iterable[Call], position: int, *, hidden: bool | None) -> Record | None:
+    def similar(
+        self, call: Call, held: Iterable[Call], position: int, *, hidden: bool | None
+    ) -> Record | None:
         """The only record that a call with a changed input can be. Raises Mismatch if there are several."""
         topic, cause = (call.kind, call.name), self._cause(call.cause)
         if (record := self._first("place", *topic, call.place)) or call.exact or call.keyed:
             return record
         due = self._due_with_other_input(call, position)
         records = [each for each in due if self._cause(each.began.cause) == cause]
-        peers = [each for each in held if (each.kind, each.name) == topic and (not records or self._cause(each.cause) == cause)]
+        peers = [
+            each
+            for each in held
+            if (each.kind, each.name) == topic and (not records or self._cause(each.cause) == cause)
+        ]
         records = records or due
         if not records or self._is_other_item(call, records, hidden=hidden):
             return None
-        keeps_order = call.kind != STEP and not self._journal.is_timed and len(peers) == len(records)
+        keeps_order = (
+            call.kind != STEP and not self._journal.is_timed and len(peers) == len(records)
+        )
         if len(records) + len(peers) > 2 and not keeps_order:
             raise Mismatch(AMBIGUOUS, records[0], call)
         return records[0]
@@ -288,7 +326,9 @@ class Matcher:
         """Whether a semaphore may have admitted another branch than in the first run."""
         if not self._journal.is_timed or all(each.began.shape != call.shape for each in records):
             return False
-        has_stable_inputs = len(self._free["name", call.kind, call.name]) < self._sizes[call.kind, call.name]
+        has_stable_inputs = (
+            len(self._free["name", call.kind, call.name]) < self._sizes[call.kind, call.name]
+        )
         return bool(hidden) or (call.kind == STEP and (hidden is None or has_stable_inputs))
 
     def on_changed(self, record: Record) -> None:
@@ -299,11 +339,17 @@ class Matcher:
     def on_skipped(self, record: Record) -> None:
         """The function has not made this call when it was due."""
         if record.began.work and not self._journal.is_timed:
-            self._skipped[record.began.kind, record.began.work, record.input, record.began.hint] = record
+            self._skipped[record.began.kind, record.began.work, record.input, record.began.hint] = (
+                record
+            )
 
     def check_new(self, call: Call) -> None:
         """Raises Mismatch if a skipped call has done the same work under another name."""
-        record = self._skipped.get((call.kind, call.work, call.input, call.hint)) if call.specific else None
+        record = (
+            self._skipped.get((call.kind, call.work, call.input, call.hint))
+            if call.specific
+            else None
+        )
         if record is not None and not record.is_claimed and record.began.name != call.name:
             raise Mismatch(RENAMED, record, call)
 
@@ -325,5 +371,7 @@ def _may_start_from_top(records: Iterable[Record]) -> bool:
     newer: set[tuple[str, str]] = set()
     for record in records:
         is_unnamed = record.began.kind == ANSWER and not record.began.place
-        (saved if record.is_saved else newer).add((record.began.name, record.input if is_unnamed else ""))
+        (saved if record.is_saved else newer).add(
+            (record.began.name, record.input if is_unnamed else "")
+        )
     return bool(newer) and saved.isdisjoint(newer)

@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, RENAMED, SHUFFLED, TAKEN, Mismatch
+from mq9.client.replay.matching import (
+    ADDED,
+    AMBIGUOUS,
+    CANCELED,
+    CHANGED,
+    MISSING,
+    PATCH,
+    RENAMED,
+    SHUFFLED,
+    TAKEN,
+    Mismatch,
+)
 from mq9.protocol.reason import short_reason
 
 # The differences that only the client sees.
@@ -29,17 +40,24 @@ _REASONS: Final = {
 def pause_fields(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
     """The field `pause` of a TASK.UPDATE. Only `actual` can contain values, which callers do not get."""
     record, call = mismatch.expected, mismatch.actual
-    actual = [_call(call.kind, call.name, call.input) if call else "", "" if is_sealed else mismatch.detail]
+    actual = [
+        _call(call.kind, call.name, call.input) if call else "",
+        "" if is_sealed else mismatch.detail,
+    ]
     return {
         "reason": _REASONS[mismatch.code],
-        "expected": _call(record.began.kind, record.began.name, record.input) if record else "no call",
+        "expected": _call(record.began.kind, record.began.name, record.input)
+        if record
+        else "no call",
         "actual": short_reason(": ".join(filter(None, actual))) or "no call",
     }
 
 
 def summary(mismatch: Mismatch, *, is_sealed: bool) -> str:
     """One line, for logs and warnings."""
-    return "{reason}; expected {expected}, got {actual}".format_map(pause_fields(mismatch, is_sealed=is_sealed))
+    return "{reason}; expected {expected}, got {actual}".format_map(
+        pause_fields(mismatch, is_sealed=is_sealed)
+    )
 
 
 def _call(kind: str, name: str, digest: str) -> str:

@@ -30,13 +30,27 @@ _CHARS_MAX: Final = 256_000  # of all values together
 _ITEM_CHARS: Final = 8  # what each value costs beside its text
 _MESSAGE_CHARS_MAX: Final = 32_000
 _VALUES: Final = (Enum, date, time, timedelta, Decimal, UUID, bytes, msgspec.Struct)
-_COLLECTIONS: Final[dict[str, Any]] = {each.__name__: each for each in (set, frozenset, deque, Counter, OrderedDict)}
+_COLLECTIONS: Final[dict[str, Any]] = {
+    each.__name__: each for each in (set, frozenset, deque, Counter, OrderedDict)
+}
 _REQUESTS: Final = ("request", "_request", "request_info")  # they have credentials
-_SECRET: Final = re.compile(r"auth(?!or$)|cookie|credential|dsn|header|key(_|$)|passw|secret|token(?!s)", re.IGNORECASE)
+_SECRET: Final = re.compile(
+    r"auth(?!or$)|cookie|credential|dsn|header|key(_|$)|passw|secret|token(?!s)", re.IGNORECASE
+)
 _OF_REQUEST: Final = ("method", "id", "name")
 _OF_RESPONSE: Final = (
-    *_OF_REQUEST, "status_code", "status", "code", "reason", "reason_phrase", "ok", "is_success", "is_error", "is_client_error",
-    "is_server_error", "text",
+    *_OF_REQUEST,
+    "status_code",
+    "status",
+    "code",
+    "reason",
+    "reason_phrase",
+    "ok",
+    "is_success",
+    "is_error",
+    "is_client_error",
+    "is_server_error",
+    "text",
 )
 
 
@@ -123,18 +137,36 @@ class _Encoder:
         self._hides_secrets = False
 
     def error(self, failure: BaseException) -> dict[str, Any]:
-        kind, *bases = (_name_of(each) for each in type(failure).__mro__ if issubclass(each, Exception) or each is type(failure))
-        fields = {name: self._field(name, value) for name, value in sorted(_fields_of(failure), key=_is_large)}
+        kind, *bases = (
+            _name_of(each)
+            for each in type(failure).__mro__
+            if issubclass(each, Exception) or each is type(failure)
+        )
+        fields = {
+            name: self._field(name, value)
+            for name, value in sorted(_fields_of(failure), key=_is_large)
+        }
         fields = {name: fields[name] for name, _ in _fields_of(failure)}
-        stored = {"type": kind, "bases": bases, "message": _text(failure)[:_MESSAGE_CHARS_MAX], "fields": fields}
+        stored = {
+            "type": kind,
+            "bases": bases,
+            "message": _text(failure)[:_MESSAGE_CHARS_MAX],
+            "fields": fields,
+        }
         if hasattr(failure, "from_exception_data"):  # the ValidationError of pydantic
             validation: Any = failure
-            stored["validation"] = self._value([validation.title, validation.errors(include_url=False)])
+            stored["validation"] = self._value(
+                [validation.title, validation.errors(include_url=False)]
+            )
         return stored
 
     def _field(self, name: str, value: Any) -> Any:
         is_plain = isinstance(value, str | int | None) or _is_without_library(type(value))
-        return self._outline(value, _OF_REQUEST) if name in _REQUESTS and not is_plain else self._value(value)
+        return (
+            self._outline(value, _OF_REQUEST)
+            if name in _REQUESTS and not is_plain
+            else self._value(value)
+        )
 
     def _value(self, value: Any) -> Any:
         if value is None or type(value) in (bool, int, float):
@@ -155,7 +187,11 @@ class _Encoder:
     def _content(self, value: Any) -> Any:  # one for each kind of value
         kind = type(value)
         if _is_value(kind):
-            json = value.model_dump_json() if hasattr(value, "model_dump_json") else msgspec.json.encode(value).decode()
+            json = (
+                value.model_dump_json()
+                if hasattr(value, "model_dump_json")
+                else msgspec.json.encode(value).decode()
+            )
             return {"class": _name_of(kind), "json": json}
         if isinstance(value, str):
             return _text(str.__str__(value))
@@ -164,17 +200,27 @@ class _Encoder:
         if isinstance(value, tuple | set | frozenset | deque):
             return {"tuple": [self._value(each) for each in value], "of": _name_of(kind)}
         if isinstance(value, Mapping):
-            return {"dict": [[self._value(key), self._named(key, each)] for key, each in value.items()], "of": _name_of(kind)}
+            return {
+                "dict": [[self._value(key), self._named(key, each)] for key, each in value.items()],
+                "of": _name_of(kind),
+            }
         if isinstance(value, BaseException):
             return {"error": self.error(value)}
         if isinstance(value, PurePath):
             return {"path": str(value), "of": _name_of(kind)}
         if isinstance(value, type):
             return {"type": _name_of(value)}
-        return self._instance(value) if is_dataclass(kind) or _is_without_library(kind) else self._outline(value, _OF_RESPONSE)
+        return (
+            self._instance(value)
+            if is_dataclass(kind) or _is_without_library(kind)
+            else self._outline(value, _OF_RESPONSE)
+        )
 
     def _instance(self, value: Any) -> dict[str, Any]:
-        outer, self._hides_secrets = self._hides_secrets, self._hides_secrets or not is_dataclass(value)
+        outer, self._hides_secrets = (
+            self._hides_secrets,
+            self._hides_secrets or not is_dataclass(value),
+        )
         fields = {name: self._named(name, each) for name, each in _attributes_of(value)}
         self._hides_secrets = outer
         return {"instance": fields, "of": _name_of(type(value))}
@@ -193,19 +239,31 @@ class _Encoder:
         with suppress(Exception):
             if names:
                 url = urlsplit(str(value.url))
-                fields["url"] = _text(url._replace(netloc=url.netloc.rpartition("@")[2], query="").geturl())
+                fields["url"] = _text(
+                    url._replace(netloc=url.netloc.rpartition("@")[2], query="").geturl()
+                )
         with suppress(Exception):
             if fields.get("status_code") or fields.get("status"):
                 headers = {name.lower(): _text(text) for name, text in value.headers.items()}
-                fields["headers"] = {name: text for name, text in headers.items() if "cookie" not in name}
-        omitted = [name for name in dir(value) if name[0] != "_" and name not in fields] if self._room > 0 else []
+                fields["headers"] = {
+                    name: text for name, text in headers.items() if "cookie" not in name
+                }
+        omitted = (
+            [name for name in dir(value) if name[0] != "_" and name not in fields]
+            if self._room > 0
+            else []
+        )
         self._room -= sum(map(len, omitted))
         return {"object": fields, "of": _name_of(type(value)), "omitted": omitted}
 
 
 def _size_of(value: Any) -> int:
     """Without the content of its items."""
-    return len(value) if isinstance(value, str | bytes | list | tuple | set | frozenset | deque | dict) else 0
+    return (
+        len(value)
+        if isinstance(value, str | bytes | list | tuple | set | frozenset | deque | dict)
+        else 0
+    )
 
 
 def _is_large(field: tuple[str, Any]) -> bool:
@@ -217,7 +275,13 @@ def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
     yield "args", failure.args
     if failure.__cause__ is not None:
         yield "__cause__", failure.__cause__
-    skipped = "exceptions" if isinstance(failure, BaseExceptionGroup) else "obj" if isinstance(failure, AttributeError) else ""
+    skipped = (
+        "exceptions"
+        if isinstance(failure, BaseExceptionGroup)
+        else "obj"
+        if isinstance(failure, AttributeError)
+        else ""
+    )
     for name, value in _attributes_of(failure):
         # for an OSError, this differs from None
         is_unset = value is None and name not in vars(failure)
@@ -227,7 +291,12 @@ def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
 
 def _attributes_of(value: Any) -> Iterator[tuple[str, Any]]:
     yield from getattr(value, "__dict__", {}).items()
-    slots = (name for kind in type(value).__mro__ for name, each in vars(kind).items() if type(each) is MemberDescriptorType)
+    slots = (
+        name
+        for kind in type(value).__mro__
+        for name, each in vars(kind).items()
+        if type(each) is MemberDescriptorType
+    )
     for name in slots:
         if not name.startswith("__") and hasattr(value, name):
             yield name, getattr(value, name)
@@ -265,7 +334,9 @@ def restored_error(stored: dict[str, Any]) -> Exception:
     return Exception(stored["message"])
 
 
-def _with_message(kind: type[Exception], fields: dict[str, Any], stored: dict[str, Any]) -> Exception:
+def _with_message(
+    kind: type[Exception], fields: dict[str, Any], stored: dict[str, Any]
+) -> Exception:
     failure, message = _exception(kind, fields, stored), stored["message"]
     if _text(failure)[:_MESSAGE_CHARS_MAX] != message:
         with suppress(TypeError):  # a final class
@@ -274,7 +345,11 @@ def _with_message(kind: type[Exception], fields: dict[str, Any], stored: dict[st
 
 
 def _stand_in(kinds: list[type[Exception]], **names: Any) -> type[Exception]:
-    return type(kinds[0].__name__, tuple(kinds), {"__module__": kinds[0].__module__, "is_stand_in": True, **names})
+    return type(
+        kinds[0].__name__,
+        tuple(kinds),
+        {"__module__": kinds[0].__module__, "is_stand_in": True, **names},
+    )
 
 
 def _exception(kind: Any, fields: dict[str, Any], stored: dict[str, Any]) -> Exception:
@@ -293,7 +368,8 @@ def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> An
         return kind.from_exception_data(title, errors)
     custom = sys.modules["pydantic_core"].PydanticCustomError
     return kind.from_exception_data(
-        title, [each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in errors]
+        title,
+        [each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in errors],
     )
 
 
@@ -314,8 +390,14 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
         case {"float": text}:
             return float(text)
         case {"tuple": items}:
-            is_named = isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
-            return tuple.__new__(kind, _restored(items)) if is_named else (collection or tuple)(_restored(items))
+            is_named = (
+                isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+            )
+            return (
+                tuple.__new__(kind, _restored(items))
+                if is_named
+                else (collection or tuple)(_restored(items))
+            )
         case {"dict": pairs}:
             return (collection or dict)(dict(_restored(pairs)))
         case {"error": stored}:
@@ -326,11 +408,18 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
             return kind
         case {"class": type_name, "json": json} if _is_value(kind := global_class(type_name)):
             return (
-                kind.model_validate_json(json) if hasattr(kind, "model_validate_json") else msgspec.json.decode(json, type=kind)
+                kind.model_validate_json(json)
+                if hasattr(kind, "model_validate_json")
+                else msgspec.json.decode(json, type=kind)
             )
         case {"instance": fields}:
-            return _restored_instance(kind, {field: _restored(each) for field, each in fields.items()})
-    fields = {field: _Headers(each) if field == "headers" else _restored(each) for field, each in value["object"].items()}
+            return _restored_instance(
+                kind, {field: _restored(each) for field, each in fields.items()}
+            )
+    fields = {
+        field: _Headers(each) if field == "headers" else _restored(each)
+        for field, each in value["object"].items()
+    }
     return StoredObject(**fields, _kind=name, _omitted=value.get("omitted", ()))
 
 
@@ -348,8 +437,12 @@ def _exception_class(name: str) -> type[Exception] | None:
     found = global_class(name)
     if isinstance(found, type) and issubclass(found, Exception):
         return found
-    classes = dict.fromkeys(each for each in subclasses_of(Exception) if not hasattr(each, "is_stand_in"))
-    named: list[type[Exception]] = [each for each in classes if each.__qualname__ == name.partition(":")[2]]
+    classes = dict.fromkeys(
+        each for each in subclasses_of(Exception) if not hasattr(each, "is_stand_in")
+    )
+    named: list[type[Exception]] = [
+        each for each in classes if each.__qualname__ == name.partition(":")[2]
+    ]
     if len(set(map(_name_of, named))) != 1:
         return None
     with suppress(TypeError):  # they have slots

@@ -78,10 +78,16 @@ async def _look_up(client: CommandClient, text: str, timeout_s: float | None = N
     return ""
 
 
-async def _request_address(client: CommandClient, text: str, timeout_s: float | None) -> str | Mq9Error:
+async def _request_address(
+    client: CommandClient, text: str, timeout_s: float | None
+) -> str | Mq9Error:
     """Empty if there is none. An error is a result, because all callers may be cancelled."""
     try:
-        return str((await client.command("AGENT.RESOLVE", fields={"name": text}, timeout_s=timeout_s))["mail_address"])
+        return str(
+            (await client.command("AGENT.RESOLVE", fields={"name": text}, timeout_s=timeout_s))[
+                "mail_address"
+            ]
+        )
     except RequestError as failure:
         return text if failure.code == "UNKNOWN_COMMAND" else ""
     except Mq9Error as failure:
@@ -112,13 +118,24 @@ def finds_agent(method: Command[Owner, Params, Result]) -> Command[Owner, Params
     return call
 
 
-async def find_agent(client: CommandClient, address: str, failure: Mq9Error, used: str | None, *, by_name: bool = True) -> bool:
+async def find_agent(
+    client: CommandClient,
+    address: str,
+    failure: Mq9Error,
+    used: str | None,
+    *,
+    by_name: bool = True,
+) -> bool:
     """A request for this address has failed. Make the client use the right address, and return whether it is another one.
 
     `used` is what `own_mailboxes` had for the request. A concurrent call may have changed it since.
     """
     own, is_missing = client.own_mailboxes, failure.code == "MAILBOX_NOT_FOUND"
-    if not (is_missing or failure.code == "FORBIDDEN") or "~" in address or isinstance(address, Capability):
+    if (
+        not (is_missing or failure.code == "FORBIDDEN")
+        or "~" in address
+        or isinstance(address, Capability)
+    ):
         return False
     if is_missing and address not in own:
         await open_with_key(client, address)

@@ -28,7 +28,9 @@ def known_key() -> str:
     file = _file()
     # `exists` raises an error in the folder of another user
     is_stored = file is not None and os.access(file, os.F_OK)
-    return os.environ.get(VARIABLE, "").strip() or (read_text(file).strip() if file is not None and is_stored else "")
+    return os.environ.get(VARIABLE, "").strip() or (
+        read_text(file).strip() if file is not None and is_stored else ""
+    )
 
 
 def own_key() -> str:
@@ -37,7 +39,11 @@ def own_key() -> str:
     if key:
         return key
     if file is None or is_temporary(file.parent):
-        _warn(f"{file.parent} does not outlive this container or machine" if file is not None else "this user has no folder")
+        _warn(
+            f"{file.parent} does not outlive this container or machine"
+            if file is not None
+            else "this user has no folder"
+        )
         return ""
     try:
         create_key(file)
@@ -50,7 +56,9 @@ def own_key() -> str:
 def _file() -> Path | None:
     """Where all programs of a user share a key."""
     try:
-        return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "mq9" / "agent-key"
+        return (
+            Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "mq9" / "agent-key"
+        )
     except RuntimeError:  # the user has no home directory
         return None
 
@@ -83,7 +91,9 @@ def is_temporary(folder: Path, mounts: Path = Path("/proc/self/mountinfo")) -> b
         fields, _, source = line.partition(" - ")
         kinds[Path(fields.split()[4].replace("\\040", " "))] = source.split()[0]
     folder = folder.resolve()
-    return next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "") in _TEMPORARY
+    return (
+        next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "") in _TEMPORARY
+    )
 
 
 @cache  # one warning is enough for a program
@@ -91,5 +101,6 @@ def _warn(reason: str) -> None:
     log.warning(
         "the mailboxes of new agents have no owner, so every client can read them, because there is no agent key: %s. Set %s to "
         "the same secret text for all programs that run these agents",
-        reason, VARIABLE,
+        reason,
+        VARIABLE,
     )

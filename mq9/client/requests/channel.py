@@ -94,7 +94,9 @@ class Channel:
         """The complete address, if this client or another one of the program runs the agent."""
         check_mailbox(mail_address)
         own = self._client.own_mailboxes.get(mail_address)
-        return own or (mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address)
+        return own or (
+            mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address
+        )
 
     def destination(self, mail_address: str) -> str:
         """The address for sending. It differs if the program uses a name, or the address of an earlier release."""
@@ -103,17 +105,26 @@ class Channel:
         return public_address(own) if own else mail_address
 
     def command(
-        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
+        self,
+        name: str,
+        arguments: tuple[str, ...],
+        fields: Mapping[str, object],
+        headers: dict[str, str] | None,
         timeout_s: float,
     ) -> Coroutine[Any, Any, dict[str, Any]]:
         """Send a command with any headers, and return the fields of its reply."""
         target = self.subject(name, *arguments) if arguments else subject(name)
-        return self.connection.call(self.attempts(timeout_s), target, json_body(fields), reply_fields, headers)
+        return self.connection.call(
+            self.attempts(timeout_s), target, json_body(fields), reply_fields, headers
+        )
 
     async def mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
         """The settings, sizes and consumer groups of the mailbox with exactly this address."""
         return await self.connection.call(
-            self.attempts(timeout_s), self.subject("MAILBOX.INFO", mail_address), b"", read_mailbox_info
+            self.attempts(timeout_s),
+            self.subject("MAILBOX.INFO", mail_address),
+            b"",
+            read_mailbox_info,
         )
 
     def model_timeout_s(self, timeout_s: float | None) -> float:
@@ -121,17 +132,32 @@ class Channel:
         return MODEL_PATIENCE * self._client.timeout_s if timeout_s is None else timeout_s
 
     async def register(
-        self, card: Mapping[str, Any], timeout_s: float | None = None, headers: dict[str, str] | None = None
+        self,
+        card: Mapping[str, Any],
+        timeout_s: float | None = None,
+        headers: dict[str, str] | None = None,
     ) -> dict[str, Any]:
         """Register an agent, and return the fields of the reply."""
-        reply = await self.command("AGENT.REGISTER", (), card, headers, self.model_timeout_s(timeout_s))
+        reply = await self.command(
+            "AGENT.REGISTER", (), card, headers, self.model_timeout_s(timeout_s)
+        )
         if reason := reply.get("not_verified"):
-            logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", card.get("name"), reason)
+            logging.getLogger("mq9.client").warning(
+                "the signed card of %r is not verified: %s", card.get("name"), reason
+            )
         return reply
 
-    async def route(self, capability: Capability, options: SendOptions, timeout_s: float | None, route_id: str = "") -> Routing:
+    async def route(
+        self,
+        capability: Capability,
+        options: SendOptions,
+        timeout_s: float | None,
+        route_id: str = "",
+    ) -> Routing:
         """The agent for a message with these options. Requests with this `route_id` get the same one. Raises NO_AGENT."""
-        headers = capability_headers(capability, options) | ({ROUTE_ID: route_id} if route_id else {})
+        headers = capability_headers(capability, options) | (
+            {ROUTE_ID: route_id} if route_id else {}
+        )
         headers = send_headers({"session": options.get("session"), "headers": headers})
         reply = await self.command("AGENT.ROUTE", (), {}, headers, self.model_timeout_s(timeout_s))
         return msgspec.convert(dict(reply), Routing)
@@ -154,9 +180,13 @@ class Channel:
 
     def opened(self, mail_address: str, message: Message, *, has_group: bool = False) -> Message:
         """The message with its mailbox and files, and decrypted if it is sealed."""
-        message.set_mail_address(self._client.own_mailboxes.get(mail_address, mail_address).partition("~")[0])
+        message.set_mail_address(
+            self._client.own_mailboxes.get(mail_address, mail_address).partition("~")[0]
+        )
         if message.headers:
-            self._client.sealer.open_message(message, self.complete_address(mail_address), has_group=has_group)
+            self._client.sealer.open_message(
+                message, self.complete_address(mail_address), has_group=has_group
+            )
             take_context(message)
             if message.is_reference or message.has_files:
                 message.set_objects(self._client.objects)
@@ -165,7 +195,13 @@ class Channel:
     # --- Windows ----------------------------------------------------------------------------------------------
 
     def set_window(
-        self, token: bytes, mail_address: str, group_name: str, size: int, lease_s: float, events: WindowEvents
+        self,
+        token: bytes,
+        mail_address: str,
+        group_name: str,
+        size: int,
+        lease_s: float,
+        events: WindowEvents,
     ) -> bytes:
         """Open a window, change its size, or end it with the size 0. Returns its token, which is empty for a new one.
 
@@ -176,16 +212,37 @@ class Channel:
         if exchange.link is None:
             events.on_lost()
             return token
-        config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
-                  "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}
+        config = {
+            "window": size,
+            "num_msgs": size or 1,
+            "max_wait_ms": 5000,
+            "fence": True,
+            "hold": True,
+            "ack_wait_ms": milliseconds(lease_s),
+            **({"worker": events.worker} if events.worker else {}),
+        }
         config |= replay_config(events.version)
-        body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
+        body = {
+            "group_name": group_name,
+            "deliver": "earliest",
+            "force_deliver": False,
+            "encoding": "base64",
+            "config": config,
+        }
         body |= {"tags": events.tags} if events.tags else {}
         on_reply = partial(self._on_window_reply, token, mail_address, events)
-        exchange.open_request(token, self.subject("MSG.FETCH", mail_address), json_body(body), on_reply)
+        exchange.open_request(
+            token, self.subject("MSG.FETCH", mail_address), json_body(body), on_reply
+        )
         return token
 
-    def _on_window_reply(self, token: bytes, mail_address: str, events: WindowEvents, replies: list[Delivery] | Mq9Error) -> None:
+    def _on_window_reply(
+        self,
+        token: bytes,
+        mail_address: str,
+        events: WindowEvents,
+        replies: list[Delivery] | Mq9Error,
+    ) -> None:
         if isinstance(replies, Mq9Error):
             events.on_lost()
             return
@@ -195,7 +252,9 @@ class Channel:
             if message is None and is_streamed(headers := read_headers(reply.header)):
                 message = streamed_message(headers, reply.payload)
             if message is not None:
-                batches.append(([self.received(mail_address, message, has_group=True)], reply.reply))
+                batches.append(
+                    ([self.received(mail_address, message, has_group=True)], reply.reply)
+                )
                 continue
             events.on_messages(batches)
             batches = []
@@ -205,7 +264,9 @@ class Channel:
             events.on_end()
         events.on_messages(batches)
 
-    def _on_window_refused(self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes) -> None:
+    def _on_window_refused(
+        self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes
+    ) -> None:
         """The reply is an error, or that of a broker that knows no windows."""
         self.connection.exchange.end_request(token)
         try:
@@ -213,5 +274,7 @@ class Channel:
         except Mq9Error as failure:
             events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
         else:
-            events.on_messages([([self.received(mail_address, each, has_group=True) for each in messages], b"")])
+            events.on_messages(
+                [([self.received(mail_address, each, has_group=True) for each in messages], b"")]
+            )
             events.on_lost(is_refused=True)

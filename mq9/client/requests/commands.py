@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 import msgspec
 
 from mq9.client.data.capabilities import capability_headers
-from mq9.client.data.message import Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
+from mq9.client.data.message import (
+    Agents,
+    Capability,
+    Mailbox,
+    MailboxInfo,
+    MailboxPage,
+    Message,
+    Receipt,
+)
 from mq9.client.data.older_forms import accepts_older
 from mq9.client.data.sealing import Head, Sealer, new_head, new_id
 from mq9.client.data.times import moment_s, seconds
@@ -49,7 +57,14 @@ from mq9.client.data.wire import (
     update_fields,
 )
 from mq9.client.requests.ack_ids import AckIds
-from mq9.client.requests.agent_addresses import Names, find_agent, finds_agent, knows_agent, looks_like_address, resolve
+from mq9.client.requests.agent_addresses import (
+    Names,
+    find_agent,
+    finds_agent,
+    knows_agent,
+    looks_like_address,
+    resolve,
+)
 from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # earlier releases had them here
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.repeats import RepeatedMessages
@@ -96,11 +111,17 @@ class CommandClient:
     cached_runs = 100  # suspended runs with long journals that each consumer keeps in memory
 
     def __init__(
-        self, servers: str | Iterable[str], timeout_s: float, options: ConnectOptions, sealer: Sealer | None = None
+        self,
+        servers: str | Iterable[str],
+        timeout_s: float,
+        options: ConnectOptions,
+        sealer: Sealer | None = None,
     ) -> None:
         check_options(options, ConnectOptions)
         self.timeout_s = timeout_s
-        self.sealer = sealer or Sealer(options.get("key"), options.get("agents"), options.get("tenant"))
+        self.sealer = sealer or Sealer(
+            options.get("key"), options.get("agents"), options.get("tenant")
+        )
         self._connection = Connection(server_list(servers), options)
         self._options = options
         self.channel = Channel(self, self._connection)
@@ -136,12 +157,23 @@ class CommandClient:
     def _with_owner(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """The body of a command about an agent. If this program runs it, the broker gets the complete address."""
         mailbox = fields.get("mailbox") or self.own_agents.get(str(fields.get("name")))
-        return {**fields, "mailbox": self.channel.complete_address(mailbox) if isinstance(mailbox, str) else mailbox}
+        return {
+            **fields,
+            "mailbox": self.channel.complete_address(mailbox)
+            if isinstance(mailbox, str)
+            else mailbox,
+        }
 
-    async def _command(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
-        return await self._connection.call(self.channel.attempts(timeout_s), subject_, json_body(fields), reply_fields)
+    async def _command(
+        self, subject_: str, fields: Mapping[str, object], timeout_s: float | None
+    ) -> dict[str, Any]:
+        return await self._connection.call(
+            self.channel.attempts(timeout_s), subject_, json_body(fields), reply_fields
+        )
 
-    async def _model_command(self, name: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
+    async def _model_command(
+        self, name: str, fields: Mapping[str, object], timeout_s: float | None
+    ) -> dict[str, Any]:
         return await self._command(subject(name), fields, self.channel.model_timeout_s(timeout_s))
 
     def next_id(self) -> str:
@@ -149,7 +181,12 @@ class CommandClient:
         return self._ids.next()
 
     async def command(
-        self, name: str, *arguments: str, fields: Mapping[str, object], msg_id: str | None = None, wait_s: float = 0,
+        self,
+        name: str,
+        *arguments: str,
+        fields: Mapping[str, object],
+        msg_id: str | None = None,
+        wait_s: float = 0,
         timeout_s: float | None = None,
     ) -> dict[str, Any]:
         """Send a command that has no method of its own, for example `command("TASK.DELETE", address, id, fields={})`.
@@ -169,7 +206,9 @@ class CommandClient:
                 if not (address and await find_agent(self, address, failure, used)):
                     raise
 
-    async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:
+    async def _remove(
+        self, subject_: str, fields: Mapping[str, object], timeout_s: float | None
+    ) -> None:
         """Send a command that removes an agent, or something in a mailbox.
 
         If an earlier attempt lost its response, "not found" means success. A missing mailbox does not: the address can be wrong.
@@ -185,7 +224,11 @@ class CommandClient:
 
     @accepts_older("ttl", "ack_wait")
     async def mailbox_create(
-        self, name: str | None = None, *, timeout_s: float | None = None, **options: Unpack[MailboxOptions]
+        self,
+        name: str | None = None,
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[MailboxOptions],
     ) -> Mailbox:
         """Create a mailbox and return its address, which is a `str`.
 
@@ -199,17 +242,23 @@ class CommandClient:
         ttl = math.ceil(seconds("ttl_s", options.pop("ttl_s", 0)))
         body = json_body({"name": name, "ttl": ttl, **mailbox_fields(options)})
         try:
-            reply = await self._connection.call(attempts, subject("MAILBOX.CREATE"), body, reply_fields)
+            reply = await self._connection.call(
+                attempts, subject("MAILBOX.CREATE"), body, reply_fields
+            )
         except AlreadyExists as failure:
             if name and options.get("exist_ok") and await knows_agent(self, name):
                 return Mailbox(name)  # of an agent
             if attempts.responses_lost:
-                failure.add_note("The response of an earlier attempt was lost; that attempt may have created the mailbox.")
+                failure.add_note(
+                    "The response of an earlier attempt was lost; that attempt may have created the mailbox."
+                )
             raise
         if name and reply.get("is_agent_name"):
             if name in self.names.resolved:
                 return Mailbox(name)  # this client already uses the text for the agent
-            self.own_mailboxes.setdefault(reply["mail_address"].partition("~")[0], reply["mail_address"])
+            self.own_mailboxes.setdefault(
+                reply["mail_address"].partition("~")[0], reply["mail_address"]
+            )
         return Mailbox(
             reply["mail_address"],
             is_new=bool(reply.get("is_new", True)),
@@ -218,24 +267,39 @@ class CommandClient:
         )
 
     async def mailbox_list(
-        self, *, prefix: str | None = None, limit: int | None = None, after: str | None = None, timeout_s: float | None = None
+        self,
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        timeout_s: float | None = None,
     ) -> MailboxPage:
         """Mailboxes whose address begins with `prefix`, sorted:
         the public ones, or all if the server allows it."""
         body = json_body({"prefix": prefix, "limit": limit, "after": after})
-        return await self._connection.call(self.channel.attempts(timeout_s), subject("MAILBOX.LS"), body, read_mailbox_page)
+        return await self._connection.call(
+            self.channel.attempts(timeout_s), subject("MAILBOX.LS"), body, read_mailbox_page
+        )
 
     @finds_agent
-    async def mailbox_info(self, mail_address: str, *, timeout_s: float | None = None) -> MailboxInfo:
+    async def mailbox_info(
+        self, mail_address: str, *, timeout_s: float | None = None
+    ) -> MailboxInfo:
         """The settings, sizes and consumer groups of one mailbox. Raises NotFound."""
         return await self.channel.mailbox_info(mail_address, timeout_s)
 
     async def mailbox_update(
-        self, mail_address: str, *, timeout_s: float | None = None, **settings: Unpack[MailboxSettings]
+        self,
+        mail_address: str,
+        *,
+        timeout_s: float | None = None,
+        **settings: Unpack[MailboxSettings],
     ) -> MailboxInfo:
         """Change these settings of a mailbox, and keep the others. Returns what `mailbox_info` returns. Raises NotFound."""
         check_options(settings, MailboxSettings)
-        reply = await self.command("MAILBOX.UPDATE", mail_address, fields=update_fields(settings), timeout_s=timeout_s)
+        reply = await self.command(
+            "MAILBOX.UPDATE", mail_address, fields=update_fields(settings), timeout_s=timeout_s
+        )
         return msgspec.convert(reply, MailboxInfo)
 
     async def mailbox_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:
@@ -244,25 +308,40 @@ class CommandClient:
             await resolve(self, mail_address, timeout_s)
         attempts, used = self.channel.attempts(timeout_s), self.own_mailboxes.get(mail_address)
         try:
-            await self._connection.call(attempts, self.channel.subject("MAILBOX.REMOVE", mail_address), b"{}", reply_fields)
+            await self._connection.call(
+                attempts, self.channel.subject("MAILBOX.REMOVE", mail_address), b"{}", reply_fields
+            )
         except (NotFound, Forbidden) as failure:
             # If a lost attempt has removed the mailbox, its address can now be the name of an agent with another one.
-            if await find_agent(self, mail_address, failure, used, by_name=not attempts.responses_lost):
+            if await find_agent(
+                self, mail_address, failure, used, by_name=not attempts.responses_lost
+            ):
                 await self.mailbox_remove(mail_address, timeout_s=timeout_s)
             elif isinstance(failure, Forbidden) or not attempts.responses_lost:
                 # otherwise that attempt has removed it
                 raise
 
     @finds_agent
-    async def group_remove(self, mail_address: str, group_name: str, *, timeout_s: float | None = None) -> None:
+    async def group_remove(
+        self, mail_address: str, group_name: str, *, timeout_s: float | None = None
+    ) -> None:
         """Remove an unused consumer group. The mailbox then stores no messages for it any more. Raises NotFound."""
-        await self._remove(self.channel.subject("GROUP.REMOVE", mail_address), {"group_name": group_name}, timeout_s)
+        await self._remove(
+            self.channel.subject("GROUP.REMOVE", mail_address),
+            {"group_name": group_name},
+            timeout_s,
+        )
 
     # --- Messages ---------------------------------------------------------------------------------------------
 
     @accepts_older("ttl", "delay")
     async def send(
-        self, mail_address: str, payload: Payload, *, timeout_s: float | None = None, **options: Unpack[SendOptions]
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
     ) -> Receipt:
         """Store a message and return its id once it is durable. The id of a message with `delay_s` is -1.
 
@@ -273,11 +352,18 @@ class CommandClient:
         and processes, pass your own `msg_id`.
         """
         if is_file(payload):
-            payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
+            payload, options = await self.objects.file_message(
+                mail_address, payload, options, timeout_s
+            )
         return as_receipt(await self.post(mail_address, payload, options, {}, timeout_s))
 
     async def post(
-        self, mail_address: str, payload: Payload, options: SendOptions, extra: Mapping[str, str], timeout_s: float | None = None,
+        self,
+        mail_address: str,
+        payload: Payload,
+        options: SendOptions,
+        extra: Mapping[str, str],
+        timeout_s: float | None = None,
         head: Head | None = None,
     ) -> dict[str, Any]:
         """Send a message with `extra` headers of the protocol, and return the fields of the reply.
@@ -297,10 +383,14 @@ class CommandClient:
         else:
             target = subject("MSG.SEND", public_address(used) if used else mail_address)
         if (name := options.get("seal_for")) is not None:  # once for all attempts
-            head = head or new_head("message", self.channel.destination(mail_address), new_id(options.get("msg_id")))
+            head = head or new_head(
+                "message", self.channel.destination(mail_address), new_id(options.get("msg_id"))
+            )
             raw, headers = self.sealer.seal_message(name, head, raw, headers)
         try:
-            fields = await self._connection.call(self.channel.attempts(timeout_s), target, raw, reply_fields, headers)
+            fields = await self._connection.call(
+                self.channel.attempts(timeout_s), target, raw, reply_fields, headers
+            )
         except (NotFound, Forbidden) as failure:
             if not await find_agent(self, mail_address, failure, used):
                 raise
@@ -309,28 +399,49 @@ class CommandClient:
             # an answer cannot be a file
             if failure.code != "PAYLOAD_TOO_LARGE" or "mq9-if-generation" in extra:
                 raise
-            raise from_reply(failure.code, f"{failure.text}; send it as a file: a `Path`, or `io.BytesIO(data)`") from None
+            raise from_reply(
+                failure.code, f"{failure.text}; send it as a file: a `Path`, or `io.BytesIO(data)`"
+            ) from None
         if head is not None:
             fields["sealed_id"] = head.id
         return fields
 
     @finds_agent
-    async def send_run(self, mail_address: str, messages: Sequence[EncodedMessage]) -> list[Receipt | Mq9Error]:
+    async def send_run(
+        self, mail_address: str, messages: Sequence[EncodedMessage]
+    ) -> list[Receipt | Mq9Error]:
         """Send many messages at once. Returns the receipt or the error of each.
 
         This takes a fifth of the processor time of `send`. Every message needs the header `mq9-msg-id`, so that this method can
         repeat what the broker did not answer.
         """
-        used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self.channel.destination(mail_address))
+        used, target = (
+            self.own_mailboxes.get(mail_address),
+            subject("MSG.SEND", self.channel.destination(mail_address)),
+        )
         results = await self._connection.request_all(target, messages, read_receipt, self.timeout_s)
-        if results and isinstance(results[0], Mq9Error) and await find_agent(self, mail_address, results[0], used):
+        if (
+            results
+            and isinstance(results[0], Mq9Error)
+            and await find_agent(self, mail_address, results[0], used)
+        ):
             return await self.send_run(mail_address, messages)
-        failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
+        failed = [
+            index for index, result in enumerate(results) if isinstance(result, UnavailableError)
+        ]
         again = [
-            self._connection.call(self.channel.attempts(None), target, messages[index][0], read_receipt, messages[index][1])
+            self._connection.call(
+                self.channel.attempts(None),
+                target,
+                messages[index][0],
+                read_receipt,
+                messages[index][1],
+            )
             for index in failed
         ]
-        for index, result in zip(failed, await asyncio.gather(*again, return_exceptions=True), strict=True):
+        for index, result in zip(
+            failed, await asyncio.gather(*again, return_exceptions=True), strict=True
+        ):
             if isinstance(result, BaseException) and not isinstance(result, Mq9Error):
                 raise result
             if isinstance(result, Receipt):
@@ -341,8 +452,14 @@ class CommandClient:
     @accepts_older("max_wait_ms", "ack_wait_ms")
     @finds_agent
     async def fetch(
-        self, mail_address: str, *, group_name: str | None = None, num_msgs: int = FETCH_MESSAGES_DEFAULT,
-        max_wait_s: float = FETCH_WAIT_S, timeout_s: float | None = None, **options: Unpack[FetchOptions],
+        self,
+        mail_address: str,
+        *,
+        group_name: str | None = None,
+        num_msgs: int = FETCH_MESSAGES_DEFAULT,
+        max_wait_s: float = FETCH_WAIT_S,
+        timeout_s: float | None = None,
+        **options: Unpack[FetchOptions],
     ) -> list[Message]:
         """Up to `num_msgs` messages, the most urgent first. Waits up to `max_wait_s` for the first message.
 
@@ -351,7 +468,11 @@ class CommandClient:
         `max_wait_s` is added to the deadline of the call.
         """
         check_options(options, FetchOptions)
-        stream, hold, tags = options.pop("stream", None), options.pop("hold", None), options.pop("tags", None)
+        stream, hold, tags = (
+            options.pop("stream", None),
+            options.pop("hold", None),
+            options.pop("tags", None),
+        )
         config = {
             "num_msgs": num_msgs,
             "max_wait_ms": round(max_wait_s * 1000),
@@ -359,12 +480,21 @@ class CommandClient:
             "fence": options.pop("fence", None),
             "worker": options.pop("worker", None),
             **replay_config(options.pop("version", None)),
-            "stream": (self._reply_form.is_stream(mail_address) if stream is None else stream) or None,
+            "stream": (self._reply_form.is_stream(mail_address) if stream is None else stream)
+            or None,
         }
         # On the wire, an empty group name means "no group". Every published SDK always sends `force_deliver`.
-        body = {"group_name": group_name or None, "deliver": "earliest", "force_deliver": False, "encoding": "base64",
-                "tags": list(tags) if tags else None, **options}
-        attempts = self.channel.attempts((self.timeout_s if timeout_s is None else timeout_s) + max_wait_s)
+        body = {
+            "group_name": group_name or None,
+            "deliver": "earliest",
+            "force_deliver": False,
+            "encoding": "base64",
+            "tags": list(tags) if tags else None,
+            **options,
+        }
+        attempts = self.channel.attempts(
+            (self.timeout_s if timeout_s is None else timeout_s) + max_wait_s
+        )
         target = self.channel.subject("MSG.FETCH", mail_address)
 
         async def attempt() -> Leased:
@@ -372,10 +502,19 @@ class CommandClient:
             # A lost response may have leased messages to this connection.
             # Without `hold`, the reply contains them again.
             config["hold"] = hold and not attempts.responses_lost
-            request = json_body({**body, "config": {name: value for name, value in config.items() if value is not None}})
+            request = json_body(
+                {
+                    **body,
+                    "config": {name: value for name, value in config.items() if value is not None},
+                }
+            )
             last = await self._connection.request(attempts, target, request, parts=parts)
             size_bytes = len(last.data) + sum(part.size_bytes for part in parts)
-            return Leased(fetched_messages(last, parts), lease_length_s(last, config["ack_wait_ms"]), size_bytes)
+            return Leased(
+                fetched_messages(last, parts),
+                lease_length_s(last, config["ack_wait_ms"]),
+                size_bytes,
+            )
 
         messages = await attempts.run(attempt)
         self._reply_form.update(mail_address, messages)
@@ -387,7 +526,12 @@ class CommandClient:
 
     @finds_agent
     async def ack(
-        self, mail_address: str, group_name: str, msg_id: int | Iterable[int], *, timeout_s: float | None = None,
+        self,
+        mail_address: str,
+        group_name: str,
+        msg_id: int | Iterable[int],
+        *,
+        timeout_s: float | None = None,
         **options: Unpack[AckOptions],
     ) -> None:
         """Acknowledge messages of a group, or report another outcome. Returns once this is durable.
@@ -402,13 +546,18 @@ class CommandClient:
         check_options(options, AckOptions)
         outcome = options.get("outcome", "done")
         fields = {
-            "group_name": group_name, "mail_address": self.channel.destination(mail_address),
-            "outcome": None if outcome == "done" else outcome, "traceback": options.get("traceback"),
+            "group_name": group_name,
+            "mail_address": self.channel.destination(mail_address),
+            "outcome": None if outcome == "done" else outcome,
+            "traceback": options.get("traceback"),
             # for brokers that do not know `outcome`
             "nack": outcome in ("retry", "release", "dead") or None,
-            "reason": short_reason(options.get("reason") or "") or None, "delay": options.get("delay_s"),
+            "reason": short_reason(options.get("reason") or "") or None,
+            "delay": options.get("delay_s"),
             "at": None if options.get("at") is None else moment_s("at", options["at"]),
-            "fence": options.get("fence"), "ack_wait_ms": _milliseconds(options.get("ack_wait_s")), "sends": options.get("sends"),
+            "fence": options.get("fence"),
+            "ack_wait_ms": _milliseconds(options.get("ack_wait_s")),
+            "sends": options.get("sends"),
         }
         needs_id = bool(options.get("fence")) and outcome != "working"
         if outcome != "done":
@@ -422,7 +571,11 @@ class CommandClient:
             try:
                 with self._ack_ids.headers_for(body) if needs_id else nullcontext() as headers:
                     await self._connection.call(
-                        attempts, self.channel.subject("MSG.ACK", mail_address), body, reply_fields, headers
+                        attempts,
+                        self.channel.subject("MSG.ACK", mail_address),
+                        body,
+                        reply_fields,
+                        headers,
                     )
             except DeliveryLost as failure:
                 # the remaining requests may contain ids that the broker can acknowledge
@@ -431,33 +584,63 @@ class CommandClient:
             raise lost
 
     async def nack(
-        self, mail_address: str, group_name: str, msg_id: int | Iterable[int], *, delay_s: float = 0.0,
+        self,
+        mail_address: str,
+        group_name: str,
+        msg_id: int | Iterable[int],
+        *,
+        delay_s: float = 0.0,
         timeout_s: float | None = None,
     ) -> None:
         """Return messages to a group: the broker delivers them again, at once or after `delay_s` seconds."""
-        await self.ack(mail_address, group_name, msg_id, timeout_s=timeout_s, outcome="retry", delay_s=delay_s)
+        await self.ack(
+            mail_address, group_name, msg_id, timeout_s=timeout_s, outcome="retry", delay_s=delay_s
+        )
 
     @finds_agent
     async def query(
-        self, mail_address: str, *, key: str | None = None, limit: int | None = None, since: float | None = None,
-        tags: Iterable[str] | None = None, timeout_s: float | None = None,
+        self,
+        mail_address: str,
+        *,
+        key: str | None = None,
+        limit: int | None = None,
+        since: float | None = None,
+        tags: Iterable[str] | None = None,
+        timeout_s: float | None = None,
     ) -> list[Message]:
         """The stored messages that match all of `key`, `tags` and `since`, in order of their ids. `since` is
         in seconds or milliseconds since 1970. A query leases nothing and changes no group."""
-        body = json_body({"key": key, "limit": limit, "since": since, "tags": list(tags) if tags else None, "encoding": "base64"})
+        body = json_body(
+            {
+                "key": key,
+                "limit": limit,
+                "since": since,
+                "tags": list(tags) if tags else None,
+                "encoding": "base64",
+            }
+        )
         messages = await self._connection.call(
-            self.channel.attempts(timeout_s), self.channel.subject("MSG.QUERY", mail_address), body, json_messages
+            self.channel.attempts(timeout_s),
+            self.channel.subject("MSG.QUERY", mail_address),
+            body,
+            json_messages,
         )
         return [self.channel.opened(mail_address, message) for message in messages]
 
     @finds_agent
-    async def delete(self, mail_address: str, msg_id: int, *, timeout_s: float | None = None) -> None:
+    async def delete(
+        self, mail_address: str, msg_id: int, *, timeout_s: float | None = None
+    ) -> None:
         """Delete one message. Raises NotFound."""
-        await self._remove(self.channel.subject("MSG.DELETE", mail_address, str(int(msg_id))), {}, timeout_s)
+        await self._remove(
+            self.channel.subject("MSG.DELETE", mail_address, str(int(msg_id))), {}, timeout_s
+        )
 
     # --- Agents -----------------------------------------------------------------------------------------------
 
-    async def agent_register(self, agent_card: Mapping[str, Any], *, timeout_s: float | None = None) -> str | None:
+    async def agent_register(
+        self, agent_card: Mapping[str, Any], *, timeout_s: float | None = None
+    ) -> str | None:
         """Register or replace an agent, and return the address to which others send.
 
         `agent_card` contains `name` or `mailbox`, and any fields that describe the agent. Without `mailbox`, the broker makes
@@ -466,7 +649,9 @@ class CommandClient:
         reply = await self.channel.register(self._with_owner(agent_card), timeout_s)
         return reply.get("mailbox")  # None: the broker is an older one
 
-    async def agent_report(self, report: Mapping[str, Any], *, timeout_s: float | None = None) -> None:
+    async def agent_report(
+        self, report: Mapping[str, Any], *, timeout_s: float | None = None
+    ) -> None:
         """Update the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL.
         Raises NotFound."""
         await self._command(subject("AGENT.REPORT"), self._with_owner(report), timeout_s)
@@ -475,12 +660,22 @@ class CommandClient:
         self, mailbox: str | None = None, *, name: str | None = None, timeout_s: float | None = None
     ) -> None:
         """Remove an agent from the registry. Raises NotFound."""
-        await self._remove(subject("AGENT.UNREGISTER"), self._with_owner({"mailbox": mailbox, "name": name}), timeout_s)
+        await self._remove(
+            subject("AGENT.UNREGISTER"),
+            self._with_owner({"mailbox": mailbox, "name": name}),
+            timeout_s,
+        )
 
     @accepts_older("semantic", "text")
     async def agent_discover(
-        self, query: str | None = None, *, keywords: bool = False, limit: int = 20, page: int = 1,
-        timeout_s: float | None = None, **filters: Unpack[DiscoverFilters],
+        self,
+        query: str | None = None,
+        *,
+        keywords: bool = False,
+        limit: int = 20,
+        page: int = 1,
+        timeout_s: float | None = None,
+        **filters: Unpack[DiscoverFilters],
     ) -> Agents:
         """Agents that can do what `query` describes, the best match first. Without it: all agents, newest first.
 
@@ -488,15 +683,24 @@ class CommandClient:
         """
         check_options(filters, DiscoverFilters)
         tags = filters.pop("tags", None)
-        fields = {"text" if keywords else "semantic": query, "limit": limit, "page": page, **filters}
-        reply = await self._model_command("AGENT.DISCOVER", {**fields, "tags": list(tags) if tags else None}, timeout_s)
+        fields = {
+            "text" if keywords else "semantic": query,
+            "limit": limit,
+            "page": page,
+            **filters,
+        }
+        reply = await self._model_command(
+            "AGENT.DISCOVER", {**fields, "tags": list(tags) if tags else None}, timeout_s
+        )
         agents = reply.get("agents") or []
         # an older broker ignores it
         if filters.get("verified") and not all(each.get("verified") is True for each in agents):
             agents, reply["total"] = [each for each in agents if each.get("verified") is True], 0
         return Agents(agents, reply.get("total") or len(agents), partial=bool(reply.get("partial")))
 
-    async def agent_route(self, capability: str, *, session: str | None = None, timeout_s: float | None = None) -> Routing:
+    async def agent_route(
+        self, capability: str, *, session: str | None = None, timeout_s: float | None = None
+    ) -> Routing:
         """A dry run: the agent that would get a request for this `Capability` or description now, and why. Raises NO_AGENT."""
         wanted = capability if isinstance(capability, Capability) else Capability(capability)
         return await self.channel.route(wanted, {"session": session}, timeout_s)
@@ -507,7 +711,9 @@ class CommandClient:
         """The access document: the users and the grants, one in each line."""
         return str((await self._command(subject("ACCESS.GET"), {}, timeout_s))["document"])
 
-    async def access_set(self, document: str, previous: str, *, timeout_s: float | None = None) -> None:
+    async def access_set(
+        self, document: str, previous: str, *, timeout_s: float | None = None
+    ) -> None:
         """Replace the access document. `previous` is the document that `access_get` returned before the change.
 
         Raises UnavailableError if somebody else has changed the document meanwhile. Then read it and repeat the change.

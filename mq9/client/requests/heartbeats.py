@@ -132,7 +132,10 @@ class Heartbeats:
         """Renew the lease, and start a REPORT for each instance that it does not cover."""
         await self._renew()
         for instance in list(self._instances):
-            is_reported = not instance.is_report_due and instance.has_lost_workers == self.has_lost_workers(instance)
+            is_reported = (
+                not instance.is_report_due
+                and instance.has_lost_workers == self.has_lost_workers(instance)
+            )
             is_covered = is_reported and instance.lease_id == self.lease_id
             if not is_covered and instance not in self._reports:
                 self._start_report(instance)
@@ -143,11 +146,15 @@ class Heartbeats:
         if not leased:
             return
         try:
-            reply = await self._client.command("AGENT.KEEPALIVE", fields={"lease": lease_id}, timeout_s=HEARTBEAT_S)
+            reply = await self._client.command(
+                "AGENT.KEEPALIVE", fields={"lease": lease_id}, timeout_s=HEARTBEAT_S
+            )
             count = reply.get("agents")  # absent if a shard has not replied
         except Mq9Error as failure:
             if failure.code != "UNKNOWN_COMMAND":
-                log.warning("the heartbeat of %d agents has failed: %s; retrying", len(leased), failure)
+                log.warning(
+                    "the heartbeat of %d agents has failed: %s; retrying", len(leased), failure
+                )
                 return
             count = 0  # an older broker
         if count is not None and count < sum(each in self._instances for each in leased):

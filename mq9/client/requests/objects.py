@@ -24,7 +24,15 @@ import msgspec
 from mq9.client.data.content import Download
 from mq9.client.data.files import File, is_stored
 from mq9.client.data.message import Capability
-from mq9.client.data.reference import FILES, FOR_TASK, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
+from mq9.client.data.reference import (
+    FILES,
+    FOR_TASK,
+    KEY_BYTES,
+    OBJECT,
+    Reference,
+    encrypt_part,
+    too_large,
+)
 from mq9.client.data.values import encode_with_files, is_file
 from mq9.client.data.wire import SendOptions, json_body, reply_fields, send_headers, subject
 from mq9.client.requests.agent_addresses import finds_agent
@@ -60,11 +68,16 @@ class FileReader:
     async def has_more_than(self, count: int) -> bool:
         """Read ahead. A pipe or a socket returns fewer bytes than requested before its end."""
         while len(self._ahead) <= count and not self._has_ended:
-            chunk = await asyncio.to_thread(self._read, max(count + 1 - len(self._ahead), io.DEFAULT_BUFFER_SIZE))
+            chunk = await asyncio.to_thread(
+                self._read, max(count + 1 - len(self._ahead), io.DEFAULT_BUFFER_SIZE)
+            )
             if inspect.isawaitable(chunk):
                 chunk = await chunk
             if not isinstance(chunk, bytes | bytearray | memoryview):
-                raise error("INVALID_REQUEST", reason='the file must be binary and blocking: open it with "rb"')
+                raise error(
+                    "INVALID_REQUEST",
+                    reason='the file must be binary and blocking: open it with "rb"',
+                )
             self._ahead += chunk
             self._has_ended = not chunk
         return len(self._ahead) > count
@@ -85,7 +98,11 @@ async def read_file(source: Any) -> AsyncIterator[FileReader]:
             download = Download(source.store, source.source)
             yield FileReader(lambda _: download.read())
             return
-        source = io.BytesIO(source.source) if isinstance(source.source, bytes | bytearray) else source.source
+        source = (
+            io.BytesIO(source.source)
+            if isinstance(source.source, bytes | bytearray)
+            else source.source
+        )
     if isinstance(source, os.PathLike):
         with await asyncio.to_thread(Path(source).open, "rb") as file:
             _check_size(os.fstat(file.fileno()).st_size)
@@ -94,7 +111,12 @@ async def read_file(source: Any) -> AsyncIterator[FileReader]:
     if isinstance(source, io.TextIOBase):
         raise error("INVALID_REQUEST", reason='the file must be binary: open it with "rb"')
     reader = FileReader(source.read)
-    if not await reader.has_more_than(0) and isinstance(source, io.IOBase) and source.seekable() and source.tell():
+    if (
+        not await reader.has_more_than(0)
+        and isinstance(source, io.IOBase)
+        and source.seekable()
+        and source.tell()
+    ):
         raise error("INVALID_REQUEST", reason="the file is at its end: call `seek(0)` first")
     yield reader
 
@@ -122,7 +144,12 @@ class ObjectStore:
         return running_loop() is not None and running_loop() is self._connection.loop
 
     async def file_message(
-        self, mail_address: str, source: Any, options: SendOptions, timeout_s: float | None, for_task: str = ""
+        self,
+        mail_address: str,
+        source: Any,
+        options: SendOptions,
+        timeout_s: float | None,
+        for_task: str = "",
     ) -> tuple[bytes, SendOptions]:
         """The payload and the options of the message for a file: its bytes if they are few, else a reference to its upload."""
         headers = self._checked_headers(options)
@@ -133,10 +160,14 @@ class ObjectStore:
             if isinstance(mail_address, Capability):
                 mail_address, headers[ROUTE_ID] = await self._pin(mail_address, options, timeout_s)
             put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
-            reference = await self.upload(mail_address, reader, put, is_sealed=options.get("seal_for") is not None)
+            reference = await self.upload(
+                mail_address, reader, put, is_sealed=options.get("seal_for") is not None
+            )
         return reference.encoded(), {**options, "headers": {**headers, OBJECT: reference.header}}
 
-    async def _pin(self, capability: Capability, options: SendOptions, timeout_s: float | None) -> tuple[str, str]:
+    async def _pin(
+        self, capability: Capability, options: SendOptions, timeout_s: float | None
+    ) -> tuple[str, str]:
         """Choose the agent before the upload. Returns its address, and the id that leads the message there."""
         route_id = options.get("msg_id") or self._client.next_id()
         routing = await self._client.channel.route(capability, options, timeout_s, route_id)
@@ -147,23 +178,38 @@ class ObjectStore:
         send_headers(options)
         if (name := options.get("seal_for")) is not None:
             self._client.sealer.recipient(name)
-        return {key: value for key, value in (options.get("headers") or {}).items() if key.lower() not in (OBJECT, FILES)}
+        return {
+            key: value
+            for key, value in (options.get("headers") or {}).items()
+            if key.lower() not in (OBJECT, FILES)
+        }
 
     async def task_message(
-        self, mail_address: str, value: Any, options: SendOptions, timeout_s: float | None, for_task: str = ""
+        self,
+        mail_address: str,
+        value: Any,
+        options: SendOptions,
+        timeout_s: float | None,
+        for_task: str = "",
     ) -> tuple[bytes, SendOptions]:
         """As `file_message`, for the input of a task: a file, or a value with files. `for_task` is its parent."""
         is_remote = "@" in mail_address and not isinstance(mail_address, Capability)
         if is_file(value) and (not is_stored(value) or is_remote):
-            return await self.file_message(mail_address, value, options, timeout_s, for_task=for_task)
+            return await self.file_message(
+                mail_address, value, options, timeout_s, for_task=for_task
+            )
         if is_remote:
-            raise error("INVALID_REQUEST", reason="for another cluster, a file must be the whole payload")
+            raise error(
+                "INVALID_REQUEST", reason="for another cluster, a file must be the whole payload"
+            )
         headers = self._checked_headers(options)
         if isinstance(mail_address, Capability):
             mail_address, headers[ROUTE_ID] = await self._pin(mail_address, options, timeout_s)
         put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
         encoded, files = encode_with_files(value, "payload")
-        payload, listed = await self.attach(mail_address, encoded, files, put, is_sealed=options.get("seal_for") is not None)
+        payload, listed = await self.attach(
+            mail_address, encoded, files, put, is_sealed=options.get("seal_for") is not None
+        )
         return payload, {**options, "headers": {**headers, FILES: listed}}
 
     async def attach(
@@ -171,22 +217,33 @@ class ObjectStore:
     ) -> tuple[bytes, str]:
         """Store the files that `encode_with_files` has found. Returns the JSON with their references, and `mq9-files`."""
         if len(files) > FILES_MAX:
-            raise error("INVALID_REQUEST", reason=f"a value can contain {FILES_MAX} files, and this one has {len(files)}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"a value can contain {FILES_MAX} files, and this one has {len(files)}",
+            )
         listed = {}
         for mark, source in files.items():
             file = source if isinstance(source, File) else File(source)
             # The key of a sealed file must not reach the broker, and a sealed task must not have a plain file.
-            if file.store is not None and file.store.urls == self.urls and bool(file.source.key) == is_sealed:
+            if (
+                file.store is not None
+                and file.store.urls == self.urls
+                and bool(file.source.key) == is_sealed
+            ):
                 reference = file.source
             else:
                 async with read_file(file) as reader:
                     reference = await self.upload(mail_address, reader, put, is_sealed=is_sealed)
-            reference = msgspec.structs.replace(reference, name=file.name, media_type=file.media_type)
+            reference = msgspec.structs.replace(
+                reference, name=file.name, media_type=file.media_type
+            )
             encoded = encoded.replace(f'"{mark}"'.encode(), reference.encoded())
             listed[reference.id] = f"{reference.header} {reference.mailbox}"
         return encoded, ",".join(listed.values())
 
-    async def upload(self, mail_address: str, reader: FileReader, put: Put, *, is_sealed: bool, kind: str = "") -> Reference:
+    async def upload(
+        self, mail_address: str, reader: FileReader, put: Put, *, is_sealed: bool, kind: str = ""
+    ) -> Reference:
         """Store the content as a new object. Empty content is one empty part."""
         object_id, key = secrets.token_hex(16), secrets.token_bytes(KEY_BYTES) if is_sealed else b""
         part_bytes = max(1, min(PART_BYTES_MAX, self.payload_max // 2))
@@ -196,29 +253,54 @@ class ObjectStore:
             while len(parts) < width and (not count or await reader.has_more_than(0)):
                 content = await reader.read(part_bytes)
                 digest.update(content)
-                parts.append((encrypt_part(key, count, content), {OBJECT: object_id, "mq9-part": str(count)}))
+                parts.append(
+                    (encrypt_part(key, count, content), {OBJECT: object_id, "mq9-part": str(count)})
+                )
                 size, count = size + len(content), count + 1
             _check_size(size)
             began_s = time.monotonic()
             await all_results(put(*part) for part in parts)
-            width = PARTS_IN_FLIGHT if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT else 1
+            width = (
+                PARTS_IN_FLIGHT
+                if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT
+                else 1
+            )
         mailbox = public_address(self._client.channel.destination(mail_address))
         return Reference(
-            id=object_id, mailbox=str(mailbox), size=size, parts=count, sha256=digest.hexdigest(), type=kind, key=key
+            id=object_id,
+            mailbox=str(mailbox),
+            size=size,
+            parts=count,
+            sha256=digest.hexdigest(),
+            type=kind,
+            key=key,
         )
 
     async def put_part(
-        self, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float | None = None, for_task: str = ""
+        self,
+        mail_address: str,
+        part: bytes,
+        headers: dict[str, str],
+        timeout_s: float | None = None,
+        for_task: str = "",
     ) -> None:
         """Returns once the part is durable. `for_task` is the running task that needs it."""
         if for_task:
             headers = {**headers, FOR_TASK: for_task}
         try:
-            await _put(self._client, mail_address, part, headers, self._timeout_s if timeout_s is None else timeout_s)
+            await _put(
+                self._client,
+                mail_address,
+                part,
+                headers,
+                self._timeout_s if timeout_s is None else timeout_s,
+            )
         except Mq9Error as failure:
             if failure.code != "UNKNOWN_COMMAND":
                 raise
-            raise too_large(f"this broker stores no files, and its max_payload is {self.payload_max}; upgrade it") from None
+            raise too_large(
+                f"this broker stores no files, and its max_payload is {self.payload_max}; upgrade it"
+            ) from None
 
     async def get_parts(self, reference: Reference, first: int) -> list[bytes]:
         """The next few parts, as the broker has them."""
@@ -228,11 +310,15 @@ class ObjectStore:
     async def _get_part(self, reference: Reference, number: int) -> bytes:
         client, body = self._client, json_body({"id": reference.id, "part": number})
         attempts = client.channel.attempts(self._timeout_s)
-        reply = await client.channel.connection.call(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)
+        reply = await client.channel.connection.call(
+            attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields
+        )
         try:
             return base64.b64decode(reply["data"], validate=True)
         except (TypeError, ValueError):
-            raise error("DATA_DAMAGED", reason=f"part {number} of the content is not base64") from None
+            raise error(
+                "DATA_DAMAGED", reason=f"part {number} of the content is not base64"
+            ) from None
 
     @property
     def _timeout_s(self) -> float:
@@ -240,14 +326,20 @@ class ObjectStore:
 
 
 @finds_agent
-async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
+async def _put(
+    client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float
+) -> None:
     target = subject("OBJECT.PUT", client.channel.destination(mail_address))
-    await client.channel.connection.call(client.channel.attempts(timeout_s), target, part, reply_fields, headers)
+    await client.channel.connection.call(
+        client.channel.attempts(timeout_s), target, part, reply_fields, headers
+    )
 
 
 def _check_size(size: int) -> None:
     if size > OBJECT_BYTES_MAX:
-        raise too_large(f"a file can have {OBJECT_BYTES_MAX} bytes, and this one has at least {size}")
+        raise too_large(
+            f"a file can have {OBJECT_BYTES_MAX} bytes, and this one has at least {size}"
+        )
 
 
 async def all_results(calls: Iterable[Awaitable[Result]]) -> list[Result]:

@@ -35,10 +35,14 @@ class MailboxReport(MailboxInfo, frozen=True):
 
 async def mailbox_report(client: CommandClient, mail_address: str) -> MailboxReport:
     """Raises NotFound."""
-    return msgspec.convert(await client.command("MAILBOX.INFO", mail_address, fields={}), MailboxReport)
+    return msgspec.convert(
+        await client.command("MAILBOX.INFO", mail_address, fields={}), MailboxReport
+    )
 
 
-async def mailbox_purge(client: CommandClient, mail_address: str, *what: str, user: str | None = None) -> dict[str, int]:
+async def mailbox_purge(
+    client: CommandClient, mail_address: str, *what: str, user: str | None = None
+) -> dict[str, int]:
     """Remove what fills a mailbox, of all users or of one. Returns the number for each kind. Raises NotFound.
 
     The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both), "idle_task_groups" with the

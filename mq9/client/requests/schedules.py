@@ -69,7 +69,12 @@ class ScheduleCommands(CommandClient):
     """The methods of `Client` for schedules. They need the address of the owner of the mailbox."""
 
     async def schedule(
-        self, mail_address: str, when: str | Duration | datetime, payload: Payload, *, timeout_s: float | None = None,
+        self,
+        mail_address: str,
+        when: str | Duration | datetime,
+        payload: Payload,
+        *,
+        timeout_s: float | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Schedule:
         """Let the broker send a message: at the times of a cron text, every N seconds, or once at a datetime with a time zone.
@@ -84,38 +89,58 @@ class ScheduleCommands(CommandClient):
         check_options(options, ScheduleOptions)
         zone = options.pop("timezone", None)
         fields: dict[str, Any] = {
-            "name": options.pop("name", NAME_DEFAULT), **_when_field(when), "timezone": None if zone is None else str(zone),
+            "name": options.pop("name", NAME_DEFAULT),
+            **_when_field(when),
+            "timezone": None if zone is None else str(zone),
             "missed": options.pop("missed", None),
         }
         opens_task = {"mq9-task": "new"} if options.pop("task", False) else {}
         headers = {**send_headers(cast(SendOptions, options)), **opens_task}
         fields["message"] = message_fields(*encode_message(payload, headers))
-        return _schedule(await self.command("SCHEDULE.SET", mail_address, fields=fields, timeout_s=timeout_s))
+        return _schedule(
+            await self.command("SCHEDULE.SET", mail_address, fields=fields, timeout_s=timeout_s)
+        )
 
-    async def schedule_list(self, mail_address: str, *, timeout_s: float | None = None) -> list[Schedule]:
+    async def schedule_list(
+        self, mail_address: str, *, timeout_s: float | None = None
+    ) -> list[Schedule]:
         """All schedules of a mailbox."""
         schedules: list[Schedule] = []
         after = None
         while True:
-            reply = await self.command("SCHEDULE.LIST", mail_address, fields={"after": after}, timeout_s=timeout_s)
+            reply = await self.command(
+                "SCHEDULE.LIST", mail_address, fields={"after": after}, timeout_s=timeout_s
+            )
             schedules += msgspec.convert(reply["schedules"], list[Schedule])
             if not (after := reply.get("next")):
                 return schedules
 
-    async def schedule_pause(self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None) -> Schedule:
+    async def schedule_pause(
+        self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None
+    ) -> Schedule:
         """Stop the runs of a schedule until `schedule_resume`. Raises NotFound."""
         fields = {"name": name, "paused": True}
-        return _schedule(await self.command("SCHEDULE.PAUSE", mail_address, fields=fields, timeout_s=timeout_s))
+        return _schedule(
+            await self.command("SCHEDULE.PAUSE", mail_address, fields=fields, timeout_s=timeout_s)
+        )
 
-    async def schedule_resume(self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None) -> Schedule:
+    async def schedule_resume(
+        self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None
+    ) -> Schedule:
         """End the pause of a schedule. Raises NotFound."""
         fields = {"name": name, "paused": False}
-        return _schedule(await self.command("SCHEDULE.PAUSE", mail_address, fields=fields, timeout_s=timeout_s))
+        return _schedule(
+            await self.command("SCHEDULE.PAUSE", mail_address, fields=fields, timeout_s=timeout_s)
+        )
 
     @finds_agent
-    async def schedule_remove(self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None) -> None:
+    async def schedule_remove(
+        self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None
+    ) -> None:
         """Remove a schedule. The messages of its earlier runs stay. Raises NotFound."""
-        await self._remove(self.channel.subject("SCHEDULE.REMOVE", mail_address), {"name": name}, timeout_s)
+        await self._remove(
+            self.channel.subject("SCHEDULE.REMOVE", mail_address), {"name": name}, timeout_s
+        )
 
 
 def _when_field(when: object) -> dict[str, Any]:
@@ -123,7 +148,10 @@ def _when_field(when: object) -> dict[str, Any]:
         return {"cron": when}
     if isinstance(when, datetime):
         return {"at": moment_s("when", when)}
-    if isinstance(when, int | float | timedelta) and 0 < (every_s := seconds("when", when)) < MOMENT_S_MIN:
+    if (
+        isinstance(when, int | float | timedelta)
+        and 0 < (every_s := seconds("when", when)) < MOMENT_S_MIN
+    ):
         return {"every": every_s}
     reason = f"when must be a cron text, the seconds between runs, or a datetime for one run; it is {when!r:.60}"
     raise error("INVALID_REQUEST", reason=reason)

@@ -23,7 +23,9 @@ class Webhook(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         """Without the secret, because programs write records to their logs."""
-        shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name != "secret")
+        shown = (
+            f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name != "secret"
+        )
         return f"Webhook({', '.join(shown)})"
 
 
@@ -31,10 +33,20 @@ class WebhookCommands(CommandClient):
     """The methods of `Client` for webhooks. They need the address of the owner of the mailbox."""
 
     async def webhook_set(
-        self, mail_address: str, url: str, *, secret: str | None = None, timeout_s: float | None = None
+        self,
+        mail_address: str,
+        url: str,
+        *,
+        secret: str | None = None,
+        timeout_s: float | None = None,
     ) -> Webhook:
         """Set or replace the webhook of a mailbox. Without `secret`, the mailbox keeps its secret, or gets a new one."""
-        reply = await self.command("WEBHOOK.SET", mail_address, fields={"url": str(url), "secret": secret}, timeout_s=timeout_s)
+        reply = await self.command(
+            "WEBHOOK.SET",
+            mail_address,
+            fields={"url": str(url), "secret": secret},
+            timeout_s=timeout_s,
+        )
         return msgspec.convert(reply["webhook"], Webhook)
 
     async def webhook_get(self, mail_address: str, *, timeout_s: float | None = None) -> Webhook:

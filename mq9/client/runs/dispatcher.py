@@ -26,7 +26,12 @@ class Dispatcher:
     """After `mismatch` is set, no call proceeds."""
 
     def __init__(
-        self, replay: Replay, waits: Waits, timeouts: Timeouts, started_s: float, on_warnings: Callable[[], None]
+        self,
+        replay: Replay,
+        waits: Waits,
+        timeouts: Timeouts,
+        started_s: float,
+        on_warnings: Callable[[], None],
     ) -> None:
         self.mismatch: Mismatch | None = None
         self.is_sequential = True  # the function itself has made all calls, one after another
@@ -58,7 +63,9 @@ class Dispatcher:
     @property
     def is_prompt(self) -> bool:
         """Whether the function still reacts to the latest outcome."""
-        return self._turns > 0 or (self.is_sequential and time.monotonic() - self._news_s < PROMPT_S)
+        return self._turns > 0 or (
+            self.is_sequential and time.monotonic() - self._news_s < PROMPT_S
+        )
 
     # --- For the calls ----------------------------------------------------------------------------------------
 
@@ -208,7 +215,9 @@ class Dispatcher:
         self._turns = TURNS
 
     def _on_turn(self) -> None:
-        self._turns = self._turns - 1 if may_have_callbacks(self._loop, running_task, self._task) else 0
+        self._turns = (
+            self._turns - 1 if may_have_callbacks(self._loop, running_task, self._task) else 0
+        )
         if self._turns:
             self._loop.call_soon(self._on_turn)
         else:
@@ -275,7 +284,12 @@ class Dispatcher:
     def _is_blocked(self) -> bool:
         """Whether the expected call must come from the only branch, which waits."""
         missing = self._replay.missing()
-        if not self.is_sequential or missing is None or not missing.began.main or self._expects_drop():
+        if (
+            not self.is_sequential
+            or missing is None
+            or not missing.began.main
+            or self._expects_drop()
+        ):
             return False
         survey = self._waits.survey()
         return not (survey.has_join or survey.is_shuffled)  # else a timeout can wake it
@@ -292,9 +306,15 @@ class Dispatcher:
         """Stall, if the expected call cannot come any more."""
         if self._waits.is_over or self.mismatch is not None:
             return
-        replay, survey, silence_s = self._replay, self._waits.survey(), time.monotonic() - self._news_s
+        replay, survey, silence_s = (
+            self._replay,
+            self._waits.survey(),
+            time.monotonic() - self._news_s,
+        )
         is_certain = self._is_blocked() or not (replay.late_ms() or survey.is_queued)
-        is_working = (survey.is_busy or self._waits.has_work or self._waits.is_waking()) and silence_s < BUSY_S_MAX
+        is_working = (
+            survey.is_busy or self._waits.has_work or self._waits.is_waking()
+        ) and silence_s < BUSY_S_MAX
         if is_working or not (is_certain or silence_s * 1000 >= (replay.patience_ms() or 0)):
             self._timer = self._loop.call_later(max(SETTLE_S, silence_s / 8), self._on_silence)
             return
@@ -312,7 +332,10 @@ class Dispatcher:
         self._advance(has_settled=True)
 
     def _expects_drop(self) -> bool:
-        return any(call.record is not None and call.record.dropped is not None for call in self._replay.open)
+        return any(
+            call.record is not None and call.record.dropped is not None
+            for call in self._replay.open
+        )
 
 
 def _resolve(future: asyncio.Future[None] | None) -> None:

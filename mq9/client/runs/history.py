@@ -43,7 +43,9 @@ def shape_of(value: Any, depth: int = 0) -> str:
         return ""
     if isinstance(value, list | tuple):
         return shape_of(value[0], depth + 1) if value else ""
-    return "".join(f"{name}({shape_of(each, depth + 1)})" for name, each in fields_of(value).items())
+    return "".join(
+        f"{name}({shape_of(each, depth + 1)})" for name, each in fields_of(value).items()
+    )
 
 
 def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
@@ -52,7 +54,13 @@ def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
     for value in values:
         if value is None or (only_opaque and isinstance(value, _PLAIN)):
             continue
-        fields = value if isinstance(value, dict) else {} if isinstance(value, _TRAITS) else fields_of(value)
+        fields = (
+            value
+            if isinstance(value, dict)
+            else {}
+            if isinstance(value, _TRAITS)
+            else fields_of(value)
+        )
         if fields or isinstance(value, (*_TRAITS, tuple)):
             parts = value if isinstance(value, tuple) else fields.values() or [value]
             traits += () if only_opaque else islice(parts, _PARTS_MAX)
@@ -63,7 +71,9 @@ def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
 
 def is_opaque(value: Any) -> bool:
     """Whether an input has only the class of this value."""
-    return not isinstance(value, _PLAIN) and input_json([value]) == input_json([type(value).__name__])
+    return not isinstance(value, _PLAIN) and input_json([value]) == input_json(
+        [type(value).__name__]
+    )
 
 
 def captured_by(function: Callable[..., Any]) -> Iterator[Any]:
@@ -79,7 +89,11 @@ def function_name(function: Callable[..., Any]) -> str:
     """A lambda has none, so its names and texts stand for it."""
     name = str(getattr(function, "__qualname__", type(function).__qualname__))
     code = getattr(function, "__code__", None) if name.endswith("<lambda>") else None
-    return repr([code.co_names, [each for each in code.co_consts if isinstance(each, str | int)]]) if code else name
+    return (
+        repr([code.co_names, [each for each in code.co_consts if isinstance(each, str | int)]])
+        if code
+        else name
+    )
 
 
 def _outline(value: Any) -> Any:

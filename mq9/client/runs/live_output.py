@@ -49,7 +49,11 @@ class PartSender:
     """Sends the parts of one attempt in their order."""
 
     def __init__(
-        self, client: CommandClient, loop: asyncio.AbstractEventLoop, task: str, lease: Callable[[], Lease | None]
+        self,
+        client: CommandClient,
+        loop: asyncio.AbstractEventLoop,
+        task: str,
+        lease: Callable[[], Lease | None],
     ) -> None:
         """`client` belongs to `loop`. `task` is the id without the address. `lease` returns None if the lease has ended."""
         self._client = client
@@ -140,7 +144,11 @@ class PartSender:
                     break
                 parts.append(self._take_oldest())
             self._is_restart_unsent = False
-            fields = {"number": number, "parts": [msgspec.Raw(part.value) for part in parts], "first": self._first or None}
+            fields = {
+                "number": number,
+                "parts": [msgspec.Raw(part.value) for part in parts],
+                "first": self._first or None,
+            }
         if any(part.label for part in parts):
             fields["labels"] = [msgspec.Raw(part.label or b"null") for part in parts]
         return fields
@@ -156,7 +164,9 @@ class PartSender:
         while not self._is_closed and (lease := self._lease()) is not None:
             fields = {"fence": lease.fence, **batch}
             try:
-                await self._client.command("TASK.EMIT", lease.mail_address, self._task, fields=fields)
+                await self._client.command(
+                    "TASK.EMIT", lease.mail_address, self._task, fields=fields
+                )
             except (Closed, DeliveryLost, TaskEnded):
                 break
             except UnavailableError as failure:

@@ -43,4 +43,6 @@ class NestedKeys:
         return position
 
     def _derived(self, name: str, digest: str, number: int) -> str:
-        return hashlib.sha256(f"{self._key}\n{name}\n{digest}\n{number}".encode(errors="replace")).hexdigest()[:32]
+        return hashlib.sha256(
+            f"{self._key}\n{name}\n{digest}\n{number}".encode(errors="replace")
+        ).hexdigest()[:32]

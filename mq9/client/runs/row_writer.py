@@ -123,7 +123,12 @@ class RowWriter:
         for write in islice(self.queue, ROWS_MAX):
             item = self._store.item(write.row) | write.more
             size_bytes += len(msgspec.json.encode(item)) if len(self.queue) > 1 else 0
-            if write.is_alone or write.sends or size_bytes > self._inline_bytes_max or self._store.is_unordered:
+            if (
+                write.is_alone
+                or write.sends
+                or size_bytes > self._inline_bytes_max
+                or self._store.is_unordered
+            ):
                 return items or [item]
             items.append(item)
         return items
@@ -141,7 +146,9 @@ class RowWriter:
         for number, write in enumerate(batch, reply["last_step"] - len(batch) + 1):
             write.row.number = number
             write.row.due_ms = (
-                reply["now_ms"] + write.more["delay_ms"] if "delay_ms" in write.more else write.more.get("at_ms", 0)
+                reply["now_ms"] + write.more["delay_ms"]
+                if "delay_ms" in write.more
+                else write.more.get("at_ms", 0)
             )
             self._store.rows.append(write.row)
 
@@ -155,5 +162,9 @@ class RowWriter:
             self._store.format = FORMAT - 1  # an older broker does not know these kinds
         else:
             own = {each.id for each in row.order if isinstance(each, Wrote)}
-            self._orphans = [each for each in row.order if not (isinstance(each, Wrote | Ended) and each.id in own)]
+            self._orphans = [
+                each
+                for each in row.order
+                if not (isinstance(each, Wrote | Ended) and each.id in own)
+            ]
             self.queue.popleft().on_done(failure)

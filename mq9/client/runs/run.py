@@ -21,7 +21,17 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 from mq9.client.data.sealing import stored_name
 from mq9.client.inspection.joins import Joins
 from mq9.client.inspection.timeouts import Timeouts
-from mq9.client.replay.journal import ANSWER, CALLS, CLEANUP, SEND, STEP, SUBTASK, WARNING, Journal, Row
+from mq9.client.replay.journal import (
+    ANSWER,
+    CALLS,
+    CLEANUP,
+    SEND,
+    STEP,
+    SUBTASK,
+    WARNING,
+    Journal,
+    Row,
+)
 from mq9.client.replay.machine import Replay, record_of
 from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.replay.reports import TYPE, summary
@@ -64,8 +74,16 @@ class StepScope(NamedTuple):
         """For the row of this try. The broker gets no name of a sealed task."""
         if not self.model_calls:
             return {}
-        names = "" if self.link.is_sealed else ", ".join({name: None for name, _ in self.model_calls if name})
-        model = {"model": names.encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")} if names else {}
+        names = (
+            ""
+            if self.link.is_sealed
+            else ", ".join({name: None for name, _ in self.model_calls if name})
+        )
+        model = (
+            {"model": names.encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")}
+            if names
+            else {}
+        )
         return {"usage": sum((usage for _, usage in self.model_calls), Usage()), **model}
 
 
@@ -106,7 +124,15 @@ def branch_scope(link: TaskLink, name: str) -> Iterator[None]:
 class Run:
     """The snapshot replaces the rows up to `floor`. With `is_collecting`, the run writes and executes nothing."""
 
-    def __init__(self, link: TaskLink, store: StepStore, waits: Waits, floor: int, *, is_collecting: bool = False) -> None:
+    def __init__(
+        self,
+        link: TaskLink,
+        store: StepStore,
+        waits: Waits,
+        floor: int,
+        *,
+        is_collecting: bool = False,
+    ) -> None:
         self.link = link
         self.store = store
         self.waits = waits
@@ -120,7 +146,9 @@ class Run:
         journal = Journal(store.rows, floor, store.retried_at)
         self.replay = Replay(journal, is_strict=link.worker.is_strict, version=link.worker.version)
         self.timeouts = Timeouts(self.replay, store, self._write_timeouts)
-        self.dispatcher = Dispatcher(self.replay, waits, self.timeouts, link.started_s, self.report_warnings)
+        self.dispatcher = Dispatcher(
+            self.replay, waits, self.timeouts, link.started_s, self.report_warnings
+        )
         self.writer = RowWriter(link, store, waits)
         self.warnings: list[str] = []
         # the function has made them before it read its snapshot
@@ -166,7 +194,13 @@ class Run:
     def stable_key(self, call: Call) -> str:
         """Names a call for other systems: the same text in each run, and another one for each call."""
         began = record_of(call).began
-        names = (self.link.current.task, self.store.round, self.floor, began.name, began.place or began.key)
+        names = (
+            self.link.current.task,
+            self.store.round,
+            self.floor,
+            began.name,
+            began.place or began.key,
+        )
         return hashlib.sha256("\n".join(map(str, names)).encode()).hexdigest()[:32]
 
     # --- Calls ------------------------------------------------------------------------------------------------
@@ -174,7 +208,9 @@ class Run:
     def describe(self, kind: str, name: str, json: bytes = b"") -> Call:
         """A call that the current branch is about to make."""
         link, branch = self.link, branch_of(self.link)
-        call = Call(kind, stored_name(self.secret, name), self._digest_in_scope(json), follows=branch.last)
+        call = Call(
+            kind, stored_name(self.secret, name), self._digest_in_scope(json), follows=branch.last
+        )
         is_function = asyncio.current_task() in (link.function, link.function_call)
         call.main = is_function and not branch.scope
         call.joins = is_function and branch.last is not self.dispatcher.latest
@@ -210,7 +246,9 @@ class Run:
 
     def add_hint(self, call: Call, traits: Sequence[Any] = (), *, is_bare: bool = True) -> None:
         """Tell a call from equal ones. `is_bare`: it has no input that does this."""
-        if (call.main and not (traits and call.kind in (STEP, CLEANUP))) or branch_of(self.link).scope:
+        if (call.main and not (traits and call.kind in (STEP, CLEANUP))) or branch_of(
+            self.link
+        ).scope:
             return
         traits = traits or (traits_of(task_arguments()) if is_bare else ())
         call.hint = digest(self.secret, input_json(traits))[:8] if traits else ""
@@ -247,12 +285,18 @@ class Run:
         self.waits.branches.remove(task)
         del self.timeouts.calls[task]
         self._has_winner = has_rivals or bool(self.waits.branches)
-        if self.link.function is not None and not (self.dispatcher.has_got_set or self.has_new_work):
+        if self.link.function is not None and not (
+            self.dispatcher.has_got_set or self.has_new_work
+        ):
             self.dispatcher.has_got_set = has_finished_rival(task, self.link.function)
 
     def _follows_timed_race(self, call: Call) -> bool:
         """Whether the end of another branch has caused this call, at a point that the journal does not fix."""
-        if not self._has_winner or call.follows is self.dispatcher.latest or (missing := self.replay.missing()) is None:
+        if (
+            not self._has_winner
+            or call.follows is self.dispatcher.latest
+            or (missing := self.replay.missing()) is None
+        ):
             return False
         if call.late_ms or missing.began.late_ms or missing.began.after != self.replay.position:
             return True
@@ -273,7 +317,11 @@ class Run:
 
     def calls_behind(self, failure: BaseException, *, with_context: bool = True) -> list[Call]:
         """Those whose errors have caused this exception."""
-        return [self._errors[id(each)][1] for each in chain_of(failure, with_context=with_context) if id(each) in self._errors]
+        return [
+            self._errors[id(each)][1]
+            for each in chain_of(failure, with_context=with_context)
+            if id(each) in self._errors
+        ]
 
     def on_saved(self) -> None:
         """The replay has forgotten the calls so far."""
@@ -315,13 +363,17 @@ class Run:
     async def flush(self) -> None:
         """A durable run stores the events that no row has carried."""
         if self.is_durable and not self.is_collecting:
-            await (self.record(Row(CALLS, CALLS)) if self.replay.has_events else self.writer.flush())
+            await (
+                self.record(Row(CALLS, CALLS)) if self.replay.has_events else self.writer.flush()
+            )
 
     def report_warnings(self) -> None:
         mismatches, self.replay.warnings = self.replay.warnings, []
         for mismatch in mismatches:
             about = mismatch.expected.began if mismatch.expected else mismatch.actual
-            self.warn(about.name if about else WARNING, mismatch.code, summary(mismatch, is_sealed=True))
+            self.warn(
+                about.name if about else WARNING, mismatch.code, summary(mismatch, is_sealed=True)
+            )
 
     def warn(self, name: str, code: str, text: str) -> None:
         """The timeline of the task gets one row for each name and code."""
@@ -339,13 +391,21 @@ class Run:
         deadlines = {} if self.store.is_unordered else self.timeouts.store_deadlines()
         survey = self.waits.survey()
         if set(survey.deadlines()).difference(deadlines) or (survey.has_timeout and not deadlines):
-            self.warn(WARNING, TIMEOUT, "the task suspends, so its asyncio timeout cannot fire: put it around a single wait")
+            self.warn(
+                WARNING,
+                TIMEOUT,
+                "the task suspends, so its asyncio timeout cannot fire: put it around a single wait",
+            )
         return [Wait(until_ms=min(deadlines.values()), name=TIMEOUT)] if deadlines else []
 
     async def yield_to_question(self, name: str) -> None:
         """Before new work. A question and its answer pass only between runs, so a busy branch must let the run end."""
-        if (age_s := self.waits.overdue_question_s()) and not (self.link.is_sealed or self.store.is_unordered):
-            await self.waits.wait(Wait(until_ms=self.store.now_ms(), name=name), partial(_has_slept, age_s))
+        if (age_s := self.waits.overdue_question_s()) and not (
+            self.link.is_sealed or self.store.is_unordered
+        ):
+            await self.waits.wait(
+                Wait(until_ms=self.store.now_ms(), name=name), partial(_has_slept, age_s)
+            )
 
     async def sleep_until(self, name: str, due_ms: int) -> None:
         """Return when the clock of the broker has reached this time."""
@@ -357,7 +417,9 @@ class Run:
                 with self.waits.work():
                     await asyncio.sleep(remaining_s)
                 return
-            if await self.waits.wait(Wait(until_ms=due_ms, name=name), partial(_has_slept, remaining_s)):
+            if await self.waits.wait(
+                Wait(until_ms=due_ms, name=name), partial(_has_slept, remaining_s)
+            ):
                 return
 
 
@@ -398,7 +460,9 @@ class OpenCall:
             self._run.timeouts.watch()
         return self
 
-    async def __aexit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:
+    async def __aexit__(
+        self, _kind: object, failure: BaseException | None, _traceback: object
+    ) -> None:
         run, call = self._run, self.call
         is_cancelled = isinstance(failure, asyncio.CancelledError) and _is_cancelling()
         if record_of(call).ended is None and (self._is_repeatable or not is_cancelled):
@@ -434,14 +498,18 @@ class OpenCall:
     def _continue_branch(self, failure: BaseException | None) -> None:
         link = self._run.link
         branch = branch_of(link)
-        current_branch.set(Branch(link, self.call, time.monotonic(), branch.scope, branch.is_framework))
+        current_branch.set(
+            Branch(link, self.call, time.monotonic(), branch.scope, branch.is_framework)
+        )
         if failure is not None:
             self._run.on_raised(self.call, failure)
 
     def row(self, kind: str, value: Any = None, *, ref: int = 0, error: str = "") -> Row:
         """A new row for this call."""
         began = record_of(self.call).began
-        return Row(kind, began.name, key=began.key, place=began.place, ref=ref, value=value, error=error)
+        return Row(
+            kind, began.name, key=began.key, place=began.place, ref=ref, value=value, error=error
+        )
 
     async def note(self, row: Row, **more: Any) -> None:
         """Store a row that is not the outcome. `more` has its times and its usage."""
@@ -449,7 +517,14 @@ class OpenCall:
         self.rows.append(row)
         await self._run.record(row, **more)
 
-    def end(self, row: Row | None, sends: list[dict[str, Any]] | None = None, *, is_final: bool = False, **more: Any) -> None:
+    def end(
+        self,
+        row: Row | None,
+        sends: list[dict[str, Any]] | None = None,
+        *,
+        is_final: bool = False,
+        **more: Any,
+    ) -> None:
         """The call has its outcome. Without a row, it travels with the next one."""
         run = self._run
         if row is not None:

@@ -122,7 +122,9 @@ class Hold:
 
     def _release(self) -> None:
         parts, self._parts = self._parts, []
-        for output, own in groupby(self._outer.take(parts) if self._outer else parts, lambda part: part.output):
+        for output, own in groupby(
+            self._outer.take(parts) if self._outer else parts, lambda part: part.output
+        ):
             output.send_released(list(own))
 
 
@@ -147,7 +149,9 @@ class RunOutput:
     def reopen(self, reading: Reading | None) -> None:
         """Each attempt has its own output, which begins with the parts so far."""
         link = self._link
-        client, loop = (link.client, link.loop) if reading is None else (reading.client, reading.loop)
+        client, loop = (
+            (link.client, link.loop) if reading is None else (reading.client, reading.loop)
+        )
         with self._lock:
             self.sender = PartSender(client, loop, link.name, link.lease)
             self._send(self._kept)

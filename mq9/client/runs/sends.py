@@ -35,7 +35,12 @@ def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendO
     """Raises the errors that need no broker."""
     raw, options["headers"] = encode_message(payload, dict(options.get("headers") or {}))
     capability = mail_address if isinstance(mail_address, Capability) else None
-    return Send(send_item(mail_address, raw, options, link.client.sealer), raw, options, capability=capability)
+    return Send(
+        send_item(mail_address, raw, options, link.client.sealer),
+        raw,
+        options,
+        capability=capability,
+    )
 
 
 async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] | None:
@@ -55,7 +60,9 @@ def unsent(run: Run, sends: list[Send]) -> list[Send]:
     known = [send for send in sends if send.row is not None]
     new = [(send, _row_for(run, send)) for send in sends if send.row is None]
     new = [(send, row) for send, row in new if not _take(run, row.name, row.key)]
-    return known + [send._replace(row=row) for send, row in new if not _take(run, row.name, row.place)]
+    return known + [
+        send._replace(row=row) for send, row in new if not _take(run, row.name, row.place)
+    ]
 
 
 def _row_for(run: Run, send: Send) -> Row:
@@ -68,7 +75,11 @@ def _take(run: Run, name: str, key_or_place: str | int) -> bool:
     """Whether an earlier run has sent such a message. Each row counts once."""
     uses_saved = isinstance(key_or_place, str) and run.replay.matcher.uses_saved
     for row in run.sent:
-        if row.name == name and key_or_place in (row.key, row.place) and (row.number > run.floor or uses_saved):
+        if (
+            row.name == name
+            and key_or_place in (row.key, row.place)
+            and (row.number > run.floor or uses_saved)
+        ):
             run.sent.remove(row)
             return True
     return False
@@ -80,7 +91,11 @@ def _recipient_of(send: Send) -> str:
 
 def _input_of(send: Send) -> bytes:
     """A hash would let the broker guess a sealed payload."""
-    return b"" if send.options.get("seal_for") else selection_of(send.capability or "").encode() + send.raw
+    return (
+        b""
+        if send.options.get("seal_for")
+        else selection_of(send.capability or "").encode() + send.raw
+    )
 
 
 async def address_of(link: TaskLink, text: str) -> str:

@@ -92,10 +92,22 @@ class Snapshot:
     is_record: bool = False  # at the start of the run
     step_count: int = 0
 
-    def stored(self, value: Any, first: Message | None, *, new: Asked | None = None, floor: int | None = None) -> Any:
+    def stored(
+        self,
+        value: Any,
+        first: Message | None,
+        *,
+        new: Asked | None = None,
+        floor: int | None = None,
+    ) -> Any:
         """The next snapshot for the broker. With `floor`, the function saves. With `new`, it asks."""
-        kept = [each for each in self.answered if _is_needed(each)] + ([new] if new is not None else [])
-        marks = [each.marks(position, is_saving=floor is not None) for position, each in enumerate(kept, 1)]
+        kept = [each for each in self.answered if _is_needed(each)] + (
+            [new] if new is not None else []
+        )
+        marks = [
+            each.marks(position, is_saving=floor is not None)
+            for position, each in enumerate(kept, 1)
+        ]
         floor = self.floor if floor is None else floor
         if not (kept or floor or first):
             return value
@@ -125,7 +137,9 @@ def has_other_keys(value: Any, depth: int = 0) -> bool:
     """Whether JSON makes text of the keys of a dict. The first items stand for all, so a large snapshot costs little."""
     if not isinstance(value, dict | list) or depth == _DEPTH_MAX:
         return False
-    if isinstance(value, dict) and not all(isinstance(key, str) for key in islice(value, _ITEMS_MAX)):
+    if isinstance(value, dict) and not all(
+        isinstance(key, str) for key in islice(value, _ITEMS_MAX)
+    ):
         return True
     items = islice(value.values(), _ITEMS_MAX) if isinstance(value, dict) else value[:1]
     return any(has_other_keys(each, depth + 1) for each in items)
@@ -142,12 +156,18 @@ async def load_snapshot(link: TaskLink) -> Snapshot:
     if current.task and current.attempt != 1:
         reply = await link.command("TASK.GET", {"limit": 0, "objects": True})
         link.has_shared_keys = bool(reply.get("shared_keys"))
-    return await snapshot_in(link, reply, is_continued=header(current.headers, CONTINUED) is not None)
+    return await snapshot_in(
+        link, reply, is_continued=header(current.headers, CONTINUED) is not None
+    )
 
 
 async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bool) -> Snapshot:
     """That of a reply to TASK.GET. `is_continued`: the current message is the first one, and no answer."""
-    stored = await link.download_json(reply["snapshot"]) if reply.get("snapshot_object") else reply.get("snapshot")
+    stored = (
+        await link.download_json(reply["snapshot"])
+        if reply.get("snapshot_object")
+        else reply.get("snapshot")
+    )
     current, first_id = link.current, ""
     if link.head is not None:
         stored, first_id = _open(link, stored, link.head, is_continued=is_continued)
@@ -169,7 +189,9 @@ async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bo
             snapshot.interrupted = snapshot.answered.pop()
         else:
             is_default = not link.is_sealed and header(current.headers, "mq9-default")
-            last.row.value = result_value(current.value, "answer") | ({"default": True} if is_default else {})
+            last.row.value = result_value(current.value, "answer") | (
+                {"default": True} if is_default else {}
+            )
             last.until_ms, last.time_ms = 0, current.create_time_ms
     return snapshot
 
@@ -178,13 +200,27 @@ def _questions_in(record: dict[str, Any], secret: str) -> list[Asked]:
     entries = record["questions"]
     all_marks = msgspec.convert(record.get("marks") or [{}] * len(entries), list[Marks])
     questions = []
-    for position, ((question, *answer), marks) in enumerate(zip(entries, all_marks, strict=True), 1):
-        row = Row(ANSWER, marks.name, marks.key, marks.place) if marks.name else unnamed_question(secret, question)
+    for position, ((question, *answer), marks) in enumerate(
+        zip(entries, all_marks, strict=True), 1
+    ):
+        row = (
+            Row(ANSWER, marks.name, marks.key, marks.place)
+            if marks.name
+            else unnamed_question(secret, question)
+        )
         row.ref = marks.ref or position
         if answer:
-            remarks = {"bytes": True} if answer[1:] == [BASE64] else {"default": True} if answer[1:] == [DEFAULT] else {}
+            remarks = (
+                {"bytes": True}
+                if answer[1:] == [BASE64]
+                else {"default": True}
+                if answer[1:] == [DEFAULT]
+                else {}
+            )
             row.value = {"result": answer[0], **remarks}
-        questions.append(Asked(question, row, marks.until_ms, call=marks.call, is_saved=marks.saved))
+        questions.append(
+            Asked(question, row, marks.until_ms, call=marks.call, is_saved=marks.saved)
+        )
     return questions
 
 
@@ -202,11 +238,17 @@ def _open(link: TaskLink, stored: Any, head: Head, *, is_continued: bool) -> tup
     sealer, is_answer = link.client.sealer, head.kind == "answer"
     if stored is None and not is_answer:
         return None, head.id
-    snapshot, saved = sealer.open_value(stored, "snapshot", TaskSeal(head.to, "" if is_answer else head.id, sealer.own_name))
+    snapshot, saved = sealer.open_value(
+        stored, "snapshot", TaskSeal(head.to, "" if is_answer else head.id, sealer.own_name)
+    )
     record = snapshot[RECORD] if _is_record(snapshot) else {}
     expects_answer = "message" in record and not is_continued
     is_waiting = expects_answer and any(len(entry) == 1 for entry in record["questions"])
-    if saved.caller != link.current.sender or expects_answer != is_answer or (is_waiting and head.re != saved.id):
+    if (
+        saved.caller != link.current.sender
+        or expects_answer != is_answer
+        or (is_waiting and head.re != saved.id)
+    ):
         raise error("NOT_SEALED", reason="the message and the snapshot do not belong together")
     return snapshot, saved.re
 

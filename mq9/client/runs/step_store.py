@@ -78,24 +78,43 @@ class StepStore:
             return value or {}
         sealer = self._link.client.sealer
         sealed_id = "" if self._is_earlier_task else first.sealed_id
-        content, sealed = sealer.open_value(value, "step", TaskSeal(head.to, sealed_id, sealer.own_name))
-        has_its_order = not row.order or row.order == msgspec.convert(content.get("order", []), list[Event])
-        if sealed.caller != first.sender or content["row"] != _signed_fields(row) or not has_its_order:
+        content, sealed = sealer.open_value(
+            value, "step", TaskSeal(head.to, sealed_id, sealer.own_name)
+        )
+        has_its_order = not row.order or row.order == msgspec.convert(
+            content.get("order", []), list[Event]
+        )
+        if (
+            sealed.caller != first.sender
+            or content["row"] != _signed_fields(row)
+            or not has_its_order
+        ):
             raise error("NOT_SEALED", reason="the value belongs to another step")
         return dict(content)
 
     def item(self, row: Row) -> dict[str, Any]:
         """A row as an element of `steps`."""
-        fields = {"kind": row.kind, "name": row.name, "key": row.key, "place": row.place, "ref": row.ref, "error": row.error}
+        fields = {
+            "kind": row.kind,
+            "name": row.name,
+            "key": row.key,
+            "place": row.place,
+            "ref": row.ref,
+            "error": row.error,
+        }
         item: dict[str, Any] = {name: value for name, value in fields.items() if value}
         if row.order and not self.is_unordered:
             item["order"] = row.order
         head, first, value = self._link.head, self._link.first, row.value
         if head is not None:
             sealer = self._link.client.sealer
-            content = msgspec.json.encode({**(value or {}), "row": _signed_fields(row), "order": row.order})
+            content = msgspec.json.encode(
+                {**(value or {}), "row": _signed_fields(row), "order": row.order}
+            )
             value = sealer.seal_value(
-                sealer.own_name, new_head("step", head.to, new_id(), first.sealed_id, first.sender), content
+                sealer.own_name,
+                new_head("step", head.to, new_id(), first.sealed_id, first.sender),
+                content,
             )
         if value is not None:
             item["value"] = msgspec.Raw(msgspec.json.encode(value))

@@ -62,7 +62,9 @@ class TaskLink:
     # after these errors, the next attempt waits at least so long
     retry_delays_s: tuple[tuple[Exception, float], ...] = ()
 
-    def __init__(self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]) -> None:
+    def __init__(
+        self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]
+    ) -> None:
         self.client = client
         self.current = self.first = message
         self.head = message.sealed_head
@@ -110,19 +112,29 @@ class TaskLink:
 
     # --- Values -----------------------------------------------------------------------------------------------
 
-    async def update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> dict[str, Any]:
+    async def update(
+        self, reference: Reference | None = None, files: str = "", /, **fields: Any
+    ) -> dict[str, Any]:
         """Send a TASK.UPDATE. With `reference`, the result is this reference. `files` lists the files in the result."""
         if self.head is not None:
-            fields |= self._sealed_values(fields, self.head.to, is_reference=reference is not None, has_files=bool(files))
+            fields |= self._sealed_values(
+                fields, self.head.to, is_reference=reference is not None, has_files=bool(files)
+            )
         try:
             return await self.send_update(fields, reference, files)
         except RequestError as failure:
-            snapshot = msgspec.json.encode(fields.get("snapshot")) if failure.code == "PAYLOAD_TOO_LARGE" else b""
+            snapshot = (
+                msgspec.json.encode(fields.get("snapshot"))
+                if failure.code == "PAYLOAD_TOO_LARGE"
+                else b""
+            )
             if len(snapshot) <= REFERENCE_BYTES:
                 raise
             reference = await self.upload_json(snapshot)
             try:
-                return await self.send_update(fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference)
+                return await self.send_update(
+                    fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference
+                )
             except RequestError as refusal:  # an older broker accepts an object only for a result
                 raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
 
@@ -137,14 +149,22 @@ class TaskLink:
             headers[FILES] = files
         return self.command("TASK.UPDATE", fields, headers)
 
-    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool, has_files: bool) -> dict[str, Any]:
+    def _sealed_values(
+        self, fields: dict[str, Any], address: str, *, is_reference: bool, has_files: bool
+    ) -> dict[str, Any]:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
         sealer, update_id, sealed = self.client.sealer, new_id(), {}
         for name in fields.keys() & VALUES:
             kind = "reason" if name == "result" and fields.get("state") in UNFINISHED else name
-            recipient, caller = (sealer.own_name, self.first.sender) if name == "snapshot" else (self.first.sender, "")
+            recipient, caller = (
+                (sealer.own_name, self.first.sender)
+                if name == "snapshot"
+                else (self.first.sender, "")
+            )
             head = new_head(kind, address, update_id, self.first.sealed_id, caller)
-            head = msgspec.structs.replace(head, object=is_reference and name == "result", files=has_files)
+            head = msgspec.structs.replace(
+                head, object=is_reference and name == "result", files=has_files
+            )
             sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
         return sealed
 
@@ -153,7 +173,9 @@ class TaskLink:
     async def upload(self, source: Any, kind: str, *, is_sealed: bool) -> Reference:
         """Store a file as an object of the mailbox."""
         async with read_file(source) as reader:
-            return await self.client.objects.upload(self.address, reader, self.put_part, is_sealed=is_sealed, kind=kind)
+            return await self.client.objects.upload(
+                self.address, reader, self.put_part, is_sealed=is_sealed, kind=kind
+            )
 
     async def upload_json(self, json: bytes) -> Reference:
         """Store a snapshot or the value of a step. In a sealed task, it is sealed already."""
@@ -162,11 +184,17 @@ class TaskLink:
     async def download_json(self, reference: Any) -> Any:
         """The inverse of `upload_json`, for the reference in a reply."""
         parsed = read_reference(msgspec.json.encode(reference))
-        content = await self.repeat(lambda _: Content(Download(self.client.objects, parsed)).load("save less"))
+        content = await self.repeat(
+            lambda _: Content(Download(self.client.objects, parsed)).load("save less")
+        )
         return msgspec.json.decode(content)
 
     def put_part(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
-        return self.repeat(lambda lease: self.client.objects.put_part(lease.mail_address, part, headers, for_task=self.name))
+        return self.repeat(
+            lambda lease: self.client.objects.put_part(
+                lease.mail_address, part, headers, for_task=self.name
+            )
+        )
 
     # --- Requests ---------------------------------------------------------------------------------------------
 
@@ -184,7 +212,9 @@ class TaskLink:
         # The work in a step is finished, as that in a result is.
         return self.repeat(send, waits_for_room="steps" in fields)
 
-    def read(self, name: str, task: str, fields: dict[str, Any]) -> Coroutine[Any, Any, dict[str, Any]]:
+    def read(
+        self, name: str, task: str, fields: dict[str, Any]
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
         """Send a command that needs no fencing token, about a task of this mailbox."""
         return self.repeat(lambda lease: self._send(lease, name, task, fields, None))
 
@@ -193,13 +223,25 @@ class TaskLink:
         return await self.read("TASK.GET", self.name, {"limit": 0, "queue": True})
 
     def _send(
-        self, lease: Lease, name: str, task: str, fields: dict[str, Any], headers: dict[str, str] | None
+        self,
+        lease: Lease,
+        name: str,
+        task: str,
+        fields: dict[str, Any],
+        headers: dict[str, str] | None,
     ) -> Coroutine[Any, Any, dict[str, Any]]:
         limit_s = self.client.timeout_s + fields.get("max_wait_ms", 0) / 1000
         # internal
-        return self.client.channel.command(name, (lease.mail_address, task), fields, headers, limit_s)
+        return self.client.channel.command(
+            name, (lease.mail_address, task), fields, headers, limit_s
+        )
 
-    async def repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]], *, waits_for_room: bool = False) -> Result:
+    async def repeat(
+        self,
+        request: Callable[[Lease], Coroutine[Any, Any, Result]],
+        *,
+        waits_for_room: bool = False,
+    ) -> Result:
         """Send a request, and repeat it until the broker has replied or the lease has ended.
 
         After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_S.
@@ -221,7 +263,11 @@ class TaskLink:
                 if isinstance(failure, Closed | RequestError) or not is_temporary:
                     raise
                 if not isinstance(failure, UnavailableError):
-                    log.warning("cannot store the result for message %d: %s; retrying", self.current.msg_id, failure)
+                    log.warning(
+                        "cannot store the result for message %d: %s; retrying",
+                        self.current.msg_id,
+                        failure,
+                    )
             pauses_s = pauses_s or backoff_s()
             await asyncio.sleep(next(pauses_s))
 

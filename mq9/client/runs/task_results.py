@@ -26,7 +26,9 @@ async def store_result(link: TaskLink, result: Any, sends: list[dict[str, Any]] 
             encoded, files = await _attach_files(link, result)
         try:
             if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
-                await link.update(None, files, state="completed", result=msgspec.Raw(encoded), sends=sends)
+                await link.update(
+                    None, files, state="completed", result=msgspec.Raw(encoded), sends=sends
+                )
                 return
         except RequestError as failure:
             if failure.code != "PAYLOAD_TOO_LARGE":
@@ -34,13 +36,17 @@ async def store_result(link: TaskLink, result: Any, sends: list[dict[str, Any]] 
         kind = TEXT if encoded[:1] == b'"' else JSON
         source = io.BytesIO(msgspec.json.decode(encoded).encode() if kind == TEXT else encoded)
     reference = await link.upload(source, kind, is_sealed=link.is_sealed)
-    await link.update(reference, files, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
+    await link.update(
+        reference, files, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends
+    )
 
 
 async def _attach_files(link: TaskLink, result: Any) -> tuple[bytes, str]:
     encoded, files = encode_with_files(result, "result")
     try:
-        return await link.client.objects.attach(link.address, encoded, files, link.put_part, is_sealed=link.is_sealed)
+        return await link.client.objects.attach(
+            link.address, encoded, files, link.put_part, is_sealed=link.is_sealed
+        )
     finally:
         for file in files.values():
             await close_file(file)

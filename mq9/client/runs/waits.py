@@ -53,7 +53,10 @@ class Waits:
     """`hand_over` gives the waits to the broker. `must_suspend_now` says whether it cannot wait for `linger_s`."""
 
     def __init__(
-        self, link: TaskLink, hand_over: Callable[[list[Wait]], Awaitable[None]], must_suspend_now: Callable[[], Awaitable[bool]]
+        self,
+        link: TaskLink,
+        hand_over: Callable[[list[Wait]], Awaitable[None]],
+        must_suspend_now: Callable[[], Awaitable[bool]],
     ) -> None:
         self.linger_s = link.client.linger_s
         self.is_suspended = False
@@ -83,7 +86,12 @@ class Waits:
     @property
     def can_end(self) -> bool:
         """Whether the run ends unless something happens soon."""
-        return self.function is not None and bool(self._waits) and not self._work_count and not self._is_replaying
+        return (
+            self.function is not None
+            and bool(self._waits)
+            and not self._work_count
+            and not self._is_replaying
+        )
 
     @property
     def has_work(self) -> bool:
@@ -112,7 +120,9 @@ class Waits:
     def is_waking(self) -> bool:
         """Whether a branch may be about to continue, which no stack shows."""
         task = running_task.get(None)
-        return task is not None and may_have_callbacks(self._link.loop, running_task, task, if_unknown=False)
+        return task is not None and may_have_callbacks(
+            self._link.loop, running_task, task, if_unknown=False
+        )
 
     # --- For the branches -------------------------------------------------------------------------------------
 
@@ -136,11 +146,17 @@ class Waits:
             self.add_work(-1)
 
     async def wait(
-        self, wait: Wait, outcome: Callable[[], Awaitable[Result]] | None = None, *, at_once: bool = False
+        self,
+        wait: Wait,
+        outcome: Callable[[], Awaitable[Result]] | None = None,
+        *,
+        at_once: bool = False,
     ) -> Result | None:
         """The outcome, or None if the wait `is_resumed`. With `at_once`, the run ends without a pause."""
         await self.enter()
-        future: asyncio.Future[Result] = asyncio.ensure_future(outcome()) if outcome else asyncio.Future()
+        future: asyncio.Future[Result] = (
+            asyncio.ensure_future(outcome()) if outcome else asyncio.Future()
+        )
         future.add_done_callback(_retrieve)
         self._waits[wait] = future
         if wait.question is not None:
@@ -199,7 +215,9 @@ class Waits:
             self._on_news()
             return
         has_question = bool(self._questions)
-        if not (has_question or self.is_urgent) and (self.survey().is_queued or not await self._must_suspend_now()):
+        if not (has_question or self.is_urgent) and (
+            self.survey().is_queued or not await self._must_suspend_now()
+        ):
             await asyncio.sleep(self.linger_s - SETTLE_S)
         await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
         # otherwise its branch is about to continue
@@ -210,7 +228,10 @@ class Waits:
         waited_s = 0.0
         while not self.is_urgent and (self.is_waking() or self._is_busy(waited_s)):
             if waited_s >= limit_s:
-                log.warning("a task suspends, although its function has been busy outside steps for %d s", limit_s)
+                log.warning(
+                    "a task suspends, although its function has been busy outside steps for %d s",
+                    limit_s,
+                )
                 return
             pause_s = max(SETTLE_S, waited_s / 8)
             await asyncio.sleep(pause_s)
@@ -295,9 +316,15 @@ def _retrieve(future: asyncio.Future[Any]) -> None:
 
 def wait_fields(waits: list[Wait], *, is_asking: bool) -> dict[str, Any]:
     """The field `wait` of a TASK.UPDATE. The result of a child can wait for an answer, unless the two are in a race."""
-    first = min((wait for wait in waits if wait.until_ms), key=lambda wait: wait.until_ms, default=Wait())
+    first = min(
+        (wait for wait in waits if wait.until_ms), key=lambda wait: wait.until_ms, default=Wait()
+    )
     for_signals = [wait for wait in waits if wait.signal]
-    for_children = [wait for wait in waits if wait.child and (not is_asking or (wait.branch and is_raced(wait.branch)))]
+    for_children = [
+        wait
+        for wait in waits
+        if wait.child and (not is_asking or (wait.branch and is_raced(wait.branch)))
+    ]
     fields = {
         "until_ms": first.until_ms,
         "name": first.name,

@@ -135,7 +135,9 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def call_on(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: Any) -> bool:
+def call_on(
+    loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: Any
+) -> bool:
     """Call a function on the thread of an event loop: at once if the caller is there. Returns False if the loop has ended."""
     if running_loop() is loop:
         function(*arguments)
@@ -248,7 +250,9 @@ class Signal:
 
 
 async def run_on(
-    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Result], on_unwanted: Callable[[Result], object] | None = None
+    loop: asyncio.AbstractEventLoop,
+    work: Coroutine[Any, Any, Result],
+    on_unwanted: Callable[[Result], object] | None = None,
 ) -> Result:
     """Run `work` on another event loop, and return its result. If the caller is cancelled, `work` is cancelled.
 
@@ -272,7 +276,16 @@ async def run_on(
         if reply.done():
             call_on(loop, reject, task)
         else:
-            settle([(reply, asyncio.CancelledError() if task.cancelled() else task.exception() or task.result())])
+            settle(
+                [
+                    (
+                        reply,
+                        asyncio.CancelledError()
+                        if task.cancelled()
+                        else task.exception() or task.result(),
+                    )
+                ]
+            )
 
     def reject(task: asyncio.Task[Result]) -> None:
         if not task.cancelled() and task.exception() is None and on_unwanted is not None:

@@ -89,7 +89,9 @@ class MaybeCoroutine(Coroutine[Any, Any, Result], Generic[Result]):
 class _Method:
     """On its class, this stays an `async` function, so that `unittest.mock` and other tools treat it as one."""
 
-    def __init__(self, method: Callable[..., Coroutine[Any, Any, Any]], finish: Callable[[Any], Finished]) -> None:
+    def __init__(
+        self, method: Callable[..., Coroutine[Any, Any, Any]], finish: Callable[[Any], Finished]
+    ) -> None:
         @wraps(method)
         def call(owner: Blockable, /, *args: Any, **kwargs: Any) -> Any:
             work = method(owner, *args, **kwargs)

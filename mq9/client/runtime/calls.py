@@ -76,15 +76,21 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
 
     async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
         """Not in the pool of asyncio: its threads stay, and fail at their end if the program has patched meanwhile."""
-        return await self._run_job(partial(green.original("socket", "getaddrinfo"), host, port, **options), None)
+        return await self._run_job(
+            partial(green.original("socket", "getaddrinfo"), host, port, **options), None
+        )
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Result], *args: Any) -> asyncio.Future[Result]:  # type: ignore[override]  # any arguments
+    def run_in_executor(  # type: ignore[override]  # any arguments
+        self, executor: Any, func: Callable[..., Result], *args: Any
+    ) -> asyncio.Future[Result]:
         """A file can be a patched socket, which only greenlets of its own thread can read. So the caller does it."""
         if executor is not None or not green.library():
             return super().run_in_executor(executor, func, *args)
         return self._run_job(partial(func, *args), _call.get())
 
-    def _run_job(self, function: Callable[[], Result], call: Call[Any] | None) -> asyncio.Future[Result]:
+    def _run_job(
+        self, function: Callable[[], Result], call: Call[Any] | None
+    ) -> asyncio.Future[Result]:
         future: asyncio.Future[Result] = self.create_future()
 
         def job() -> None:

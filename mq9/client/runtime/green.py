@@ -34,7 +34,9 @@ def library() -> str:
     """The name of the library that has patched this program, or an empty text."""
     if getattr(sys.modules.get("gevent.monkey"), "saved", None):
         return "gevent"
-    return "eventlet" if getattr(sys.modules.get("eventlet.patcher"), "already_patched", None) else ""
+    return (
+        "eventlet" if getattr(sys.modules.get("eventlet.patcher"), "already_patched", None) else ""
+    )
 
 
 def original(module: str, name: str) -> Any:
@@ -42,14 +44,18 @@ def original(module: str, name: str) -> Any:
     patcher = library()
     if patcher == "gevent":
         return sys.modules["gevent.monkey"].get_original(module, name)
-    return getattr(sys.modules["eventlet.patcher"].original(module) if patcher else sys.modules[module], name)
+    return getattr(
+        sys.modules["eventlet.patcher"].original(module) if patcher else sys.modules[module], name
+    )
 
 
 # Code that holds such a lock must not wait, or write to a log: another greenlet could then stop the whole thread.
 thread_lock: Final[Callable[[], threading.Lock]] = original("_thread", "allocate_lock")
 thread_rlock: Final[Callable[[], threading.RLock]] = original("_thread", "RLock")
 thread_id: Final[Callable[[], int]] = original("_thread", "get_ident")
-start_thread: Final[Callable[[Callable[[], object], tuple[()]], int]] = original("_thread", "start_new_thread")
+start_thread: Final[Callable[[Callable[[], object], tuple[()]], int]] = original(
+    "_thread", "start_new_thread"
+)
 
 _local: Final = original("_thread", "_local")()
 
@@ -62,7 +68,9 @@ def current() -> Any:
 def is_main() -> bool:
     """Whether the caller is the main thread, and its first greenlet."""
     if library() == "eventlet":  # its `current_thread` never returns its `main_thread`
-        return current().parent is None and thread_id() == original("threading", "main_thread")().ident
+        return (
+            current().parent is None and thread_id() == original("threading", "main_thread")().ident
+        )
     return threading.current_thread() is threading.main_thread()
 
 
@@ -192,7 +200,12 @@ def private_loop() -> Iterator[None]:
         _swap_loop(loops.pop(own))
 
 
-def _on_switch(loops: dict[object, Any], earlier: Callable[..., None] | None, event: str, both: tuple[object, object]) -> None:
+def _on_switch(
+    loops: dict[object, Any],
+    earlier: Callable[..., None] | None,
+    event: str,
+    both: tuple[object, object],
+) -> None:
     """`loops` has the loop of each greenlet that waits in `private_loop`; for one that runs, the loop of all others."""
     for each in both:
         if each in loops:

@@ -19,10 +19,30 @@ from typing import Any, Final
 _OWN: Final = ("mq9.client.runs.", "mq9.client.durable.")
 _LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 # These wait for the network with a lock or a queue.
-_NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
+_NETWORK: Final = frozenset(
+    (
+        "httpcore",
+        "httpx",
+        "aiohttp",
+        "mcp",
+        "psycopg",
+        "psycopg_pool",
+        "asyncpg",
+        "redis",
+        "websockets",
+    )
+)
 _PASSIVE: Final = "_passive_packages"
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
-_JOB_WAITS: Final = ("result", "exception", "wait", "as_completed", "result_iterator", "shutdown", "__exit__")
+_JOB_WAITS: Final = (
+    "result",
+    "exception",
+    "wait",
+    "as_completed",
+    "result_iterator",
+    "shutdown",
+    "__exit__",
+)
 _SET_ITERATOR: Final = type(iter({0}))
 
 _job: Final[ContextVar[Any]] = ContextVar("job", default=None)  # of a ThreadPoolExecutor
@@ -87,7 +107,9 @@ class Survey:
             return joined
         is_queued = _module(frames[-1]) in _LOCKS and _NETWORK.isdisjoint(map(_package, frames))
         self.is_queued |= is_queued
-        self.is_limited |= is_queued and any(each.f_code.co_name in ("acquire", "put", "join") for each in frames[-2:])
+        self.is_limited |= is_queued and any(
+            each.f_code.co_name in ("acquire", "put", "join") for each in frames[-2:]
+        )
         self.is_busy |= not is_queued
         self.is_shuffled |= any(each.f_code.co_name == "_wait_for_one" for each in frames)
         return ()
@@ -104,11 +126,19 @@ class Survey:
 
     def deadlines(self) -> list[float]:
         """When `asyncio.timeout` or `wait_for` cancels one of the tasks, in the time of the event loop."""
-        held = (each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task))
+        held = (
+            each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task)
+        )
         times = [each.when() for each in active_timeouts(held)]
-        calls = (each for each in self._frames if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for"))
+        calls = (
+            each
+            for each in self._frames
+            if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for")
+        )
         # Python 3.11
-        times += [handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))]
+        times += [
+            handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))
+        ]
         return [each for each in times if each is not None]
 
     def holds_resources(self) -> bool:
@@ -116,7 +146,11 @@ class Survey:
 
         An adapter that knows that the blocks of its framework hold nothing names these packages in a local variable.
         """
-        named = [each.f_locals.get(_PASSIVE, ()) for each in self._frames if _PASSIVE in each.f_code.co_varnames]
+        named = [
+            each.f_locals.get(_PASSIVE, ())
+            for each in self._frames
+            if _PASSIVE in each.f_code.co_varnames
+        ]
         passive = {*_RUNTIME, *(package for each in named if all(named) for package in each)}
         frames = (each for each in self._frames if _package(each) not in passive)
         return any(each.f_code.co_exceptiontable and _is_guarded(each) for each in frames)
@@ -124,8 +158,15 @@ class Survey:
 
 def _shielded_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
     callbacks = (callback for callback, _ in getattr(future, "_callbacks", None) or ())
-    shields = (each for each in callbacks if getattr(each, "__qualname__", "").startswith("shield."))
-    return [cell.cell_contents for each in shields for cell in each.__closure__ if asyncio.isfuture(cell.cell_contents)]
+    shields = (
+        each for each in callbacks if getattr(each, "__qualname__", "").startswith("shield.")
+    )
+    return [
+        cell.cell_contents
+        for each in shields
+        for cell in each.__closure__
+        if asyncio.isfuture(cell.cell_contents)
+    ]
 
 
 def _frames_of(awaitable: Any) -> Iterator[FrameType]:
@@ -139,7 +180,14 @@ def _frames_of(awaitable: Any) -> Iterator[FrameType]:
             awaitable = awaitable.gi_yieldfrom
         else:  # the result of `anext` hides its generator
             inner = gc.get_referents(awaitable)
-            awaitable = next((each for each in inner if isinstance(each, AsyncGeneratorType) or asyncio.iscoroutine(each)), None)
+            awaitable = next(
+                (
+                    each
+                    for each in inner
+                    if isinstance(each, AsyncGeneratorType) or asyncio.iscoroutine(each)
+                ),
+                None,
+            )
             continue
         yield frame
 
@@ -165,12 +213,20 @@ def _guarded_lines(filename: str) -> list[tuple[int, int]] | None:
     except (SyntaxError, ValueError):
         return None
     statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
-    blocks = (each for each in statements if isinstance(each, ast.With | ast.AsyncWith) or getattr(each, "finalbody", None))
+    blocks = (
+        each
+        for each in statements
+        if isinstance(each, ast.With | ast.AsyncWith) or getattr(each, "finalbody", None)
+    )
     return [(each.lineno, each.end_lineno or 0) for each in blocks] if tree.body else None
 
 
 def may_have_callbacks(
-    loop: asyncio.AbstractEventLoop, variable: ContextVar[Any], value: object, *, if_unknown: bool = True
+    loop: asyncio.AbstractEventLoop,
+    variable: ContextVar[Any],
+    value: object,
+    *,
+    if_unknown: bool = True,
 ) -> bool:
     """False if no callback is due in whose context the variable has this value. Only the standard event loop shows this."""
     ready = getattr(loop, "_ready", None)
@@ -182,7 +238,10 @@ def may_have_callbacks(
 
 def is_raced(task: asyncio.Task[Any]) -> bool:
     """Whether `wait` or `as_completed` waits for it."""
-    return any(getattr(each, "__name__", "").endswith("_completion") for each, _ in getattr(task, "_callbacks", None) or ())
+    return any(
+        getattr(each, "__name__", "").endswith("_completion")
+        for each, _ in getattr(task, "_callbacks", None) or ()
+    )
 
 
 def awaiters_of(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
@@ -199,7 +258,12 @@ def _woken_by(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
     for callback, _ in getattr(future, "_callbacks", None) or ():
         owner = getattr(callback, "__self__", None)
         variables = _variables_of(callback)
-        candidates = [owner, getattr(owner, "_parent_task", None), variables.get("outer"), variables.get("waiter")]
+        candidates = [
+            owner,
+            getattr(owner, "_parent_task", None),
+            variables.get("outer"),
+            variables.get("waiter"),
+        ]
         for each in (*candidates, *getattr(callback, "args", ())):
             if asyncio.isfuture(each) and each is not future:
                 return each
@@ -208,14 +272,22 @@ def _woken_by(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
 
 def _variables_of(callback: Any) -> dict[str, Any]:
     """Those in the closure of a function of asyncio."""
-    is_closure = getattr(callback, "__module__", "") == "asyncio.tasks" and getattr(callback, "__closure__", None)
-    cells = zip(callback.__code__.co_freevars, callback.__closure__, strict=True) if is_closure else ()
+    is_closure = getattr(callback, "__module__", "") == "asyncio.tasks" and getattr(
+        callback, "__closure__", None
+    )
+    cells = (
+        zip(callback.__code__.co_freevars, callback.__closure__, strict=True) if is_closure else ()
+    )
     return {name: cell.cell_contents for name, cell in cells}
 
 
 def has_finished_rival(task: asyncio.Task[Any], waiter: asyncio.Task[Any]) -> bool:
     """Whether `waiter` is about to get this task from `wait`, in a set with others."""
-    frames = (each for each in _frames_of(waiter.get_coro()) if (_package(each), each.f_code.co_name) == ("asyncio", "_wait"))
+    frames = (
+        each
+        for each in _frames_of(waiter.get_coro())
+        if (_package(each), each.f_code.co_name) == ("asyncio", "_wait")
+    )
     tasks: Any = next((each.f_locals["fs"] for each in frames), ())
     return task in tasks and any(each.done() for each in tasks if each is not task)
 
@@ -256,7 +328,11 @@ def enter_job() -> bool:
 
 def _job_in(top: FrameType | None) -> tuple[Any, Any]:
     """With the queue of its pool."""
-    frames = (frame for frame, _ in traceback.walk_stack(top) if _module(frame) == "concurrent.futures.thread")
+    frames = (
+        frame
+        for frame, _ in traceback.walk_stack(top)
+        if _module(frame) == "concurrent.futures.thread"
+    )
     names = next((frame.f_locals for frame in frames if frame.f_code.co_name == "_worker"), {})
     return names.get("work_item"), names.get("work_queue")
 

@@ -30,14 +30,18 @@ class FunctionThreads(Executor):
         self._unfinished: set[Future[Any]] = set()
         self._threads = 0
 
-    def submit(self, function: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs) -> Future[Result]:
+    def submit(
+        self, function: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> Future[Result]:
         """Run a function in a thread."""
         future: Future[Result] = Future()
         future.set_running_or_notify_cancel()  # so that it cannot be canceled
         self._unfinished.add(future)
         self._calls.put((future, lambda: function(*args, **kwargs)))
         if self._threads < min(self.count, len(self._unfinished)):
-            threading.Thread(target=self._run, name=f"{self._name}_{self._threads}", daemon=True).start()
+            threading.Thread(
+                target=self._run, name=f"{self._name}_{self._threads}", daemon=True
+            ).start()
             self._threads += 1
         return future
 

@@ -12,7 +12,13 @@ from typing import Any, Final, NamedTuple
 
 from mq9.client.runtime.stacks import active_timeouts, awaiters_of, coroutines_of, is_raced
 
-_WAITS: Final = ("RunningTask.sleep", "RunningTask.wait_for", "RunningTask.ask", "RunningTask.call", "Subtask.result")
+_WAITS: Final = (
+    "RunningTask.sleep",
+    "RunningTask.wait_for",
+    "RunningTask.ask",
+    "RunningTask.call",
+    "Subtask.result",
+)
 _LOOPS: Final = (ast.For, ast.While, ast.AsyncFor, ast.AsyncWith, ast.ListComp, ast.DictComp)
 
 
@@ -23,7 +29,11 @@ class Timer(NamedTuple):
     when: float
 
     def is_active(self) -> bool:
-        return bool(active_timeouts([self.source])) if isinstance(self.source, asyncio.Timeout) else not self.source.done()
+        return (
+            bool(active_timeouts([self.source]))
+            if isinstance(self.source, asyncio.Timeout)
+            else not self.source.done()
+        )
 
     def fire(self) -> None:
         if isinstance(self.source, asyncio.Timeout):
@@ -35,7 +45,9 @@ class Timer(NamedTuple):
 def timer_around(task: asyncio.Task[Any]) -> Timer | None:
     """The timeout that limits nothing but the durable wait of this task. A wider one may be meant for each run."""
     coroutines = list(coroutines_of(task))
-    index = next((index for index, each in enumerate(coroutines) if each.__qualname__ in _WAITS), None)
+    index = next(
+        (index for index, each in enumerate(coroutines) if each.__qualname__ in _WAITS), None
+    )
     if index is None:
         return None
     return _timer_in(coroutines[index - 1]) if index else timer_of_awaiter(task)
@@ -60,7 +72,9 @@ def timer_of_awaiter(task: asyncio.Task[Any]) -> Timer | None:
 def outlives_timeouts(task: asyncio.Task[Any]) -> bool:
     """Whether `wait` or `shield` waits for it."""
     callbacks = getattr(task, "_callbacks", None) or ()
-    return is_raced(task) or any(getattr(each, "__qualname__", "").startswith("shield.") for each, _ in callbacks)
+    return is_raced(task) or any(
+        getattr(each, "__qualname__", "").startswith("shield.") for each, _ in callbacks
+    )
 
 
 def _timer_in(coroutine: Any) -> Timer | None:
@@ -69,12 +83,18 @@ def _timer_in(coroutine: Any) -> Timer | None:
     if is_asyncio and (handle := frame.f_locals.get("timeout_handle")):
         waiter = frame.f_locals["waiter"]
         return None if waiter.done() else Timer(waiter, handle.when())
-    timers = [Timer(each, when) for each in active_timeouts(gc.get_referents(coroutine)) if (when := each.when()) is not None]
+    timers = [
+        Timer(each, when)
+        for each in active_timeouts(gc.get_referents(coroutine))
+        if (when := each.when()) is not None
+    ]
     return timers[-1] if timers and (is_asyncio or _is_in_short_block(frame)) else None
 
 
 def _is_in_short_block(frame: FrameType) -> bool:
-    return any(first <= frame.f_lineno <= last for first, last in _short_blocks(frame.f_code.co_filename))
+    return any(
+        first <= frame.f_lineno <= last for first, last in _short_blocks(frame.f_code.co_filename)
+    )
 
 
 @lru_cache
@@ -84,11 +104,17 @@ def _short_blocks(filename: str) -> list[tuple[int, int]]:
         nodes = ast.walk(ast.parse("".join(linecache.getlines(filename))))
     except (SyntaxError, ValueError):
         return []
-    blocks = (each for each in nodes if isinstance(each, ast.AsyncWith) and "timeout" in ast.unparse(each.items[-1]))
+    blocks = (
+        each
+        for each in nodes
+        if isinstance(each, ast.AsyncWith) and "timeout" in ast.unparse(each.items[-1])
+    )
     return [(each.lineno, each.end_lineno or 0) for each in blocks if _awaits_once(each)]
 
 
 def _awaits_once(block: ast.AsyncWith) -> bool:
     nodes = [node for statement in block.body for node in ast.walk(statement)]
     awaits = [each for each in nodes if isinstance(each, ast.Await)]
-    return len(awaits) == 1 and not any(isinstance(each, _LOOPS) and awaits[0] in ast.walk(each) for each in nodes)
+    return len(awaits) == 1 and not any(
+        isinstance(each, _LOOPS) and awaits[0] in ast.walk(each) for each in nodes
+    )

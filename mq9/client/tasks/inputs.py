@@ -57,7 +57,9 @@ def _typed_converter(kind: Any, members: list[Any]) -> Convert:
         return _Typed(kind, members)
     except TypeError as failure:
         if len(members) == 1:
-            raise error("INVALID_REQUEST", reason=f"no payload can become a {kind}: {failure}") from None
+            raise error(
+                "INVALID_REQUEST", reason=f"no payload can become a {kind}: {failure}"
+            ) from None
     # msgspec cannot combine these types
     return partial(_first_that_fits, members, [converter(member) for member in members])
 
@@ -91,7 +93,9 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
 
 def record_converters(kind: Any) -> Records:
     """Those of the members of a union that compete for a JSON object."""
-    return {name_of(each): json_converter(each) for each in competing_records(list(union_members(kind)))}
+    return {
+        name_of(each): json_converter(each) for each in competing_records(list(union_members(kind)))
+    }
 
 
 def _as_closest_record(records: Records, convert: Convert, message: Message) -> Any:
@@ -145,7 +149,9 @@ def _evaluating(kind: Any) -> Iterator[None]:
     try:
         yield
     except NameError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read a type in {kind}: {failure}; {IMPORT_ADVICE}") from None
+        raise error(
+            "INVALID_REQUEST", reason=f"cannot read a type in {kind}: {failure}; {IMPORT_ADVICE}"
+        ) from None
 
 
 def _value_of(alias: Any) -> Any:
@@ -183,12 +189,18 @@ class _Typed:
     def __call__(self, message: Message) -> Any:
         value = message.value
         is_text = isinstance(value, str)
-        if self._accepts_bytes and (isinstance(value, bytes) or (is_text and not self._accepts_text)):
+        if self._accepts_bytes and (
+            isinstance(value, bytes) or (is_text and not self._accepts_text)
+        ):
             return message.payload
         if isinstance(value, bytes):
             raise TaskFailed("invalid input: the payload is neither text nor JSON")
         try:
-            return self.from_value(value) if is_text or message.has_files else self.from_json(message.payload)
+            return (
+                self.from_value(value)
+                if is_text or message.has_files
+                else self.from_json(message.payload)
+            )
         except ValueError as failure:
             problem = failure
         try:
@@ -224,6 +236,9 @@ def _is_pydantic(kind: Any) -> bool:
     if hasattr(kind, "__supertype__"):
         return _is_pydantic(kind.__supertype__)
     metadata = getattr(kind, "__metadata__", ())
-    if any(type(each).__module__.partition(".")[0] in ("pydantic", "annotated_types") for each in metadata):
+    if any(
+        type(each).__module__.partition(".")[0] in ("pydantic", "annotated_types")
+        for each in metadata
+    ):
         return True
     return any(map(_is_pydantic, get_args(kind)))

@@ -40,7 +40,12 @@ class Relay:
             on_part()
             if part.kind in ("part", "summary"):
                 for value in pieces(part.value) if part.kind == "summary" else [part.value]:
-                    self._emit(value, type=part.type, source=source_path(self._source, part.source), id=part.id)
+                    self._emit(
+                        value,
+                        type=part.type,
+                        source=source_path(self._source, part.source),
+                        id=part.id,
+                    )
             result, self._cursor = part.value, part.cursor
         return result
 

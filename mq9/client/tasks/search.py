@@ -71,7 +71,12 @@ class SearchCommands(CommandClient):
     """A base of `Client`."""
 
     async def find_task(
-        self, mail_address: str, msg_id: str, *, seal_for: str | None = None, timeout_s: float | None = None
+        self,
+        mail_address: str,
+        msg_id: str,
+        *,
+        seal_for: str | None = None,
+        timeout_s: float | None = None,
     ) -> Task:
         """The latest task with this `msg_id`: `task = await client.find_task("shop", "order-4007")`. Raises NotFound.
 
@@ -88,16 +93,29 @@ class SearchCommands(CommandClient):
             if failure.code != "TASK_NOT_FOUND" or not await knows_agent(self, address):
                 raise
             reply = await get(address, _token(msg_id))
-        return submitted_task(self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id))
+        return submitted_task(
+            self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id)
+        )
 
-    async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
+    async def task_list(
+        self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]
+    ) -> TaskPage:
         """The tasks of a mailbox, the latest change first, without their results. A page can be empty before the last one."""
         check_options(filters, TaskFilters)
         fields = _given(filters)
-        reply = await self.command("TASK.LIST", mail_address, fields={**fields, "why": True}, timeout_s=timeout_s)
-        if not reply.get("filtered") and (ignored := [name for name in _NEWER_FILTERS if name in fields]):
-            raise error("UNKNOWN_COMMAND", subject=f"TASK.LIST with {', '.join(ignored)}; upgrade the broker")
-        tasks = (task_status(self._task_id(mail_address, each["task"]), each) for each in reply["tasks"])
+        reply = await self.command(
+            "TASK.LIST", mail_address, fields={**fields, "why": True}, timeout_s=timeout_s
+        )
+        if not reply.get("filtered") and (
+            ignored := [name for name in _NEWER_FILTERS if name in fields]
+        ):
+            raise error(
+                "UNKNOWN_COMMAND",
+                subject=f"TASK.LIST with {', '.join(ignored)}; upgrade the broker",
+            )
+        tasks = (
+            task_status(self._task_id(mail_address, each["task"]), each) for each in reply["tasks"]
+        )
         return TaskPage(tuple(tasks), reply.get("next"))
 
     async def task_count(
@@ -105,7 +123,12 @@ class SearchCommands(CommandClient):
     ) -> TaskCount:
         """How many tasks match, by state and by error. `timeout_s` is the deadline of each request."""
         check_options(filters, TaskSelection)
-        replies = [each async for each in self._replies("TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s)]
+        replies = [
+            each
+            async for each in self._replies(
+                "TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s
+            )
+        ]
         return msgspec.convert(replies[-1], TaskCount)
 
     async def task_bulk(
@@ -127,8 +150,16 @@ class SearchCommands(CommandClient):
         check_options(filters, BulkOptions)
         from_step, reason = filters.pop("from_step", None), filters.pop("reason", None)
         if missing := [name for name, value in filters.items() if value is None]:
-            raise error("INVALID_REQUEST", reason=f"the filter {missing[0]} is None; without it, more tasks would match")
-        options = {"dry_run": dry_run or None, "rate": rate, "from_step": from_step, "reason": reason}
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"the filter {missing[0]} is None; without it, more tasks would match",
+            )
+        options = {
+            "dry_run": dry_run or None,
+            "rate": rate,
+            "from_step": from_step,
+            "reason": reason,
+        }
         fields, result = {"action": action, "filter": _given(filters), **options}, BulkResult(0)
         async for reply in self._replies("TASK.BULK", mail_address, fields, timeout_s):
             for each in reply.get("failures", ()):
@@ -143,7 +174,9 @@ class SearchCommands(CommandClient):
     ) -> AsyncIterator[dict[str, Any]]:
         after = None
         while True:
-            reply = await self.command(command, address, fields={**fields, "after": after}, timeout_s=timeout_s)
+            reply = await self.command(
+                command, address, fields={**fields, "after": after}, timeout_s=timeout_s
+            )
             yield reply
             if not (after := reply.get("next")):
                 return
@@ -156,9 +189,17 @@ class SearchCommands(CommandClient):
 def _token(msg_id: str) -> str:
     """A msg_id can equal the id of another task, which the broker prefers unless a character is escaped."""
     token = quote_msg_id(msg_id)
-    return f"%{ord(token[0]):02X}{token[1:]}" if len(token) == _TASK_ID_CHARS and token.isalnum() else token
+    return (
+        f"%{ord(token[0]):02X}{token[1:]}"
+        if len(token) == _TASK_ID_CHARS and token.isalnum()
+        else token
+    )
 
 
 def _given(filters: Mapping[str, object]) -> dict[str, object]:
-    times = {name: moment_s(name, value) for name, value in filters.items() if isinstance(value, datetime)}
+    times = {
+        name: moment_s(name, value)
+        for name, value in filters.items()
+        if isinstance(value, datetime)
+    }
     return {name: value for name, value in filters.items() if value is not None} | times

@@ -42,16 +42,22 @@ class RetryLater(Exception):
     This does not count as an attempt, so it can last for days.
     """
 
-    def __init__(self, delay_s: Duration = RETRY_LATER_S, reason: object = "", *, at: Moment | None = None) -> None:
+    def __init__(
+        self, delay_s: Duration = RETRY_LATER_S, reason: object = "", *, at: Moment | None = None
+    ) -> None:
         self.at = None if at is None else moment_s("at", at)
         if self.at is not None:
             if delay_s != RETRY_LATER_S:
-                raise ValueError("pass only one of `delay_s` and `at`; with `at`, the text is `reason=`")
+                raise ValueError(
+                    "pass only one of `delay_s` and `at`; with `at`, the text is `reason=`"
+                )
             delay_s = max(0.0, self.at - time.time())
         elif isinstance(delay_s, timedelta):
             delay_s = delay_s.total_seconds()
         if not hasattr(delay_s, "__float__") or not 0 <= delay_s <= DELAY_S_MAX:
-            raise ValueError(f"delay_s must be 0 to {DELAY_S_MAX} seconds; `at=` is for a point in time within this range")
+            raise ValueError(
+                f"delay_s must be 0 to {DELAY_S_MAX} seconds; `at=` is for a point in time within this range"
+            )
         self.delay_s = delay_s
         self.reason = str(reason)
         super().__init__(self.reason or f"again in {delay_s:g} s")
@@ -127,5 +133,8 @@ def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
     """The state of a task in a reply."""
     fields["id"] = id
     if "waiting" in fields:
-        fields["waiting_code"], fields["waiting"] = fields["waiting"]["code"], fields["waiting"]["text"]
+        fields["waiting_code"], fields["waiting"] = (
+            fields["waiting"]["code"],
+            fields["waiting"]["text"],
+        )
     return msgspec.convert(fields, TaskStatus)

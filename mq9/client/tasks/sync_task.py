@@ -62,7 +62,9 @@ class SyncTask:
         """What has happened to the task, and then new events until it has ended; see `Task.events`."""
         return iterate(self._wait, self._task.events(after=after, follow=follow))
 
-    def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> Iterator[Part]:
+    def stream(
+        self, *, after: str | None = None, questions: bool = False, typed: bool = False
+    ) -> Iterator[Part]:
         """The live output of the function, and at last the result; see `Task.stream`."""
         return iterate(self._wait, self._task.stream(after=after, questions=questions, typed=typed))
 
@@ -102,7 +104,9 @@ class SyncTask:
         """Let all worker versions try a paused task again; see `Task.resume`."""
         return self._wait(self._task.resume())
 
-    def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False) -> str:
+    def token(
+        self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False
+    ) -> str:
         """A text with which a web page can read this task; see `Task.token`."""
         return self._wait(self._task.token(ttl_s=ttl_s, may_answer=may_answer, typed=typed))
 

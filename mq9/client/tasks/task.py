@@ -11,7 +11,15 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.content import Content
-from mq9.client.data.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
+from mq9.client.data.sealing import (
+    SEALED,
+    TaskSeal,
+    header,
+    is_sealed_value,
+    new_head,
+    new_id,
+    stored_name,
+)
 from mq9.client.data.times import Duration, Moment, due_fields, seconds
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import Payload, SendOptions, message_from
@@ -28,8 +36,24 @@ from mq9.client.tasks.status import (
     TaskStatus,
     task_status,
 )
-from mq9.client.tasks.task_reader import GENERATION_MAX, WAIT_S, WHY_TIMEOUT_S, TaskReader, follow, match_own_question, split_id
-from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNode, check_name, step_from
+from mq9.client.tasks.task_reader import (
+    GENERATION_MAX,
+    WAIT_S,
+    WHY_TIMEOUT_S,
+    TaskReader,
+    follow,
+    match_own_question,
+    split_id,
+)
+from mq9.client.tasks.task_records import (
+    Attempt,
+    Part,
+    Question,
+    Step,
+    TaskNode,
+    check_name,
+    step_from,
+)
 from mq9.errors import NotFound, RequestError, TaskChanged, TaskEnded, error
 from mq9.limits import TOKEN_TTL_S
 from mq9.protocol.address import public_address
@@ -91,7 +115,11 @@ class Task:
     async def input(self) -> Any:
         """What the caller has submitted; a large file as a `File`. None if the broker has it no more, or if it is sealed."""
         item = (await self.reader.get(limit=0, details=True)).get("input")
-        if item is None or self.reader.seal is not None or header(item.get("headers") or {}, SEALED) is not None:
+        if (
+            item is None
+            or self.reader.seal is not None
+            or header(item.get("headers") or {}, SEALED) is not None
+        ):
             return None
         message = message_from({"msg_id": 0, **item})
         message.set_objects(self._client.objects)
@@ -101,17 +129,27 @@ class Task:
         """The latest runs of the function, with their workers and tracebacks."""
         # only the owner of a private mailbox gets those
         await open_with_key(self._client, self.reader.address)
-        return msgspec.convert((await self.reader.get(limit=0, details=True)).get("attempts") or [], list[Attempt])
+        return msgspec.convert(
+            (await self.reader.get(limit=0, details=True)).get("attempts") or [], list[Attempt]
+        )
 
     async def tree(self) -> list[TaskNode]:
         """This task, and then all its subtasks and theirs, the oldest first."""
         await self.reader.get(limit=0)  # finds the current address
         nodes, after = [], None
         while True:
-            reply = await self._client.command("TASK.TREE", self.reader.address, self.reader.name, fields={"after": after})
+            reply = await self._client.command(
+                "TASK.TREE", self.reader.address, self.reader.name, fields={"after": after}
+            )
             for fields in reply["tasks"]:
-                fields["id"] = f"{fields['mail_address']}/{fields['task']}" if fields.get("task") else ""
-                fields["question"] = self.reader.open_question(fields["question"]) if fields.get("question") else None
+                fields["id"] = (
+                    f"{fields['mail_address']}/{fields['task']}" if fields.get("task") else ""
+                )
+                fields["question"] = (
+                    self.reader.open_question(fields["question"])
+                    if fields.get("question")
+                    else None
+                )
                 nodes.append(msgspec.convert(fields, TaskNode))
             if not (after := reply.get("next")):
                 return nodes
@@ -124,8 +162,12 @@ class Task:
         steps: list[Step] = []
         while True:
             fields = {"after": after, "values": True}
-            reply = await self._client.command("TASK.STEPS", self.reader.address, self.reader.name, fields=fields)
-            steps += [step_from(each) for each in reply.get("steps") or () if each["kind"] != "calls"]
+            reply = await self._client.command(
+                "TASK.STEPS", self.reader.address, self.reader.name, fields=fields
+            )
+            steps += [
+                step_from(each) for each in reply.get("steps") or () if each["kind"] != "calls"
+            ]
             if not (after := reply.get("next") or 0):
                 return steps
 
@@ -142,9 +184,15 @@ class Task:
         status, _ = await self.reader.completed(timeout_s)
         if status.result_object:
             return Content(self.reader.download(status))
-        return Content(status.result.encode() if isinstance(status.result, str) else msgspec.json.encode(status.result))
+        return Content(
+            status.result.encode()
+            if isinstance(status.result, str)
+            else msgspec.json.encode(status.result)
+        )
 
-    async def save_result(self, path: str | os.PathLike[str], *, timeout_s: float | None = None) -> None:
+    async def save_result(
+        self, path: str | os.PathLike[str], *, timeout_s: float | None = None
+    ) -> None:
         """Write what `open_result` returns to a file, which appears only when it is complete."""
         await (await self.open_result(timeout_s=timeout_s)).asave(path)
 
@@ -156,7 +204,9 @@ class Task:
         address = self._first_address
         while True:
             wait_ms = round(WAIT_S * 1000) if follow else 0
-            getting = partial(self.reader.get_at, address, after=after, limit=EVENTS_MAX, max_wait_ms=wait_ms)
+            getting = partial(
+                self.reader.get_at, address, after=after, limit=EVENTS_MAX, max_wait_ms=wait_ms
+            )
             reply = await self.reader.follow(getting, math.inf if follow else 0)
             for fields in reply["events"]:
                 after = fields["generation"]
@@ -172,7 +222,9 @@ class Task:
             elif after >= reply["generation"] and not follow:
                 return
 
-    async def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> AsyncIterator[Part]:
+    async def stream(
+        self, *, after: str | None = None, questions: bool = False, typed: bool = False
+    ) -> AsyncIterator[Part]:
         """The live output of the function, and at last the result. Raises TaskFailed as `result` does.
 
         `after` is the `cursor` of the last item that the reader has. With `questions`, the stream also has each open question
@@ -186,15 +238,26 @@ class Task:
     async def _read_question(self, generation: int) -> bool:
         """Set `question` to the value of this event. False: the task does not wait for its answer any more."""
         try:
-            reply = await self.reader.follow(partial(self.reader.get, after=generation - 1, limit=1), math.inf)
+            reply = await self.reader.follow(
+                partial(self.reader.get, after=generation - 1, limit=1), math.inf
+            )
         except NotFound:
             return False
         if reply["generation"] != generation and reply.get("question_id", math.inf) > generation:
             return False
         (fields,) = reply["events"]
-        self._last_event, self._question, self.question = generation, fields.get("event"), self.reader.event(fields).value
+        self._last_event, self._question, self.question = (
+            generation,
+            fields.get("event"),
+            self.reader.event(fields).value,
+        )
         self.asked = msgspec.convert(
-            {**(fields.get("ask") or {}), "id": f".{reply.get('question_id', generation)}", "value": self.question}, Question
+            {
+                **(fields.get("ask") or {}),
+                "id": f".{reply.get('question_id', generation)}",
+                "value": self.question,
+            },
+            Question,
         )
         return True
 
@@ -215,7 +278,12 @@ class Task:
         generation, expected = status["generation"], self._last_event
         question = question or self.asked
         asked_at = status.get("question_id", 0)  # its question stays open while other branches run
-        if question is None and status["state"] == "working" and not asked_at and not self.reader.knows_own_question:
+        if (
+            question is None
+            and status["state"] == "working"
+            and not asked_at
+            and not self.reader.knows_own_question
+        ):
             question = await self._only_question_of_subtask()
         if question is not None:
             question_id = question.id if isinstance(question, Question) else question
@@ -228,7 +296,13 @@ class Task:
             return False
         event = self._question
         if self._last_event != generation:
-            event = next((each.get("event") for each in (await self.reader.get(after=generation - 1, limit=1))["events"]), None)
+            event = next(
+                (
+                    each.get("event")
+                    for each in (await self.reader.get(after=generation - 1, limit=1))["events"]
+                ),
+                None,
+            )
         options, head = SendOptions(), None
         # the answer names its question, so the broker cannot use it for another one
         if self.reader.seal is not None:
@@ -238,8 +312,14 @@ class Task:
                 new_head("answer", self.reader.seal.address, new_id(), asked.id),
             )
         elif is_sealed_value(event):
-            raise error("NO_KEY", reason="the task is sealed: an answer needs the complete id that `submit` has returned")
-        headers = {"mq9-task": status.get("task", self.reader.name), "mq9-if-generation": str(generation)}
+            raise error(
+                "NO_KEY",
+                reason="the task is sealed: an answer needs the complete id that `submit` has returned",
+            )
+        headers = {
+            "mq9-task": status.get("task", self.reader.name),
+            "mq9-if-generation": str(generation),
+        }
         try:
             await self._client.post(self.reader.address, payload, options, headers, None, head)
         except (TaskChanged, TaskEnded):
@@ -248,7 +328,9 @@ class Task:
 
     async def _only_question_of_subtask(self) -> Question | None:
         try:
-            questions = [node.question for node in (await self.tree())[1:] if node.question is not None]
+            questions = [
+                node.question for node in (await self.tree())[1:] if node.question is not None
+            ]
         except RequestError as failure:
             if failure.code not in ("UNKNOWN_COMMAND", "INVALID_REQUEST"):
                 raise
@@ -261,11 +343,18 @@ class Task:
     async def _answer_subtask(self, question_id: str, payload: Payload) -> bool:
         # the answer would be plain, or for any question
         if self.reader.seal is not None or not question_id:
-            raise error("INVALID_REQUEST", reason=f"{question_id!r} is not the id of a question that this task can answer")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"{question_id!r} is not the id of a question that this task can answer",
+            )
         fields = {"id": question_id, "answer": msgspec.Raw(encode_json(payload, "answer"))}
         try:
             await self._client.command(
-                "TASK.ANSWER", self.reader.address, self.reader.name, fields=fields, msg_id=self._client.next_id()
+                "TASK.ANSWER",
+                self.reader.address,
+                self.reader.name,
+                fields=fields,
+                msg_id=self._client.next_id(),
             )
         except (TaskChanged, TaskEnded):
             return False
@@ -276,10 +365,15 @@ class Task:
 
         Signals with the same `msg_id` count once. Returns False if the task has ended.
         """
-        fields, msg_id = signal_fields(self._client, self.reader.seal, name, value), msg_id or self._client.next_id()
+        fields, msg_id = (
+            signal_fields(self._client, self.reader.seal, name, value),
+            msg_id or self._client.next_id(),
+        )
         await self.reader.get(limit=0)  # finds the current address
         try:
-            await self._client.command("TASK.SIGNAL", self.reader.address, self.reader.name, fields=fields, msg_id=msg_id)
+            await self._client.command(
+                "TASK.SIGNAL", self.reader.address, self.reader.name, fields=fields, msg_id=msg_id
+            )
         except TaskEnded:
             return False
         return True
@@ -291,64 +385,109 @@ class Task:
         A number selects the step with this `number`.
         """
         await self.reader.get(limit=0)  # finds the current address
-        fields = {"from_step": self._stored_name(from_step) if from_step and isinstance(from_step, str) else from_step}
+        fields = {
+            "from_step": self._stored_name(from_step)
+            if from_step and isinstance(from_step, str)
+            else from_step
+        }
         await self._client.command(
-            "TASK.RETRY", self.reader.address, self.reader.name, fields=fields, msg_id=self._client.next_id()
+            "TASK.RETRY",
+            self.reader.address,
+            self.reader.name,
+            fields=fields,
+            msg_id=self._client.next_id(),
         )
 
     async def resume(self) -> bool:
         """Let all worker versions try a paused task again. Returns False if it is not paused."""
         await self.reader.get(limit=0)  # finds the current address
-        reply = await self._client.command("TASK.RESUME", self.reader.address, self.reader.name, fields={})
+        reply = await self._client.command(
+            "TASK.RESUME", self.reader.address, self.reader.name, fields={}
+        )
         return bool(reply.get("resumed"))
 
     def _stored_name(self, name: str) -> str:
         return stored_name(self.reader.seal.id if self.reader.seal is not None else "", name)
 
-    async def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False) -> str:
+    async def token(
+        self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False
+    ) -> str:
         """A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions.
 
         Unlike the id, it permits nothing else, and it expires. `typed` is as in `stream`.
         """
         if self.reader.seal is not None:
-            raise error("INVALID_REQUEST", reason="a sealed task has no token, because a page could not decrypt it")
+            raise error(
+                "INVALID_REQUEST",
+                reason="a sealed task has no token, because a page could not decrypt it",
+            )
         await self.reader.get(limit=0)  # finds the current address
-        fields = {"ttl_ms": milliseconds(seconds("ttl_s", ttl_s)), "may_answer": may_answer, "typed": typed or None}
-        return str((await self._client.command("TASK.TOKEN", self.reader.address, self.reader.name, fields=fields))["token"])
+        fields = {
+            "ttl_ms": milliseconds(seconds("ttl_s", ttl_s)),
+            "may_answer": may_answer,
+            "typed": typed or None,
+        }
+        return str(
+            (
+                await self._client.command(
+                    "TASK.TOKEN", self.reader.address, self.reader.name, fields=fields
+                )
+            )["token"]
+        )
 
     async def cancel(self, reason: str = "") -> None:
         """Cancel the task and its subtasks. Its worker stops within a second. Raises TaskEnded if it has ended otherwise."""
         await self.reader.get(limit=0)  # finds the current address
         await self._client.command(
-            "TASK.CANCEL", self.reader.address, self.reader.name, fields={"reason": short_reason(str(reason)) or None}
+            "TASK.CANCEL",
+            self.reader.address,
+            self.reader.name,
+            fields={"reason": short_reason(str(reason)) or None},
         )
 
     async def delete(self) -> None:
         """Delete a task that has ended, with its input, steps, files, subtasks, dead letter and copies in its conversation."""
         await self.reader.get(limit=0)  # finds the current address
-        address = self.given_address if self.reader.address == self._first_address else self.reader.address
-        await self._client.command("TASK.DELETE", address, self.reader.name, fields={}, msg_id=self._client.next_id())
+        address = (
+            self.given_address
+            if self.reader.address == self._first_address
+            else self.reader.address
+        )
+        await self._client.command(
+            "TASK.DELETE", address, self.reader.name, fields={}, msg_id=self._client.next_id()
+        )
 
     async def move(self, *, delay_s: Duration | None = None, at: Moment | None = None) -> int:
         """Make a delayed task due in `delay_s` seconds, or `at` a time. Returns the new time in milliseconds since 1970.
 
         Raises TaskChanged if the task is not delayed any more, and TaskEnded.
         """
-        reply = await self._client.command("TASK.MOVE", self.reader.address, self.reader.name, fields=due_fields(delay_s, at))
+        reply = await self._client.command(
+            "TASK.MOVE", self.reader.address, self.reader.name, fields=due_fields(delay_s, at)
+        )
         return int(reply["due_ms"])
 
 
-def signal_fields(client: CommandClient, seal: TaskSeal | None, name: str, value: Any) -> dict[str, Any]:
+def signal_fields(
+    client: CommandClient, seal: TaskSeal | None, name: str, value: Any
+) -> dict[str, Any]:
     """A signal as the broker gets it."""
     check_name(name, "signal")
-    fields = {"name": stored_name(seal.id if seal else "", name), "value": msgspec.Raw(encode_json(value, "value"))}
+    fields = {
+        "name": stored_name(seal.id if seal else "", name),
+        "value": msgspec.Raw(encode_json(value, "value")),
+    }
     if seal is None:
         return fields
     head = new_head("signal", seal.address, new_id(), seal.id)
-    return fields | {"value": client.sealer.seal_value(seal.agent, head, msgspec.json.encode(fields))}
+    return fields | {
+        "value": client.sealer.seal_value(seal.agent, head, msgspec.json.encode(fields))
+    }
 
 
-def submitted_task(client: CommandClient, address: str, name: str, agent: str | None = None, sealed_id: str = "") -> Task:
+def submitted_task(
+    client: CommandClient, address: str, name: str, agent: str | None = None, sealed_id: str = ""
+) -> Task:
     """A new task. If it is sealed for an `agent`, its id says what its values must belong to."""
     seal = "" if agent is None else f".{client.sealer.recipient(agent).id}.{sealed_id}"
     task = Task(client, f"{public_address(address)}/{name}{seal}")

@@ -22,7 +22,14 @@ import msgspec
 from mq9.client.data.capabilities import capability_headers
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_head, new_id
-from mq9.client.data.wire import Payload, SendOptions, encode_message, reply_fields, send_headers, subject
+from mq9.client.data.wire import (
+    Payload,
+    SendOptions,
+    encode_message,
+    reply_fields,
+    send_headers,
+    subject,
+)
 from mq9.client.requests.commands import CommandClient, EncodedMessage
 from mq9.client.requests.objects import all_results
 from mq9.client.tasks.task import WAIT_S, Task, TaskFailed, follow, split_id
@@ -55,7 +62,9 @@ class TaskGroup:
     """Tasks that any client can follow: `id` is a text, which `Client.task_group` accepts. It is a secret, as that of a task."""
 
     def __init__(self, client: CommandClient, id: str) -> None:  # noqa: A002  # the name of the attribute
-        self._address, self._group, self._key_id, self._sealed_id = split_id(id, "a task group: ADDRESS/GROUP")
+        self._address, self._group, self._key_id, self._sealed_id = split_id(
+            id, "a task group: ADDRESS/GROUP"
+        )
         if self._key_id:
             client.sealer.name_of(self._key_id)  # raises NO_KEY
         self.id = id
@@ -105,12 +114,21 @@ class TaskGroup:
         try:
             async with asyncio.timeout(timeout_s):
                 async for tasks, count in self._pages():  # noqa: B007  # for the end
-                    results.update(zip((task.index for task in tasks), await all_results(map(_result, tasks)), strict=True))
+                    results.update(
+                        zip(
+                            (task.index for task in tasks),
+                            await all_results(map(_result, tasks)),
+                            strict=True,
+                        )
+                    )
         except TimeoutError:
             text = f"not all results after {timeout_s:g} s: {len(results)} tasks are completed"
             raise RequestTimeout("TIMEOUT", text, status=409) from None
         if len(results) < count:
-            raise TaskFailed(f"the group has ended without {count - len(results)} of its {count} tasks", state="canceled")
+            raise TaskFailed(
+                f"the group has ended without {count - len(results)} of its {count} tasks",
+                state="canceled",
+            )
         return [results[index] for index in range(count)]
 
     async def cancel(self, reason: str = "") -> None:
@@ -124,15 +142,23 @@ class TaskGroup:
         while True:
             reply = await self._page(WAIT_S, after=after)
             if reply.get("questions") and not (reply["tasks"] or is_question_logged):
-                log.warning("a task of the group %s waits for an answer: use `questions`, or `mq9 task group questions`", self.id)
+                log.warning(
+                    "a task of the group %s waits for an answer: use `questions`, or `mq9 task group questions`",
+                    self.id,
+                )
                 is_question_logged = True
             after = reply["next"]
-            yield [self._task(each["task"], each["index"]) for each in reply["tasks"]], reply["count"]
+            yield (
+                [self._task(each["task"], each["index"]) for each in reply["tasks"]],
+                reply["count"],
+            )
             if reply["ended"] and (not reply["tasks"] or after >= reply["sent"]):
                 return
 
     async def _page(self, wait_s: float, **position: int) -> dict[str, Any]:
-        getting = partial(self._get, **position, limit=BATCH_REQUESTS_MAX, max_wait_ms=round(wait_s * 1000))
+        getting = partial(
+            self._get, **position, limit=BATCH_REQUESTS_MAX, max_wait_ms=round(wait_s * 1000)
+        )
         return await follow(getting, math.inf, f"task group {self.id}")
 
     def _task(self, name: str, index: int) -> Task:
@@ -143,18 +169,36 @@ class TaskGroup:
 
     async def _get(self, **fields: int) -> dict[str, Any]:
         wait_s = fields.get("max_wait_ms", 0) / 1000
-        return await self._client.command("TASKGROUP.GET", self._address, self._group, fields=fields, wait_s=wait_s)
+        return await self._client.command(
+            "TASKGROUP.GET", self._address, self._group, fields=fields, wait_s=wait_s
+        )
 
 
 class GroupSender:
     """One call of `Client.submit_many`. The constructor raises the errors that need no broker, so nothing is sent then."""
 
-    def __init__(self, client: CommandClient, mail_address: str, payloads: Iterable[Payload], options: SendOptions) -> None:
-        self._route = capability_headers(mail_address, options) if isinstance(mail_address, Capability) else {}
+    def __init__(
+        self,
+        client: CommandClient,
+        mail_address: str,
+        payloads: Iterable[Payload],
+        options: SendOptions,
+    ) -> None:
+        self._route = (
+            capability_headers(mail_address, options)
+            if isinstance(mail_address, Capability)
+            else {}
+        )
         if "@" in mail_address and not self._route:
-            raise error("INVALID_REQUEST", reason="`submit_many` needs a mailbox of this cluster: use `submit` for each task")
+            raise error(
+                "INVALID_REQUEST",
+                reason="`submit_many` needs a mailbox of this cluster: use `submit` for each task",
+            )
         if options.get("key"):
-            raise error("INVALID_REQUEST", reason="`submit_many` has no `key`: each task would replace the one before it")
+            raise error(
+                "INVALID_REQUEST",
+                reason="`submit_many` has no `key`: each task would replace the one before it",
+            )
         self._client = client
         self._address = mail_address
         self._options = options
@@ -162,7 +206,10 @@ class GroupSender:
         self._seal_for = options.get("seal_for")
         self._sealed_id = new_id(self._msg_id)
         headers = send_headers(options)  # this also checks `msg_id`
-        self._messages = [_encoded(index, payload, headers) for index, payload in enumerate(payload_list(payloads))]
+        self._messages = [
+            _encoded(index, payload, headers)
+            for index, payload in enumerate(payload_list(payloads))
+        ]
         self._sealed(0)  # raises NO_KEY, and the errors for options that exclude `seal_for`
 
     async def submit(self, timeout_s: float | None) -> TaskGroup:
@@ -170,12 +217,22 @@ class GroupSender:
         client, fields = self._client, {"count": len(self._messages)}
         msg_id = self._msg_id or client.next_id()
         if isinstance(self._address, Capability):  # a group has one agent
-            self._address = (await client.channel.route(self._address, self._options, timeout_s, msg_id)).mail_address
+            self._address = (
+                await client.channel.route(self._address, self._options, timeout_s, msg_id)
+            ).mail_address
             self._route[ROUTE_ID] = msg_id
-        reply = await client.command("TASKGROUP.CREATE", self._address, fields=fields, msg_id=msg_id, timeout_s=timeout_s)
-        seal = "" if self._seal_for is None else f".{client.sealer.recipient(self._seal_for).id}.{self._sealed_id}"
+        reply = await client.command(
+            "TASKGROUP.CREATE", self._address, fields=fields, msg_id=msg_id, timeout_s=timeout_s
+        )
+        seal = (
+            ""
+            if self._seal_for is None
+            else f".{client.sealer.recipient(self._seal_for).id}.{self._sealed_id}"
+        )
         group = TaskGroup(client, f"{public_address(self._destination)}/{reply['group']}{seal}")
-        if reply.get("duplicate") and ((status := await group.status()).canceled or status.sent == status.count):
+        if reply.get("duplicate") and (
+            (status := await group.status()).canceled or status.sent == status.count
+        ):
             return group
         try:
             for batch in self._batches():
@@ -198,7 +255,11 @@ class GroupSender:
         first = size_bytes = 0
         for end, (raw, _) in enumerate(self._messages, 1):
             size_bytes += len(raw)
-            if end - first == BATCH_REQUESTS_MAX or size_bytes >= BATCH_BYTES_MAX or end == len(self._messages):
+            if (
+                end - first == BATCH_REQUESTS_MAX
+                or size_bytes >= BATCH_BYTES_MAX
+                or end == len(self._messages)
+            ):
                 yield range(first, end)
                 first, size_bytes = end, 0
 
@@ -210,7 +271,12 @@ class GroupSender:
 
     async def _send(self, group: str, index: int, timeout_s: float | None) -> None:
         client, (raw, headers) = self._client, self._sealed(index)
-        headers = {**headers, "mq9-msg-id": client.next_id(), "mq9-task": "new", "mq9-task-group": f"{group}.{index}"}
+        headers = {
+            **headers,
+            "mq9-msg-id": client.next_id(),
+            "mq9-task": "new",
+            "mq9-task-group": f"{group}.{index}",
+        }
         headers |= self._route
         target = subject("AGENT.SEND") if self._route else subject("MSG.SEND", self._destination)
         with _naming(index):
@@ -221,14 +287,18 @@ class GroupSender:
 
 def payload_list(payloads: object) -> list[Payload]:
     """The payloads of a group. Raises INVALID_REQUEST for a value that is probably one payload, or has no order."""
-    is_single = isinstance(payloads, str | bytes | bytearray | memoryview) or any(hasattr(payloads, name) for name in _OF_RECORDS)
+    is_single = isinstance(payloads, str | bytes | bytearray | memoryview) or any(
+        hasattr(payloads, name) for name in _OF_RECORDS
+    )
     if is_single or isinstance(payloads, set | frozenset) or not isinstance(payloads, Iterable):
         reason = f"payloads must be a list with one payload for each task, not a {type(payloads).__name__}"
         raise error("INVALID_REQUEST", reason=reason)
     items = list(islice(payloads, TASKS_MAX + 1))  # a generator may have no end
     if not 0 < len(items) <= TASKS_MAX:
         problem = "has too many items" if items else "is empty"
-        raise error("INVALID_REQUEST", reason=f"payloads {problem}: a group has 1 to {TASKS_MAX} tasks")
+        raise error(
+            "INVALID_REQUEST", reason=f"payloads {problem}: a group has 1 to {TASKS_MAX} tasks"
+        )
     return items
 
 

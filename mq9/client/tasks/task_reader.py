@@ -76,7 +76,9 @@ class TaskReader:
                 fields["result"], head = self.client.sealer.open_value(sealed, "result", self.seal)
                 fields["result_object"], fields["result_files"] = head.object, head.files
             elif sealed is not None:
-                fields["reason"] = str(self.client.sealer.open_value(sealed, "reason", self.seal)[0])
+                fields["reason"] = str(
+                    self.client.sealer.open_value(sealed, "reason", self.seal)[0]
+                )
         elif is_sealed_value(fields.get("result")):  # with the short id, it stays as it is stored
             fields["result_object"] = False
         if "result_files" in fields and not fields.get("result_object") and fields["result_files"]:
@@ -92,7 +94,11 @@ class TaskReader:
             headers = fields["message"].get("headers") or {}
             is_sealed = self.seal is not None or header(headers, SEALED) is not None
             is_file = header(headers, OBJECT) is not None
-            value = None if is_sealed or is_file else decode_payload(message_payload(fields["message"]), headers)
+            value = (
+                None
+                if is_sealed or is_file
+                else decode_payload(message_payload(fields["message"]), headers)
+            )
         elif self.seal is not None and value is not None:
             value, _ = self.client.sealer.open_value(value, "event", self.seal)
         return msgspec.convert({**fields, "value": value}, TaskEvent)
@@ -104,7 +110,9 @@ class TaskReader:
         if not match_own_question(fields["id"]):
             return None
         value, _ = self.client.sealer.open_value(fields.get("question"), "event", self.seal)
-        return Question(fields["id"], value, self.seal.agent, deadline_ms=fields.get("deadline_ms") or 0)
+        return Question(
+            fields["id"], value, self.seal.agent, deadline_ms=fields.get("deadline_ms") or 0
+        )
 
     async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         """The last status, and whether its result contains files."""
@@ -114,7 +122,9 @@ class TaskReader:
             wait_s = WAIT_S if timeout_s is None else max(0.0, min(WAIT_S, end_s - _now_s()))
             fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
             try:
-                reply = await self.client.command("TASK.GET", self.address, self.name, fields=fields, wait_s=wait_s)
+                reply = await self.client.command(
+                    "TASK.GET", self.address, self.name, fields=fields, wait_s=wait_s
+                )
             except UnavailableError as failure:
                 _check_retry(failure, end_s, f"task {self.id}")
                 continue
@@ -125,10 +135,16 @@ class TaskReader:
                 return self.outcome(reply)
             status = self.status(reply)
             if _now_s() >= end_s:
-                text, why = f"no result after {timeout_s:g} s: the task is {status.state}", await self._why() or status.reason
+                text, why = (
+                    f"no result after {timeout_s:g} s: the task is {status.state}",
+                    await self._why() or status.reason,
+                )
                 raise RequestTimeout("TIMEOUT", f"{text}; {why}" if why else text, status=409)
             if status.state == "input-required" and not is_question_logged:
-                log.warning("task %s waits for an answer: use `events` and `answer`, or `mq9 task answer`", self.id)
+                log.warning(
+                    "task %s waits for an answer: use `events` and `answer`, or `mq9 task answer`",
+                    self.id,
+                )
                 is_question_logged = True
 
     def outcome(self, reply: dict[str, Any]) -> tuple[TaskStatus, bool]:
@@ -147,18 +163,28 @@ class TaskReader:
         """The content of a result that is an object."""
         return Download(self.client.objects, read_reference(msgspec.json.encode(status.result)))
 
-    def follow(self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float) -> Awaitable[dict[str, Any]]:
+    def follow(
+        self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float
+    ) -> Awaitable[dict[str, Any]]:
         """Repeat a request until `end_s` while no broker is available."""
         return follow(get, end_s, f"task {self.id}")
 
-    async def parts(self, after: str | None, *, questions: bool, typed: bool = False) -> AsyncIterator[Part]:
+    async def parts(
+        self, after: str | None, *, questions: bool, typed: bool = False
+    ) -> AsyncIterator[Part]:
         """The live output without the result."""
         address = self.address
         while True:
-            fields = {"after": after or None, "max_wait_ms": round(WAIT_S * 1000), "questions" if questions else "cursors": True}
+            fields = {
+                "after": after or None,
+                "max_wait_ms": round(WAIT_S * 1000),
+                "questions" if questions else "cursors": True,
+            }
             if typed:
                 fields["typed"] = True
-            getting = partial(self.client.command, "TASK.STREAM", address, self.name, fields=fields, wait_s=WAIT_S)
+            getting = partial(
+                self.client.command, "TASK.STREAM", address, self.name, fields=fields, wait_s=WAIT_S
+            )
             reply = await self.follow(getting, math.inf)
             for item in reply.get("parts") or ():
                 if item["kind"] != "question":
@@ -201,15 +227,25 @@ class TaskReader:
         content = await Content(download).load("use `open_result()` or `save_result(path)`")
         kind = download.reference.type
         try:
-            return content if kind == BYTES else content.decode() if kind == TEXT else msgspec.json.decode(content)
+            return (
+                content
+                if kind == BYTES
+                else content.decode()
+                if kind == TEXT
+                else msgspec.json.decode(content)
+            )
         except (ValueError, RecursionError):
-            raise error("DATA_DAMAGED", reason="the result does not have the type of its reference") from None
+            raise error(
+                "DATA_DAMAGED", reason="the result does not have the type of its reference"
+            ) from None
 
     async def _why(self) -> str:
         """Why the task waits; empty if the broker does not say it soon."""
         with suppress(Mq9Error):
             fields = {"limit": 0, "why": True}
-            reply = await self.client.command("TASK.GET", self.address, self.name, fields=fields, timeout_s=WHY_TIMEOUT_S)
+            reply = await self.client.command(
+                "TASK.GET", self.address, self.name, fields=fields, timeout_s=WHY_TIMEOUT_S
+            )
             return str(reply["waiting"]["text"])
         return ""
 
@@ -223,7 +259,9 @@ def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002
     return (address, sealed[1], sealed[2], sealed[3]) if sealed else (address, name, "", "")
 
 
-async def follow(get: Callable[[], Awaitable[dict[str, Any]]], end_s: float, what: str) -> dict[str, Any]:
+async def follow(
+    get: Callable[[], Awaitable[dict[str, Any]]], end_s: float, what: str
+) -> dict[str, Any]:
     """Repeat a request until `end_s` while no broker is available, for example because it restarts."""
     while True:
         try:

@@ -122,7 +122,11 @@ class Part(msgspec.Struct, frozen=True):
 
     def __eq__(self, other: object) -> bool:
         """Without the cursor and the label, which a reader of text cannot predict."""
-        return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (other.kind, other.value, other.omitted)
+        return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (
+            other.kind,
+            other.value,
+            other.omitted,
+        )
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -139,7 +143,9 @@ class Part(msgspec.Struct, frozen=True):
         event, value = self.kind, self.value
         if self.type != TEXT:
             event, value = self.type, {"value": value, "source": self.source, "id": self.id}
-        data = msgspec.json.encode(value, enc_hook=lambda file: {"name": file.name, "size": file.size})
+        data = msgspec.json.encode(
+            value, enc_hook=lambda file: {"name": file.name, "size": file.size}
+        )
         return f"id: {self.cursor}\nevent: {event}\ndata: {data.decode()}\n\n"
 
     @property

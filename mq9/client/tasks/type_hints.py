@@ -15,7 +15,9 @@ from typing import Any, Final, get_type_hints
 
 # An AttributeError comes from a submodule that only type checkers import.
 MISSING_NAME: Final = (NameError, AttributeError)
-IMPORT_ADVICE: Final = "mq9 converts values to this type, so import it in the module, outside of `if TYPE_CHECKING`"
+IMPORT_ADVICE: Final = (
+    "mq9 converts values to this type, so import it in the module, outside of `if TYPE_CHECKING`"
+)
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
@@ -34,7 +36,9 @@ def resolve(annotation: Any, function: Callable[..., Any]) -> Any:
     definition = _definition_of(function)
     type_parameters = {each.__name__: each for each in getattr(definition, "__type_params__", ())}
     holder = SimpleNamespace(__annotations__={"value": annotation})
-    return get_type_hints(holder, getattr(definition, "__globals__", {}), type_parameters, include_extras=True)["value"]
+    return get_type_hints(
+        holder, getattr(definition, "__globals__", {}), type_parameters, include_extras=True
+    )["value"]
 
 
 def _definition_of(function: Any) -> Any:
@@ -45,5 +49,7 @@ def _definition_of(function: Any) -> Any:
     if inspect.isroutine(function):
         return function
     if inspect.isclass(function):
-        return _definition_of(function.__init__ if inspect.isfunction(function.__init__) else function.__new__)
+        return _definition_of(
+            function.__init__ if inspect.isfunction(function.__init__) else function.__new__
+        )
     return _definition_of(type(function).__call__)

@@ -31,7 +31,9 @@ def closest(records: Records, value: dict[str, Any]) -> dict[str, Any]:
         with suppress(ValueError):
             converted = convert(json)
             fields = set(msgspec.json.decode(encode_json(converted, name)))
-            by_rank.setdefault((len(fields.intersection(value)), -len(fields)), {})[name] = converted
+            by_rank.setdefault((len(fields.intersection(value)), -len(fields)), {})[name] = (
+                converted
+            )
     return by_rank[max(by_rank)] if by_rank else {}
 
 
@@ -56,4 +58,6 @@ def name_of(kind: Any) -> str:
 
 def is_record(kind: Any) -> bool:
     """Whether it is a dataclass, or a model of pydantic or msgspec."""
-    return isinstance(kind, type) and (is_dataclass(kind) or hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct))
+    return isinstance(kind, type) and (
+        is_dataclass(kind) or hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct)
+    )

@@ -44,7 +44,15 @@ from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.moves import LEAVE
 
-__all__ = ["CONNECT_TIMEOUT_S", "DEFAULT_URL", "ConnectOptions", "Connection", "nats_connection", "redacted", "server_list"]
+__all__ = [
+    "CONNECT_TIMEOUT_S",
+    "DEFAULT_URL",
+    "ConnectOptions",
+    "Connection",
+    "nats_connection",
+    "redacted",
+    "server_list",
+]
 
 log = logging.getLogger("mq9.client")
 
@@ -69,7 +77,9 @@ log.addFilter(_filter_log)  # for the whole package, which uses one log
 
 
 @contextlib.asynccontextmanager
-async def nats_connection(servers: str | Iterable[str], options: ConnectOptions) -> AsyncIterator[PubSub]:
+async def nats_connection(
+    servers: str | Iterable[str], options: ConnectOptions
+) -> AsyncIterator[PubSub]:
     """Core publish and subscribe, with the options and errors of this client."""
     connection = Connection(server_list(servers), options)
     await connection.open()
@@ -86,7 +96,11 @@ class Connection:
         self.generation = 0
         self.on_reconnect: Callable[[], None] | None = None
         self.is_closed = True  # also before `open`, and after the last attempt to reconnect
-        self._inboxes = inbox_prefix(tenant) if (tenant := options.get("tenant")) else options.get("inbox_prefix", "_INBOX")
+        self._inboxes = (
+            inbox_prefix(tenant)
+            if (tenant := options.get("tenant"))
+            else options.get("inbox_prefix", "_INBOX")
+        )
         self.nats = PubSub(self, self._inboxes, tenant or "")
         self.urls = urls
         self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
@@ -138,7 +152,9 @@ class Connection:
         opens the connection again."""
         if self.is_closed:
             return asyncio.get_running_loop()
-        is_current = self.loop is not None and self.loop.is_running() and self._process == process_number()
+        is_current = (
+            self.loop is not None and self.loop.is_running() and self._process == process_number()
+        )
         if not is_current or self._task.done():
             self._begin()
             self._start(None)
@@ -193,7 +209,11 @@ class Connection:
             raise self._closed_error()
 
     def _closed_error(self) -> Mq9Error:
-        reason = NOT_CONNECTED if self.loop is None else f"the connection to {self.dialer.where} is closed"
+        reason = (
+            NOT_CONNECTED
+            if self.loop is None
+            else f"the connection to {self.dialer.where} is closed"
+        )
         return Closed("UNAVAILABLE", f"unavailable: {reason}", status=409)
 
     # --- Connecting -----------------------------------------------------------------------------------------------
@@ -332,7 +352,9 @@ class Connection:
         if self.exchange.link is not None and not self._waiting:
             return
         cause = str(self.dialer.last_failure or "")
-        attempts.set_blocked(f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else ""))
+        attempts.set_blocked(
+            f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else "")
+        )
         await self._wait_in_line()
         attempts.set_blocked("")
 
@@ -377,7 +399,9 @@ class Connection:
                 raise attempts.deadline_error() from failure
             finally:
                 exchange.end(token)
-        return await attempts.run(partial(self._attempt, attempts, subject, payload, decode, headers))
+        return await attempts.run(
+            partial(self._attempt, attempts, subject, payload, decode, headers)
+        )
 
     def _is_ready(self) -> bool:
         """Whether the caller can give a request directly to the exchange: `request` would do nothing else."""
@@ -385,11 +409,21 @@ class Connection:
             self.loop is asyncio.get_running_loop()
             and self.exchange.link is not None
             and self._process == process_number()
-            and not (self.is_closed or self._waiting or self._task.done() or "opentelemetry.trace" in sys.modules)
+            and not (
+                self.is_closed
+                or self._waiting
+                or self._task.done()
+                or "opentelemetry.trace" in sys.modules
+            )
         )
 
     async def _attempt(
-        self, attempts: Attempts, subject: str, payload: bytes, decode: Callable[[bytes], Result], headers: dict[str, str] | None
+        self,
+        attempts: Attempts,
+        subject: str,
+        payload: bytes,
+        decode: Callable[[bytes], Result],
+        headers: dict[str, str] | None,
     ) -> Result:
         return decode((await self.request(attempts, subject, payload, headers)).data)
 
@@ -418,7 +452,12 @@ class Connection:
         return msg
 
     async def _send(
-        self, attempts: Attempts, subject: str, payload: bytes, headers: dict[str, str] | None, parts: list[Msg] | None
+        self,
+        attempts: Attempts,
+        subject: str,
+        payload: bytes,
+        headers: dict[str, str] | None,
+        parts: list[Msg] | None,
     ) -> Msg:
         owner = self._owner()
         if owner is not asyncio.get_running_loop():
@@ -428,16 +467,25 @@ class Connection:
         _check_sizes(subject, headers, header, payload, self.payload_max)
         if parts is not None:  # a FETCH
             attempts.token = attempts.token or self.exchange.new_token()
-        reply = await self.exchange.request(subject, header, payload, parts, token=attempts.token, is_suspect=attempts.is_suspect)
+        reply = await self.exchange.request(
+            subject, header, payload, parts, token=attempts.token, is_suspect=attempts.is_suspect
+        )
         self._check_responder(reply, subject)
         return Msg(reply, self.nats)
 
     def _check_responder(self, reply: Delivery, subject: str) -> None:
         if not reply.payload and read_headers(reply.header).get(STATUS) == NO_RESPONDERS:
-            raise error("UNAVAILABLE", reason=f"{self.dialer.where} has no mq9 broker that answers on {subject}")
+            raise error(
+                "UNAVAILABLE",
+                reason=f"{self.dialer.where} has no mq9 broker that answers on {subject}",
+            )
 
     async def request_all(
-        self, subject: str, messages: Iterable[tuple[bytes, dict[str, str]]], decode: Callable[[bytes], Result], timeout_s: float
+        self,
+        subject: str,
+        messages: Iterable[tuple[bytes, dict[str, str]]],
+        decode: Callable[[bytes], Result],
+        timeout_s: float,
     ) -> list[Result | Mq9Error]:
         """Send requests with these payloads and headers at once, without retries. Returns the decoded reply or the error of each.
 
@@ -446,7 +494,11 @@ class Connection:
         self.check_open()
         if self._next_link is not None:
             await self._wait_in_line()
-        payload_max = self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX) if self.exchange.link else PAYLOAD_BYTES_MAX
+        payload_max = (
+            self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX)
+            if self.exchange.link
+            else PAYLOAD_BYTES_MAX
+        )
         results: list[Result | Mq9Error | None] = []
         requests = []
         for payload, headers in messages:
@@ -459,9 +511,14 @@ class Connection:
                 results.append(None)
                 requests.append((header, payload))
         replies = iter(await self.exchange.request_all(subject, requests, timeout_s))
-        return [self._decoded(next(replies), subject, decode) if result is None else result for result in results]
+        return [
+            self._decoded(next(replies), subject, decode) if result is None else result
+            for result in results
+        ]
 
-    def _decoded(self, reply: Delivery | Mq9Error, subject: str, decode: Callable[[bytes], Result]) -> Result | Mq9Error:
+    def _decoded(
+        self, reply: Delivery | Mq9Error, subject: str, decode: Callable[[bytes], Result]
+    ) -> Result | Mq9Error:
         if isinstance(reply, Mq9Error):
             return reply
         try:
@@ -471,20 +528,35 @@ class Connection:
             return failure
 
 
-def _check_sizes(subject: str, headers: dict[str, str] | None, header: bytes, payload: bytes, payload_max: int) -> None:
+def _check_sizes(
+    subject: str, headers: dict[str, str] | None, header: bytes, payload: bytes, payload_max: int
+) -> None:
     """A server closes the connection of a client that exceeds its limits, so the client must know them."""
     subject_bytes = len(subject.encode())
     if subject_bytes > SUBJECT_BYTES_MAX:
-        raise error("INVALID_ADDRESS", reason=f"the subject has {subject_bytes} bytes, and the limit is {SUBJECT_BYTES_MAX}")
+        raise error(
+            "INVALID_ADDRESS",
+            reason=f"the subject has {subject_bytes} bytes, and the limit is {SUBJECT_BYTES_MAX}",
+        )
     if headers and len(header) > HEADERS_BYTES_MAX:
         name, _ = max(headers.items(), key=lambda each: len(each[1]))
-        reason = f"all headers together have {len(header)} bytes, and the limit is {HEADERS_BYTES_MAX}"
+        reason = (
+            f"all headers together have {len(header)} bytes, and the limit is {HEADERS_BYTES_MAX}"
+        )
         raise error("INVALID_HEADER", name=name, reason=reason)
     if len(header) + len(payload) > payload_max:
-        size = f"{len(payload)} + {len(header)} header" if len(payload) <= payload_max else len(payload)
+        size = (
+            f"{len(payload)} + {len(header)} header"
+            if len(payload) <= payload_max
+            else len(payload)
+        )
         raise error("PAYLOAD_TOO_LARGE", size=size, limit=payload_max)
 
 
 def _response_lost(link: Link) -> Mq9Error:
     kind = LinkRejected if link.server_errors else ResponseLost
-    return kind("UNAVAILABLE", f"unavailable: the connection broke: {link.last_error or 'the server closed it'}", status=409)
+    return kind(
+        "UNAVAILABLE",
+        f"unavailable: the connection broke: {link.last_error or 'the server closed it'}",
+        status=409,
+    )

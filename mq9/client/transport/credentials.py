@@ -25,6 +25,9 @@ def signed_fields(path: str, nonce: str) -> dict[str, str]:
     parts, seeds = _PART.findall(text), _SEED_LINE.findall(text)
     seed = private_key(seeds[0]) if seeds else None
     if seed is None:
-        raise error("INVALID_REQUEST", reason=f"{path} contains no seed of a NATS user, which begins with SU")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{path} contains no seed of a NATS user, which begins with SU",
+        )
     fields = sign(seed, nonce)
     return {**fields, "jwt": parts[0]} if len(parts) > 1 else fields

@@ -31,7 +31,9 @@ GREETING_SHARE: Final = 0.4
 # their handshakes take a twentieth of a second of processor time; servers wait for 2 s
 AT_ONCE: Final = 32
 
-_turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = WeakValueDictionary()
+_turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = (
+    WeakValueDictionary()
+)
 
 
 def connecting(url: str = "") -> asyncio.Semaphore:
@@ -94,7 +96,9 @@ class Dialer:
 
     def __init__(self, urls: list[str], options: ConnectOptions, events: LinkEvents) -> None:
         if options.get("tls_first") and any(url.lower().startswith("ws://") for url in urls):
-            raise error("INVALID_REQUEST", reason="`tls_first` needs TLS: write wss:// instead of ws://")
+            raise error(
+                "INVALID_REQUEST", reason="`tls_first` needs TLS: write wss:// instead of ws://"
+            )
         self.servers = Servers(urls, options.get("announced_servers"))
         self.last_failure: OSError | None = None  # at a configured address
         self._urls = urls
@@ -113,11 +117,15 @@ class Dialer:
     async def connect(self) -> Link:
         """The first link. Raises UNAVAILABLE or FORBIDDEN; a wrong address fails soon, because there are few attempts."""
         rounds = max(1, self._options.get("reconnect_attempts", 1))
-        race = Race(self._try_first, rounds, self._pause_s, hedge_s=GREETING_SHARE * self._timeout_s)
+        race = Race(
+            self._try_first, rounds, self._pause_s, hedge_s=GREETING_SHARE * self._timeout_s
+        )
         try:
             async with connecting(), asyncio.timeout(self._timeout_s):
                 link = await race.run(self.servers.configured)
-                link = link or await Race(self.try_server, 1, self._pause_s).run(self.servers.announced)
+                link = link or await Race(self.try_server, 1, self._pause_s).run(
+                    self.servers.announced
+                )
         except TimeoutError as failure:
             raise self._connect_error(self.last_failure or failure) from failure
         if link is None:
@@ -167,7 +175,9 @@ class Dialer:
             link = await self._greet(server, tls)
         try:
             async with login, asyncio.timeout(self._timeout_s / len(self._urls)):
-                await link.log_in(tls, self._tls_name(server), self.connect_fields(server, link.info))
+                await link.log_in(
+                    tls, self._tls_name(server), self.connect_fields(server, link.info)
+                )
         except BaseException:  # also after a cancellation, the socket must close
             link.discard()
             if link.info.get("ldm") and not (self._was_connected or server.is_announced):
@@ -183,12 +193,16 @@ class Dialer:
         if self._options.get("tls_first"):
             return await self._dial(server, tls, tls_after_s=0)
         try:
-            return await self._dial(server, tls, tls_after_s=0 if server in self.servers.tls_first else GREETING_WAIT_S)
+            return await self._dial(
+                server, tls, tls_after_s=0 if server in self.servers.tls_first else GREETING_WAIT_S
+            )
         except NotTlsFirst:
             self.servers.tls_first.discard(server)
         return await self._dial(server, tls, tls_after_s=None)
 
-    async def _dial(self, server: Server, tls: ssl.SSLContext | None, tls_after_s: float | None) -> Link:
+    async def _dial(
+        self, server: Server, tls: ssl.SSLContext | None, tls_after_s: float | None
+    ) -> Link:
         link = Link(server, self._events, turn=self._dials[server])
         self._dials[server] += 1
         try:
@@ -200,19 +214,26 @@ class Dialer:
         except asyncio.CancelledError:  # the time is over
             if link.local_port and not link.received:
                 may_need_tls = tls is None and not server.is_websocket
-                self._on_failure(server, ConnectionError(NO_GREETING if may_need_tls else "the server sent no greeting"))
+                self._on_failure(
+                    server,
+                    ConnectionError(NO_GREETING if may_need_tls else "the server sent no greeting"),
+                )
             raise
         return link
 
     def _tls(self, server: Server) -> ssl.SSLContext | None:
         """None if the client does not require TLS."""
         options = self._options
-        if self._certificates is not None and not issubclass(type(self._certificates.latest()), ssl.SSLContext):
+        if self._certificates is not None and not issubclass(
+            type(self._certificates.latest()), ssl.SSLContext
+        ):
             # monkey patching has replaced the class
             self._certificates = _read_certificates(options)
         tls = options.get("tls") if self._certificates is None else self._certificates.latest()
         has_tls_url = any(each.scheme in ("tls", "wss") for each in self.servers.configured)
-        if tls is None and (has_tls_url or options.get("tls_first") or self.servers.needs_tls(server)):
+        if tls is None and (
+            has_tls_url or options.get("tls_first") or self.servers.needs_tls(server)
+        ):
             return ssl.create_default_context()
         return tls
 
@@ -229,8 +250,15 @@ class Dialer:
         # not an import, because this package imports the client
         version = sys.modules["mq9"].__version__
         fields: dict[str, object] = {
-            "verbose": False, "pedantic": False, "echo": True, "headers": True, "no_responders": True, "protocol": 1,
-            "lang": "python3", "version": version, "name": given.get("name", "mq9-python"),
+            "verbose": False,
+            "pedantic": False,
+            "echo": True,
+            "headers": True,
+            "no_responders": True,
+            "protocol": 1,
+            "lang": "python3",
+            "version": version,
+            "name": given.get("name", "mq9-python"),
         }
         # without a nonce, the server knows no nkeys
         if (file := given.get("credentials")) and info.get("nonce"):
@@ -263,8 +291,13 @@ class Dialer:
             refusal = error("FORBIDDEN", reason=reason)
             return CredentialsRejected(refusal.code, refusal.text, status=refusal.status)
         if isinstance(cause, ConnectionRefusedError):
-            return error("UNAVAILABLE", reason=f"no server at {self.where}: start one with `mq9 server`")
-        return error("UNAVAILABLE", reason=f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}")
+            return error(
+                "UNAVAILABLE", reason=f"no server at {self.where}: start one with `mq9 server`"
+            )
+        return error(
+            "UNAVAILABLE",
+            reason=f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}",
+        )
 
     @property
     def where(self) -> str:
@@ -274,11 +307,16 @@ class Dialer:
 
 def _read_certificates(options: ConnectOptions) -> Renewed[ssl.SSLContext] | None:
     """Those in the files of the options. Raises INVALID_REQUEST if a file cannot be used."""
-    files = Files(options.get("tls_cert") or "", options.get("tls_key") or "", options.get("tls_ca") or "")
+    files = Files(
+        options.get("tls_cert") or "", options.get("tls_key") or "", options.get("tls_ca") or ""
+    )
     if not any(files):
         return None
     if options.get("tls") is not None:
-        raise error("INVALID_REQUEST", reason="`tls` replaces `tls_ca`, `tls_cert` and `tls_key`: use only one of both")
+        raise error(
+            "INVALID_REQUEST",
+            reason="`tls` replaces `tls_ca`, `tls_cert` and `tls_key`: use only one of both",
+        )
     if files.key and not files.cert:
         raise error("INVALID_REQUEST", reason="`tls_key` needs `tls_cert`")
     return Renewed(files, client_tls)

@@ -48,7 +48,9 @@ class Direct:
         self._frames: Iterator[replies.ServerFrame]
         self._inbox = b""
 
-    def request(self, subject: str, payload: bytes, headers: dict[str, str], then: bytes = b"") -> bytes | None:
+    def request(
+        self, subject: str, payload: bytes, headers: dict[str, str], then: bytes = b""
+    ) -> bytes | None:
         """The reply, if it is a success; the frames of `then` follow it. With None, the broker may have got the request."""
         if not self._can_send(payload) or not self._lock.acquire(blocking=False):
             return None
@@ -79,12 +81,21 @@ class Direct:
         if link is not self._link:
             self._close()
         is_busy = len(self._times_s) == OPEN_AFTER and now_s - self._times_s[0] < IDLE_S
-        if self._socket is None and is_busy and now_s >= self._paused_until_s and link and not link.server.is_websocket:
+        if (
+            self._socket is None
+            and is_busy
+            and now_s >= self._paused_until_s
+            and link
+            and not link.server.is_websocket
+        ):
             self._open(link)
         return self._socket is not None
 
     def _open(self, link: Link) -> None:
-        self._socket, self._link = socket.create_connection((link.server.host, link.server.port), SILENCE_S), link
+        self._socket, self._link = (
+            socket.create_connection((link.server.host, link.server.port), SILENCE_S),
+            link,
+        )
         open_sockets.add(self._socket.fileno())
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._frames = self._read_frames()
@@ -95,21 +106,33 @@ class Direct:
         if not link.is_tls_first:
             self._start_tls(link)
         self._inbox = f"{self._connection.nats.new_inbox()}.".encode()
-        self._socket.sendall(greeting + replies.subscribe(self._inbox + b"*", b"", b"1") + replies.PING)
+        self._socket.sendall(
+            greeting + replies.subscribe(self._inbox + b"*", b"", b"1") + replies.PING
+        )
         self._next(Pong)
         call_on(link.lost.get_loop(), self._close_when_idle, link, self._socket)
 
     def _start_tls(self, link: Link) -> None:
         assert self._socket is not None
         if link.tls is not None:
-            self._socket = link.tls[0].wrap_socket(self._socket, server_hostname=link.tls[1], do_handshake_on_connect=False)
+            self._socket = link.tls[0].wrap_socket(
+                self._socket, server_hostname=link.tls[1], do_handshake_on_connect=False
+            )
             self._socket.do_handshake()
 
-    def _request(self, subject: str, payload: bytes, headers: dict[str, str], then: bytes) -> bytes | None:
+    def _request(
+        self, subject: str, payload: bytes, headers: dict[str, str], then: bytes
+    ) -> bytes | None:
         assert self._socket is not None
         inbox = self._inbox + secrets.token_hex(16).encode()
-        with trace_request(subject, payload, headers, None) if "opentelemetry.trace" in sys.modules else nullcontext() as trace:
-            self._socket.sendall(replies.publish(subject.encode(), inbox, replies.header_block(headers), payload))
+        with (
+            trace_request(subject, payload, headers, None)
+            if "opentelemetry.trace" in sys.modules
+            else nullcontext() as trace
+        ):
+            self._socket.sendall(
+                replies.publish(subject.encode(), inbox, replies.header_block(headers), payload)
+            )
             reply = self._next(replies.Delivery)
             if trace is not None:
                 trace(Msg(reply, self._connection.nats))

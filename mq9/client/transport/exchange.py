@@ -39,7 +39,9 @@ EXPIRY_PAUSE_S: Final = 0.01  # at least this time is between two searches for e
 END_PAUSE_S: Final = 0.25
 FETCH: Final = "$mq9.AI.MSG.FETCH."
 # The subjects of the requests that can wait, with their address.
-_WAITS: Final = re.compile(r"\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)")
+_WAITS: Final = re.compile(
+    r"\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)"
+)
 
 
 class _Request(msgspec.Struct):
@@ -63,7 +65,9 @@ OnReply = Callable[[list[Delivery] | Mq9Error], None]
 class Exchange:
     """The requests and the subscriptions of one connection."""
 
-    def __init__(self, inbox_prefix: str, nats: PubSub, on_suggestion: Callable[[bytes], None] | None = None) -> None:
+    def __init__(
+        self, inbox_prefix: str, nats: PubSub, on_suggestion: Callable[[bytes], None] | None = None
+    ) -> None:
         """`on_suggestion` gets the address of a broker to which the connection should move."""
         self.link: Link | None = None
         self.connected = asyncio.Event()  # also set when the connection has ended
@@ -121,7 +125,9 @@ class Exchange:
         finally:
             self.end(token)
 
-    def begin(self, token: bytes, subject: str, header: bytes, payload: bytes, deadline_s: float) -> asyncio.Future[Delivery]:
+    def begin(
+        self, token: bytes, subject: str, header: bytes, payload: bytes, deadline_s: float
+    ) -> asyncio.Future[Delivery]:
         """Send a request. The future gets the reply, an error of `request`, or TimeoutError. Then the caller must call `end`."""
         future = self._loop.create_future()
         self._requests[token] = _Request(subject, future, deadline_s)
@@ -139,12 +145,22 @@ class Exchange:
     def _end_wait(self, token: bytes, subject: str) -> None:
         """If this request waits at the broker, it gets its reply at once."""
         if found := _WAITS.fullmatch(subject):
-            self.send(replies.publish(f"$mq9.AI.WAIT.END.{found[1] or found[2]}".encode(), b"", b"", self._inbox + token))
+            self.send(
+                replies.publish(
+                    f"$mq9.AI.WAIT.END.{found[1] or found[2]}".encode(),
+                    b"",
+                    b"",
+                    self._inbox + token,
+                )
+            )
 
     def _set_timer(self, at_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_s = None if at_s == math.inf else self._loop.call_at(at_s, self._expire), at_s
+        self._timer, self._timer_s = (
+            None if at_s == math.inf else self._loop.call_at(at_s, self._expire),
+            at_s,
+        )
 
     def _expire(self) -> None:
         """End the requests whose deadline has passed."""
@@ -195,12 +211,19 @@ class Exchange:
             link.write(frame)
             await asyncio.wait([link.ping(), link.lost], return_when=asyncio.FIRST_COMPLETED)
             if link.lost.done() and link.server_errors > errors:
-                raise error("INVALID_REQUEST", reason=f"the server has closed the connection because of it: {link.last_error}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"the server has closed the connection because of it: {link.last_error}",
+                )
 
     async def wait_idle(self) -> None:
         """Wait until every request has its reply. A FETCH waits for no more messages."""
         while self._requests:
-            fetches = {token: request for token, request in self._requests.items() if request.subject.startswith(FETCH)}
+            fetches = {
+                token: request
+                for token, request in self._requests.items()
+                if request.subject.startswith(FETCH)
+            }
             for token, request in fetches.items():
                 self._end_wait(token, request.subject)
             futures = [request.future for request in (fetches or self._requests).values()]
@@ -248,7 +271,9 @@ class Exchange:
             request = self._requests.get(token)
             if request is None:
                 pushed.setdefault(token, []).append(delivery)
-            elif request.parts is not None and is_streamed((msg := Msg(delivery, self._nats)).headers):
+            elif request.parts is not None and is_streamed(
+                (msg := Msg(delivery, self._nats)).headers
+            ):
                 request.parts.append(msg)
             elif not request.future.done():
                 request.future.set_result(delivery)
@@ -267,9 +292,13 @@ class Exchange:
         is_for_inbox = self._inbox.decode() in text  # then no reply can arrive
         for request in self._requests.values():
             if is_for_inbox or f'"{request.subject}"' in text:
-                request.fail(error("FORBIDDEN", reason=f"permissions violation for {request.subject}"))
+                request.fail(
+                    error("FORBIDDEN", reason=f"permissions violation for {request.subject}")
+                )
         if is_for_inbox:
-            self._end_open_requests(error("FORBIDDEN", reason="permissions violation for the inbox"))
+            self._end_open_requests(
+                error("FORBIDDEN", reason="permissions violation for the inbox")
+            )
 
 
 def _outcome(future: asyncio.Future[Delivery], timeout_s: float) -> Delivery | Mq9Error:

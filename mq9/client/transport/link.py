@@ -105,7 +105,9 @@ class Link(asyncio.BufferedProtocol):
 
     # --- Opening --------------------------------------------------------------------------------------------------
 
-    async def greet(self, tls: ssl.SSLContext | None, tls_name: str, tls_after_s: float | None) -> None:
+    async def greet(
+        self, tls: ssl.SSLContext | None, tls_name: str, tls_after_s: float | None
+    ) -> None:
         """Connect, and wait for INFO. With `tls`, begin the handshake if the server is silent for `tls_after_s`.
 
         Raises OSError, for example NotTlsFirst.
@@ -119,7 +121,11 @@ class Link(asyncio.BufferedProtocol):
                 self.tls = (tls, tls_name)
             else:
                 await self._open_socket(None, "")
-                await asyncio.wait([self._has_info, self.lost], timeout=tls_after_s, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(
+                    [self._has_info, self.lost],
+                    timeout=tls_after_s,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
                 if tls is not None and not self.received:
                     await self._start_tls(tls, tls_name)
             self.is_tls_first = self.tls is not None
@@ -132,7 +138,9 @@ class Link(asyncio.BufferedProtocol):
 
     async def _open_socket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
         opened = await open_socket(self.server.host, self.server.port, self._turn)
-        await self._loop.create_connection(lambda: self, sock=opened, ssl=tls, server_hostname=tls_name if tls else None)
+        await self._loop.create_connection(
+            lambda: self, sock=opened, ssl=tls, server_hostname=tls_name if tls else None
+        )
 
     async def _open_websocket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
         from mq9.client.transport.websocket import WebSocket  # noqa: PLC0415  # few programs need it
@@ -143,7 +151,9 @@ class Link(asyncio.BufferedProtocol):
         await self._open_socket(context, tls_name)
         self._write_websocket()
 
-    async def log_in(self, tls: ssl.SSLContext | None, tls_name: str, fields: Mapping[str, object]) -> None:
+    async def log_in(
+        self, tls: ssl.SSLContext | None, tls_name: str, fields: Mapping[str, object]
+    ) -> None:
         """Send CONNECT. With `tls`, the client sends nothing without TLS.
 
         Raises OSError: also for a server that rejects the client, or has no certificate that the client trusts.
@@ -161,7 +171,9 @@ class Link(asyncio.BufferedProtocol):
             await self._until(self._next_pong())
         except Rejected as failure:
             if self.is_tls_first and self.info.get("tls_required") and not self.server_errors:
-                raise Rejected(f"{failure}; if a load balancer terminates TLS, the broker must not require TLS again") from None
+                raise Rejected(
+                    f"{failure}; if a load balancer terminates TLS, the broker must not require TLS again"
+                ) from None
             raise
 
     async def _upgrade(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
@@ -178,7 +190,9 @@ class Link(asyncio.BufferedProtocol):
         if self._transport is None or self._transport.is_closing():
             raise ConnectionResetError("the server closed the connection")
         context = tls or ssl.create_default_context()
-        transport = await self._loop.start_tls(self._transport, self, context, server_hostname=tls_name)
+        transport = await self._loop.start_tls(
+            self._transport, self, context, server_hostname=tls_name
+        )
         if transport is None:
             raise ConnectionError("the connection was closed during the TLS handshake")
         self._transport, self.tls = transport, (context, tls_name)
@@ -274,7 +288,9 @@ class Link(asyncio.BufferedProtocol):
             case ServerError():
                 self.last_error = frame.text
                 # -ERR has no code
-                self._rejection = Unauthorized if "authorization" in frame.text.lower() else Rejected
+                self._rejection = (
+                    Unauthorized if "authorization" in frame.text.lower() else Rejected
+                )
                 self.server_errors += 1
                 log.debug("%s: %s", self.server.url, frame.text)
                 self._events.on_server_error(frame.text)

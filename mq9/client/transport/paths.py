@@ -85,7 +85,10 @@ class Servers:
         """The client uses this link now."""
         if not link.server.is_announced:
             info = link.info
-            is_unrelayed = (info.get("client_port"), info.get("server_ip"), info.get("port")) == (link.local_port, *link.remote)
+            is_unrelayed = (info.get("client_port"), info.get("server_ip"), info.get("port")) == (
+                link.local_port,
+                *link.remote,
+            )
             self._entrance = _Entrance(
                 cluster=info.get("cluster"),
                 has_tls=link.tls is not None or bool(info.get("tls_required")),
@@ -99,7 +102,11 @@ class Servers:
         """Remember the other servers of the cluster. They have the credentials and the transport of this one."""
         if "connect_urls" not in link.info or self._mode == "ignore":
             return
-        others = [each for address in link.info["connect_urls"] or () if (each := other_server(link.server, address))]
+        others = [
+            each
+            for address in link.info["connect_urls"] or ()
+            if (each := other_server(link.server, address))
+        ]
         if not (link.server.is_announced or self.may_follow):
             self._look_for(link.server, others)
         known = {(each.host, each.port) for each in self.configured}
@@ -114,7 +121,9 @@ class Servers:
             self._entrance.is_known_direct = True
         else:
             period = time.monotonic() // LOOKUP_S
-            self._entrance.lookups = {host: _addresses(host, period) for host in hosts} | self._entrance.lookups
+            self._entrance.lookups = {
+                host: _addresses(host, period) for host in hosts
+            } | self._entrance.lookups
 
     def avoid(self, server: Server) -> None:
         """Try this server last in its group."""
@@ -129,7 +138,9 @@ def _read_mode(option: str | None) -> str:
     mode = given or os.environ.get(MODE_VARIABLE, "").strip() or "auto"
     if mode.lower() not in MODES:
         name = "`announced_servers`" if given else MODE_VARIABLE
-        raise error("INVALID_REQUEST", reason=f"{name} must be auto, follow or ignore, not {mode!r}")
+        raise error(
+            "INVALID_REQUEST", reason=f"{name} must be auto, follow or ignore, not {mode!r}"
+        )
     return mode.lower()
 
 
@@ -145,7 +156,12 @@ def _addresses(host: str, _period: float) -> set[str]:
 
     def resolve() -> None:
         with suppress(OSError, UnicodeError):
-            found.update([str(each[4][0]) for each in _socket.getaddrinfo(host, None, type=_socket.SOCK_STREAM)])
+            found.update(
+                [
+                    str(each[4][0])
+                    for each in _socket.getaddrinfo(host, None, type=_socket.SOCK_STREAM)
+                ]
+            )
 
     green.start_thread(resolve, ())
     return found

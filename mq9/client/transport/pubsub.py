@@ -34,7 +34,9 @@ class Msg:
         self.reply = delivery.reply.decode("utf-8", "replace")
         self.data = delivery.payload
         self.size_bytes = len(delivery.header) + len(delivery.payload)
-        self.headers: dict[str, str] | None = read_headers(delivery.header) if delivery.header else None
+        self.headers: dict[str, str] | None = (
+            read_headers(delivery.header) if delivery.header else None
+        )
         self._nats = nats
 
     async def respond(self, data: bytes) -> None:
@@ -48,7 +50,9 @@ Callback = Callable[[Msg], Awaitable[object]]
 class Subscription:
     """Calls a function for each message of a subject, one after the other."""
 
-    def __init__(self, nats: PubSub, subject: str, queue: str, sid: bytes, callback: Callback) -> None:
+    def __init__(
+        self, nats: PubSub, subject: str, queue: str, sid: bytes, callback: Callback
+    ) -> None:
         self.frame = replies.subscribe(subject.encode(), queue.encode(), sid)
         self.sid = sid
         self._nats = nats
@@ -98,9 +102,17 @@ class PubSub:
         """The subject with the prefix of the tenant of the client, which the broker does not add to plain subjects."""
         return with_prefix(self._prefix, subject)
 
-    async def publish(self, subject: str, payload: bytes, reply: str = "", headers: Mapping[str, str] | None = None) -> None:
+    async def publish(
+        self,
+        subject: str,
+        payload: bytes,
+        reply: str = "",
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
         """Send a message. If the client is not connected, the message is lost."""
-        frame = replies.publish(subject.encode(), reply.encode(), header_block(headers or {}), payload)
+        frame = replies.publish(
+            subject.encode(), reply.encode(), header_block(headers or {}), payload
+        )
         self._connection.exchange.send(frame)
 
     async def subscribe(self, subject: str, queue: str = "", *, cb: Callback) -> Subscription:

@@ -17,7 +17,9 @@ Attempt = Callable[[Server, asyncio.Lock], Awaitable[Link | None]]
 class Race:
     """One search for a link, with up to `rounds` attempts for each server."""
 
-    def __init__(self, attempt: Attempt, rounds: float, pause_s: float, *, hedge_s: float | None = None) -> None:
+    def __init__(
+        self, attempt: Attempt, rounds: float, pause_s: float, *, hedge_s: float | None = None
+    ) -> None:
         """An attempt that has taken `hedge_s` continues, and a further one begins beside it."""
         self._hedge_s = hedge_s
         self._attempt = attempt
@@ -48,7 +50,9 @@ class Race:
                 loop.result()
         return self._winner
 
-    async def _dial(self, server: Server, start: asyncio.Event | None, next_start: asyncio.Event) -> None:
+    async def _dial(
+        self, server: Server, start: asyncio.Event | None, next_start: asyncio.Event
+    ) -> None:
         if start is not None:
             await start.wait()
         timer = asyncio.get_running_loop().call_later(HEAD_START_S, next_start.set)
@@ -72,7 +76,11 @@ class Race:
     async def _attempt_between_logins(self, server: Server) -> Link | None:
         async with self._login:
             pass  # a running login will probably succeed, and then no further socket is needed
-        timer = asyncio.get_running_loop().call_later(self._hedge_s, self._hedge, server) if self._hedge_s else None
+        timer = (
+            asyncio.get_running_loop().call_later(self._hedge_s, self._hedge, server)
+            if self._hedge_s
+            else None
+        )
         try:
             return await self._attempt(server, self._login)
         finally:

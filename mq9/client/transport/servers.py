@@ -41,7 +41,11 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
     """The URLs in `servers`: an iterable, or one string with commas.
     Raises INVALID_REQUEST if one is not a server URL."""
     parts = servers.split(",") if isinstance(servers, str) else list(servers)
-    urls = [part.strip() if "://" in part else f"nats://{part.strip()}" for part in parts if part.strip()]
+    urls = [
+        part.strip() if "://" in part else f"nats://{part.strip()}"
+        for part in parts
+        if part.strip()
+    ]
     for url in urls:
         try:
             parsed = urlsplit(url)
@@ -51,7 +55,9 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
         if not is_valid:
             # it can be a password up to its comma
             is_cut = "@" not in url and any("@" in each for each in urls)
-            shown = "one of the list; in a password, write a comma as %2C" if is_cut else redacted(url)
+            shown = (
+                "one of the list; in a password, write a comma as %2C" if is_cut else redacted(url)
+            )
             raise error("INVALID_REQUEST", reason=f"not a server URL: {shown}")
     if not urls:
         raise error("INVALID_REQUEST", reason="no server URL")
@@ -86,15 +92,23 @@ def other_server(server: Server, address: str) -> Server | None:
         return None
     # a certificate rarely contains an IP address
     tls_name = (server.tls_name or server.host) if _is_ip(host) else ""
-    return replace(server, host=host, port=port, path="", tls_name=tls_name, is_announced=True) if host else None
+    return (
+        replace(server, host=host, port=port, path="", tls_name=tls_name, is_announced=True)
+        if host
+        else None
+    )
 
 
 def parse_server(text: str) -> Server:
     """The server at a URL of `server_list`."""
     url = urlsplit(text)
     path = f"{url.path}?{url.query}" if url.query else url.path
-    user, password = (None if part is None else unquote(part) for part in (url.username, url.password))
-    return Server(url.scheme, url.hostname or "", url.port or DEFAULT_PORTS[url.scheme], path, user, password)
+    user, password = (
+        None if part is None else unquote(part) for part in (url.username, url.password)
+    )
+    return Server(
+        url.scheme, url.hostname or "", url.port or DEFAULT_PORTS[url.scheme], path, user, password
+    )
 
 
 def _is_ip(host: str) -> bool:

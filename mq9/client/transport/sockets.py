@@ -27,7 +27,11 @@ async def open_socket(host: str, port: int, turn: int) -> socket.socket:
         while waiting or running:
             if waiting:
                 running.add(asyncio.create_task(_connect(*waiting.popleft())))
-            done, _ = await asyncio.wait(running, timeout=HEAD_START_S if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(
+                running,
+                timeout=HEAD_START_S if waiting else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
             for task in done:
                 running.remove(task)
                 try:
@@ -45,7 +49,9 @@ async def open_socket(host: str, port: int, turn: int) -> socket.socket:
 async def _resolve(host: str, port: int) -> list[tuple[int, Any]]:
     """The family and the socket address of each IP address."""
     try:
-        return [(socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6, (host, port))]
+        return [
+            (socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6, (host, port))
+        ]
     except ValueError:
         pass  # only a name needs a thread
     try:

@@ -54,7 +54,9 @@ class WebSocket:
         if failure is not None:
             raise ConnectionError(str(failure)) from failure
         if self._protocol.close_expected() and not content:
-            raise ConnectionError(f"the server has closed the WebSocket: {self._protocol.close_reason or 'no reason'}")
+            raise ConnectionError(
+                f"the server has closed the WebSocket: {self._protocol.close_reason or 'no reason'}"
+            )
         return b"".join(content)
 
 

@@ -15,7 +15,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
-from starlette.authentication import AuthCredentials, AuthenticationBackend, AuthenticationError, SimpleUser
+from starlette.authentication import (
+    AuthCredentials,
+    AuthenticationBackend,
+    AuthenticationError,
+    SimpleUser,
+)
 from starlette.requests import HTTPConnection
 
 from mq9.client.client import Client
@@ -30,7 +35,9 @@ NO_TASK: Final = "0"
 class Callers(AuthenticationBackend):
     """Checks the callers of one agent."""
 
-    def __init__(self, make_client: Callable[[ConnectOptions | None], Client], mail_address: str) -> None:
+    def __init__(
+        self, make_client: Callable[[ConnectOptions | None], Client], mail_address: str
+    ) -> None:
         """`make_client` creates a client with the credentials of a caller. For None, it uses those of the gateway."""
         self._make_client = make_client
         self._mail_address = mail_address
@@ -48,7 +55,9 @@ class Callers(AuthenticationBackend):
             except Forbidden as failure:
                 raise AuthenticationError(failure.text) from failure
             except Mq9Error as failure:
-                raise AuthenticationError(f"the broker cannot check the credentials: {failure.text}") from failure
+                raise AuthenticationError(
+                    f"the broker cannot check the credentials: {failure.text}"
+                ) from failure
             self._remembered.pop(key, None)
             if len(self._remembered) >= A2A_CALLERS_MAX:
                 del self._remembered[next(iter(self._remembered))]
@@ -71,7 +80,13 @@ class Callers(AuthenticationBackend):
     async def _full_address(self, gateway: Client) -> str:
         """The address of the agent with the prefix of its tenant; empty if the broker is too old to say it."""
         try:
-            return str((await gateway.command("ACCESS.CHECK", fields={"mail_address": self._mail_address}))["full_address"])
+            return str(
+                (
+                    await gateway.command(
+                        "ACCESS.CHECK", fields={"mail_address": self._mail_address}
+                    )
+                )["full_address"]
+            )
         except RequestError as failure:
             if failure.code != "UNKNOWN_COMMAND":
                 raise
@@ -101,14 +116,18 @@ def _parse(header: str) -> tuple[str, ConnectOptions]:
             return _token_name(value), {"token": value}
     except (ValueError, binascii.Error):
         pass
-    raise AuthenticationError("credentials of the broker are needed: Basic, or Bearer with an API key or an access token")
+    raise AuthenticationError(
+        "credentials of the broker are needed: Basic, or Bearer with an API key or an access token"
+    )
 
 
 def _token_name(token: str) -> str:
     """The name of the user. Access tokens are replaced often, so their issuer and subject identify the user."""
     parts = token.split(".")
     if len(parts) == 3:
-        claims: dict[str, Any] = msgspec.json.decode(shallow(base64.urlsafe_b64decode(parts[1] + "==")), type=dict[str, Any])
+        claims: dict[str, Any] = msgspec.json.decode(
+            shallow(base64.urlsafe_b64decode(parts[1] + "==")), type=dict[str, Any]
+        )
         if "sub" in claims:
             return f"subject {claims.get('iss')} {claims['sub']}"
     return f"key {hashlib.sha256(token.encode()).hexdigest()}"

@@ -44,7 +44,9 @@ async def find_agent(client: CommandClient, name: str, *, is_published: bool = F
     await client.mailbox_create(CARDS, exist_ok=True)
     message_key = _message_key(name)
     stored = await client.query(CARDS, key=message_key)
-    record = {field: value for field in RECORDED if (value := agents[0].get(field))} if agents else {}
+    record = (
+        {field: value for field in RECORDED if (value := agents[0].get(field))} if agents else {}
+    )
     if record and [message.json() for message in stored] != [record]:
         await client.send(CARDS, record, key=message_key)
         stored = await client.query(CARDS, key=message_key)
@@ -67,16 +69,25 @@ def _read(record: dict[str, Any]) -> FoundAgent:
         parse_lenient(record.get("agent_card") or {}, card)
     except ParseError:
         card = AgentCard()
-    is_plain = BINDING not in (record.get("protocolBinding"), *(each.protocol_binding for each in card.supported_interfaces))
+    is_plain = BINDING not in (
+        record.get("protocolBinding"),
+        *(each.protocol_binding for each in card.supported_interfaces),
+    )
     del card.supported_interfaces[:]
     card.supported_interfaces.append(
-        AgentInterface(url=f"mq9://broker/{mail_address}", protocol_binding=BINDING, protocol_version=PROTOCOL_VERSION_1_0)
+        AgentInterface(
+            url=f"mq9://broker/{mail_address}",
+            protocol_binding=BINDING,
+            protocol_version=PROTOCOL_VERSION_1_0,
+        )
     )
     description = record.get("description") or name
     card.name = card.name or name
     card.description = card.description or description
     card.version = card.version or "1"
-    card.capabilities.CopyFrom(AgentCapabilities(streaming=True, push_notifications=False, extended_agent_card=False))
+    card.capabilities.CopyFrom(
+        AgentCapabilities(streaming=True, push_notifications=False, extended_agent_card=False)
+    )
     del card.signatures[:]  # they are for the unchanged card
     if not card.default_input_modes:
         card.default_input_modes.extend(["text/plain", "application/json"])
@@ -84,5 +95,7 @@ def _read(record: dict[str, Any]) -> FoundAgent:
         card.default_output_modes.extend(["text/plain", "application/json"])
     if not card.skills:
         tags = [tag for tag in record.get("tags") or [] if isinstance(tag, str)]
-        card.skills.append(AgentSkill(id=name, name=name, description=description, tags=tags or [name]))
+        card.skills.append(
+            AgentSkill(id=name, name=name, description=description, tags=tags or [name])
+        )
     return FoundAgent(card, mail_address, is_plain)

@@ -51,21 +51,31 @@ CANCEL_TIMEOUT_S: Final = 10.0  # for the method `cancel` of the executor
 
 @asynccontextmanager
 async def serve(
-    client: Client, executor: AgentExecutor, card: AgentCard, mail_address: str, *, concurrency: int = 10
+    client: Client,
+    executor: AgentExecutor,
+    card: AgentCard,
+    mail_address: str,
+    *,
+    concurrency: int = 10,
 ) -> AsyncIterator[Consumer]:
     """Register the agent, and process its requests in the background, up to `concurrency` at the same time.
 
     A card with signatures is registered unchanged. Any other one gets an interface for the mailbox.
     """
     interface = AgentInterface(
-        url=f"mq9://broker/{public_address(mail_address)}", protocol_binding=BINDING, protocol_version=PROTOCOL_VERSION_1_0
+        url=f"mq9://broker/{public_address(mail_address)}",
+        protocol_binding=BINDING,
+        protocol_version=PROTOCOL_VERSION_1_0,
     )
     registered = AgentCard()
     registered.CopyFrom(card)
     registered.supported_interfaces.insert(0, interface)
     registered.capabilities.streaming = True
     registered.capabilities.push_notifications = False
-    fields = {"agent_card": MessageToDict(card if card.signatures else registered), "protocolBinding": BINDING}
+    fields = {
+        "agent_card": MessageToDict(card if card.signatures else registered),
+        "protocolBinding": BINDING,
+    }
     runner = _Runner(client, executor)
     async with (
         client.agent(card.name, card.description, mailbox=mail_address, card=fields) as me,
@@ -110,7 +120,9 @@ class _Runner:
         events.has_ended = True
         try:
             async with asyncio.timeout(CANCEL_TIMEOUT_S):
-                await self._executor.cancel(events.context(CancelTaskRequest(id=events.task_id)), events)
+                await self._executor.cancel(
+                    events.context(CancelTaskRequest(id=events.task_id)), events
+                )
         except Exception:  # the task is cancelled anyway
             log.exception("the agent cannot cancel task %s", events.task_id)
 
@@ -118,7 +130,9 @@ class _Runner:
 class _Events(EventQueue):
     """The events of one call of the executor. Each event is durable when `enqueue_event` returns."""
 
-    def __init__(self, running: RunningTask, task_id: str, request: SendMessageRequest, known: Event | None) -> None:
+    def __init__(
+        self, running: RunningTask, task_id: str, request: SendMessageRequest, known: Event | None
+    ) -> None:
         """`known` is the task before this message, if there is one."""
         self.task_id = task_id
         self.has_ended = False
@@ -143,7 +157,11 @@ class _Events(EventQueue):
     async def enqueue_event(self, event: Event) -> None:
         """Store the event, and the task after it."""
         if self.has_ended:
-            log.debug("task %s has ended: its agent reports %s too late", self.task_id, type(event).__name__)
+            log.debug(
+                "task %s has ended: its agent reports %s too late",
+                self.task_id,
+                type(event).__name__,
+            )
             return
         if isinstance(event, A2AMessage):
             await self._answer(event)
@@ -152,22 +170,33 @@ class _Events(EventQueue):
             raise InvalidAgentResponseError("the agent has reported an event of another task")
         if self._task is None:
             status = TaskStatus(state=TaskState.TASK_STATE_SUBMITTED)
-            self._task = Task(id=self.task_id, context_id=self._message.context_id, status=status, history=[self._message])
+            self._task = Task(
+                id=self.task_id,
+                context_id=self._message.context_id,
+                status=status,
+                history=[self._message],
+            )
         apply(event, self._task)
         await self._store(self._task, event, self._task.status.state)
 
     async def _answer(self, message: A2AMessage) -> None:
         """The agent answers without a task."""
         if self._task is not None:
-            raise InvalidAgentResponseError("the agent has sent a message after it had reported a task")
+            raise InvalidAgentResponseError(
+                "the agent has sent a message after it had reported a task"
+            )
         message.task_id, message.context_id = self.task_id, self._message.context_id
         await self._store(message, message, TaskState.TASK_STATE_COMPLETED)
 
-    async def _store(self, result: Task | A2AMessage, event: Event | None, state: TaskState) -> None:
+    async def _store(
+        self, result: Task | A2AMessage, event: Event | None, state: TaskState
+    ) -> None:
         # An agent may continue while it waits for an authorisation, so only `finish` reports this state to the broker.
         is_final = state in TERMINAL_TASK_STATES or state == TaskState.TASK_STATE_INPUT_REQUIRED
         try:
-            await self._running.update(state=state_name(state) if is_final else "working", **update_fields(result, event))
+            await self._running.update(
+                state=state_name(state) if is_final else "working", **update_fields(result, event)
+            )
         except RequestError as failure:
             if failure.code != "PAYLOAD_TOO_LARGE":
                 raise
@@ -185,4 +214,8 @@ class _Events(EventQueue):
             return
         status = TaskStatus(state=TaskState.TASK_STATE_COMPLETED)
         status.timestamp.GetCurrentTime()
-        await self.enqueue_event(TaskStatusUpdateEvent(task_id=self.task_id, context_id=self._task.context_id, status=status))
+        await self.enqueue_event(
+            TaskStatusUpdateEvent(
+                task_id=self.task_id, context_id=self._task.context_id, status=status
+            )
+        )

@@ -44,7 +44,11 @@ from a2a.types import (
     Task,
     TaskPushNotificationConfig,
 )
-from a2a.utils.constants import A2A_JSON_MEDIA_TYPE, AGENT_CARD_WELL_KNOWN_PATH, PROTOCOL_VERSION_1_0
+from a2a.utils.constants import (
+    A2A_JSON_MEDIA_TYPE,
+    AGENT_CARD_WELL_KNOWN_PATH,
+    PROTOCOL_VERSION_1_0,
+)
 from a2a.utils.errors import (
     ContentTypeNotSupportedError,
     InvalidRequestError,
@@ -93,23 +97,44 @@ async def gateway(
     for name in names:
         agent = await find_agent(client, name, is_published=True)
         configs = await start_push(agent.mail_address) if start_push is not None else None
-        handler = AgentHandler(RemoteAgent(client, agent.mail_address, is_plain=agent.is_plain), configs)
-        login = Middleware(AuthenticationMiddleware, backend=make_callers(agent.mail_address), on_error=_on_login_failed)
-        operations = Mount("/", routes=[*create_jsonrpc_routes(handler, "/"), *create_rest_routes(handler)], middleware=[login])
-        card = Route(AGENT_CARD_WELL_KNOWN_PATH, partial(_show_card, client, name, url, configs is not None))
+        handler = AgentHandler(
+            RemoteAgent(client, agent.mail_address, is_plain=agent.is_plain), configs
+        )
+        login = Middleware(
+            AuthenticationMiddleware,
+            backend=make_callers(agent.mail_address),
+            on_error=_on_login_failed,
+        )
+        operations = Mount(
+            "/",
+            routes=[*create_jsonrpc_routes(handler, "/"), *create_rest_routes(handler)],
+            middleware=[login],
+        )
+        card = Route(
+            AGENT_CARD_WELL_KNOWN_PATH, partial(_show_card, client, name, url, configs is not None)
+        )
         mounts.append(Mount(f"/{name}", routes=[card, operations]))
     return Starlette(
-        routes=mounts, middleware=[Middleware(RequestLimits, origin=url), Middleware(Parameters), Middleware(MediaType)]
+        routes=mounts,
+        middleware=[
+            Middleware(RequestLimits, origin=url),
+            Middleware(Parameters),
+            Middleware(MediaType),
+        ],
     )
 
 
-async def _show_card(client: Client, name: str, url: str, has_push: bool, request: Request) -> Response:
+async def _show_card(
+    client: Client, name: str, url: str, has_push: bool, request: Request
+) -> Response:
     """The card of an agent, with the addresses of the gateway."""
     agent = await find_agent(client, name, is_published=True)
     del agent.card.supported_interfaces[:]
     for binding, path in (("JSONRPC", "/"), ("HTTP+JSON", "")):
         interface = AgentInterface(
-            url=f"{url}/{quote(name)}{path}", protocol_binding=binding, protocol_version=PROTOCOL_VERSION_1_0
+            url=f"{url}/{quote(name)}{path}",
+            protocol_binding=binding,
+            protocol_version=PROTOCOL_VERSION_1_0,
         )
         agent.card.supported_interfaces.append(interface)
     agent.card.capabilities.push_notifications = has_push
@@ -117,7 +142,9 @@ async def _show_card(client: Client, name: str, url: str, has_push: bool, reques
     del agent.card.security_requirements[:]
     for scheme in ("Bearer", "Basic") if client.needs_credentials else ():
         agent.card.security_schemes[scheme.lower()].http_auth_security_scheme.scheme = scheme
-        agent.card.security_requirements.append(SecurityRequirement(schemes={scheme.lower(): StringList()}))
+        agent.card.security_requirements.append(
+            SecurityRequirement(schemes={scheme.lower(): StringList()})
+        )
     response = JSONResponse(agent_card_to_dict(agent.card))
     response.headers["Cache-Control"] = f"public, max-age={CARD_MAX_AGE_S}"
     response.headers["Last-Modified"] = formatdate(agent.changed_s, usegmt=True)
@@ -158,9 +185,15 @@ class RequestLimits:
         # Without these checks, a web page could use the agents of its visitor through a gateway on the same machine.
         is_own = is_own_host(url_host(f"//{headers.get('host', '')}"), [self._host])
         if headers.get("origin", self._origin) != self._origin or not is_own:
-            return JSONResponse({"error": f"only requests to {self._origin}, and of its own pages, are allowed"}, 403)
+            return JSONResponse(
+                {"error": f"only requests to {self._origin}, and of its own pages, are allowed"},
+                403,
+            )
         if headers.get("content-type", "").partition(";")[0].strip().lower() not in MEDIA_TYPES:
-            return JSONResponse(build_error_response(None, ContentTypeNotSupportedError("the body must be JSON")), 415)
+            return JSONResponse(
+                build_error_response(None, ContentTypeNotSupportedError("the body must be JSON")),
+                415,
+            )
         return None
 
 
@@ -215,7 +248,9 @@ async def _read_body(receive: Receive) -> bytes | Response:
                 body += message.get("body", b"")
                 is_complete = not message.get("more_body")
                 if len(body) > PAYLOAD_BYTES_MAX:
-                    return JSONResponse({"error": f"the body is larger than {PAYLOAD_BYTES_MAX} bytes"}, 413)
+                    return JSONResponse(
+                        {"error": f"the body is larger than {PAYLOAD_BYTES_MAX} bytes"}, 413
+                    )
     except TimeoutError:
         return JSONResponse({"error": "the body is not complete"}, 408)
     try:
@@ -233,12 +268,20 @@ class AgentHandler(RequestHandler):
         self._configs = configs
 
     @validate_request_params
-    async def on_message_send(self, params: SendMessageRequest, context: ServerCallContext) -> Task | Message:
-        return await self._agent.send(params, context.user.user_name, self._take_config(params, context))
+    async def on_message_send(
+        self, params: SendMessageRequest, context: ServerCallContext
+    ) -> Task | Message:
+        return await self._agent.send(
+            params, context.user.user_name, self._take_config(params, context)
+        )
 
     @validate_request_params
-    async def on_message_send_stream(self, params: SendMessageRequest, context: ServerCallContext) -> AsyncGenerator[Event, None]:
-        async for event in self._agent.stream(params, context.user.user_name, self._take_config(params, context)):
+    async def on_message_send_stream(
+        self, params: SendMessageRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event, None]:
+        async for event in self._agent.stream(
+            params, context.user.user_name, self._take_config(params, context)
+        ):
             yield event
 
     @validate_request_params
@@ -251,22 +294,30 @@ class AgentHandler(RequestHandler):
     @validate_request_params
     async def on_get_task(self, params: GetTaskRequest, context: ServerCallContext) -> Task:
         validate_history_length(params)
-        return apply_history_length(await self._agent.get(params.id, context.user.user_name), params)
+        return apply_history_length(
+            await self._agent.get(params.id, context.user.user_name), params
+        )
 
     @validate_request_params
-    async def on_list_tasks(self, params: ListTasksRequest, context: ServerCallContext) -> ListTasksResponse:
+    async def on_list_tasks(
+        self, params: ListTasksRequest, context: ServerCallContext
+    ) -> ListTasksResponse:
         return await self._agent.list(params, context.user.user_name)
 
     @validate_request_params
     async def on_cancel_task(self, params: CancelTaskRequest, context: ServerCallContext) -> Task:
         return await self._agent.cancel(params.id, context.user.user_name)
 
-    async def on_get_extended_agent_card(self, params: GetExtendedAgentCardRequest, context: ServerCallContext) -> AgentCard:
+    async def on_get_extended_agent_card(
+        self, params: GetExtendedAgentCardRequest, context: ServerCallContext
+    ) -> AgentCard:
         raise UnsupportedOperationError("the agent has no extended card")
 
     # --- Push notifications ---------------------------------------------------------------------------------------
 
-    def _take_config(self, request: SendMessageRequest, context: ServerCallContext) -> OnSent | None:
+    def _take_config(
+        self, request: SendMessageRequest, context: ServerCallContext
+    ) -> OnSent | None:
         """Remove the configuration from a request, because the agent must not get its credentials. Returns what stores it."""
         if not request.configuration.HasField("task_push_notification_config"):
             return None
@@ -282,9 +333,13 @@ class AgentHandler(RequestHandler):
 
         return store
 
-    async def _store(self, config: TaskPushNotificationConfig, after: int, context: ServerCallContext) -> None:
+    async def _store(
+        self, config: TaskPushNotificationConfig, after: int, context: ServerCallContext
+    ) -> None:
         with a2a_errors():
-            await self._push().set(config, _media_type(context.state.get("headers", {})), after, context.user.user_name)
+            await self._push().set(
+                config, _media_type(context.state.get("headers", {})), after, context.user.user_name
+            )
 
     def _push(self) -> PushConfigs:
         if self._configs is None:
@@ -325,9 +380,15 @@ class AgentHandler(RequestHandler):
     ) -> ListTaskPushNotificationConfigsResponse:
         configs = await self._configs_for(params.task_id, context)
         with a2a_errors():
-            found = [config for config in await configs.list(params.task_id) if config.id > params.page_token]
+            found = [
+                config
+                for config in await configs.list(params.task_id)
+                if config.id > params.page_token
+            ]
         page = found[: params.page_size] if params.page_size > 0 else found
-        return ListTaskPushNotificationConfigsResponse(configs=page, next_page_token=page[-1].id if page != found else "")
+        return ListTaskPushNotificationConfigsResponse(
+            configs=page, next_page_token=page[-1].id if page != found else ""
+        )
 
     @validate_request_params
     async def on_delete_task_push_notification_config(

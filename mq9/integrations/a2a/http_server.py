@@ -30,7 +30,9 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in the base class
         super().connection_made(transport)
         others = [_network(each) for each in self.connections if each is not self]
-        if self.limit_concurrency and not has_room(_network(self), self.limit_concurrency, len(others), others):
+        if self.limit_concurrency and not has_room(
+            _network(self), self.limit_concurrency, len(others), others
+        ):
             self.limit_concurrency = 0
         self.loop.call_later(A2A_HEADER_TIMEOUT_S, self._check)
 
@@ -71,12 +73,20 @@ class HttpServer:
     """Listens at once, so that `url` is known before there is an application."""
 
     def __init__(
-        self, host: str, port: int, cert: str = "", key: str = "", *, connections_max: int = A2A_CONNECTIONS_MAX
+        self,
+        host: str,
+        port: int,
+        cert: str = "",
+        key: str = "",
+        *,
+        connections_max: int = A2A_CONNECTIONS_MAX,
     ) -> None:
         """`cert` and `key` are files for HTTPS, which can be renewed. Raises INVALID_REQUEST if they cannot be used."""
         self._certificates = Renewed(Files(cert, key), _context) if cert else None
         is_ipv6 = ":" in host
-        self._socket = socket.create_server((host, port), family=socket.AF_INET6 if is_ipv6 else socket.AF_INET)
+        self._socket = socket.create_server(
+            (host, port), family=socket.AF_INET6 if is_ipv6 else socket.AF_INET
+        )
         self._cert, self._key = cert or None, key or None
         self._connections_max = connections_max
         self.url = f"{'https' if cert else 'http'}://{f'[{host}]' if is_ipv6 else host}:{self._socket.getsockname()[1]}"
@@ -84,9 +94,16 @@ class HttpServer:
     async def run(self, application: ASGIApp) -> None:
         """Serve until the process gets SIGINT or SIGTERM."""
         config = Config(
-            application, http=Connection, ws="none", lifespan="off", log_level="warning", server_header=False,
-            limit_concurrency=self._connections_max, timeout_graceful_shutdown=SHUTDOWN_S,
-            ssl_certfile=self._cert, ssl_keyfile=self._key,
+            application,
+            http=Connection,
+            ws="none",
+            lifespan="off",
+            log_level="warning",
+            server_header=False,
+            limit_concurrency=self._connections_max,
+            timeout_graceful_shutdown=SHUTDOWN_S,
+            ssl_certfile=self._cert,
+            ssl_keyfile=self._key,
         )
         config.load()
         if self._certificates is not None:

@@ -68,7 +68,9 @@ class Job(msgspec.Struct):
 class PushConfigs:
     """The configurations for the tasks of one agent."""
 
-    def __init__(self, client: CommandClient, mail_address: str, key: str, allowed: Networks) -> None:
+    def __init__(
+        self, client: CommandClient, mail_address: str, key: str, allowed: Networks
+    ) -> None:
         """`key` is the agent key. `allowed`: networks that notifications may reach although they are not public."""
         self.mail_address = mail_address
         self.allowed = allowed
@@ -77,7 +79,9 @@ class PushConfigs:
         self.jobs = self._address("")
 
     def _hash(self, *words: str) -> str:
-        return hmac.digest(self._key.encode(), msgspec.json.encode([self.mail_address, *words]), "sha256").hex()[:32]
+        return hmac.digest(
+            self._key.encode(), msgspec.json.encode([self.mail_address, *words]), "sha256"
+        ).hex()[:32]
 
     def _address(self, task_id: str) -> str:
         address = f"a2a.push.{self._hash(task_id)}"
@@ -91,19 +95,27 @@ class PushConfigs:
     def check(self, config: TaskPushNotificationConfig) -> None:
         """Raise InvalidParamsError if no notification with this configuration can be sent."""
         if config.ByteSize() > A2A_PUSH_CONFIG_BYTES_MAX:
-            raise InvalidParamsError(f"a configuration for push notifications has at most {A2A_PUSH_CONFIG_BYTES_MAX} bytes")
+            raise InvalidParamsError(
+                f"a configuration for push notifications has at most {A2A_PUSH_CONFIG_BYTES_MAX} bytes"
+            )
         in_headers = config.token + config.authentication.scheme + config.authentication.credentials
         if not (in_headers.isascii() and in_headers.isprintable()):
-            raise InvalidParamsError("the token and the credentials become HTTP headers, so they must be printable ASCII")
+            raise InvalidParamsError(
+                "the token and the credentials become HTTP headers, so they must be printable ASCII"
+            )
         try:
             check_url(config.url, self.allowed, FLAG)
         except Mq9Error as failure:
             raise InvalidParamsError(failure.text.removeprefix("invalid request: ")) from None
 
-    async def set(self, config: TaskPushNotificationConfig, media_type: str, after: int, caller: str) -> None:
+    async def set(
+        self, config: TaskPushNotificationConfig, media_type: str, after: int, caller: str
+    ) -> None:
         """Store a configuration that has both ids. If it replaces one, it continues with the events that this one has not got."""
         task_id, address = config.task_id, self._address(config.task_id)
-        await self._client.mailbox_create(address, exist_ok=True, ttl_s=SESSION_KEEP_S + A2A_PUSH_RETRY_S)
+        await self._client.mailbox_create(
+            address, exist_ok=True, ttl_s=SESSION_KEEP_S + A2A_PUSH_RETRY_S
+        )
         subscription = Subscription(MessageToDict(config), media_type, secrets.token_hex(8), after)
         old = await self.find(task_id, config.id)
         if old is not None:
@@ -112,10 +124,14 @@ class PushConfigs:
             if old.fields == subscription.fields and not progress.failures:
                 subscription = old
         elif len(await self.list(task_id)) >= A2A_PUSH_CONFIGS_MAX:
-            raise InvalidParamsError(f"a task has at most {A2A_PUSH_CONFIGS_MAX} configurations for push notifications")
+            raise InvalidParamsError(
+                f"a task has at most {A2A_PUSH_CONFIGS_MAX} configurations for push notifications"
+            )
         await self._write(_CONFIG, task_id, config.id, subscription)
         job = Job(task_id, config.id, subscription.version, caller)
-        await self._client.send(self.jobs, msgspec.json.encode(job), key=self._hash(task_id, config.id))
+        await self._client.send(
+            self.jobs, msgspec.json.encode(job), key=self._hash(task_id, config.id)
+        )
 
     async def find(self, task_id: str, config_id: str) -> Subscription | None:
         """The configuration with this id."""
@@ -125,10 +141,14 @@ class PushConfigs:
     async def list(self, task_id: str) -> tuple[TaskPushNotificationConfig, ...]:
         """The configurations of a task, in the order of their ids."""
         try:
-            messages = await self._client.query(self._address(task_id), tags=[self._hash(_CONFIG, task_id)])
+            messages = await self._client.query(
+                self._address(task_id), tags=[self._hash(_CONFIG, task_id)]
+            )
         except NotFound:
             return ()
-        configs = [msgspec.json.decode(message.payload, type=Subscription).config for message in messages]
+        configs = [
+            msgspec.json.decode(message.payload, type=Subscription).config for message in messages
+        ]
         return tuple(sorted(configs, key=lambda config: config.id))
 
     async def delete(self, task_id: str, config_id: str) -> None:
@@ -150,12 +170,20 @@ class PushConfigs:
         """Store how far a job has come."""
         await self._write(_PROGRESS, job.task_id, job.config_id, progress)
 
-    async def _write(self, kind: str, task_id: str, config_id: str, value: Subscription | Progress) -> None:
+    async def _write(
+        self, kind: str, task_id: str, config_id: str, value: Subscription | Progress
+    ) -> None:
         key, tag = self._hash(kind, task_id, config_id), self._hash(kind, task_id)
-        await self._client.send(self._address(task_id), msgspec.json.encode(value), key=key, tags=[tag])
+        await self._client.send(
+            self._address(task_id), msgspec.json.encode(value), key=key, tags=[tag]
+        )
 
     async def _read(self, kind: str, task_id: str, config_id: str) -> tuple[Message, ...]:
         try:
-            return tuple(await self._client.query(self._address(task_id), key=self._hash(kind, task_id, config_id)))
+            return tuple(
+                await self._client.query(
+                    self._address(task_id), key=self._hash(kind, task_id, config_id)
+                )
+            )
         except NotFound:
             return ()

@@ -30,7 +30,12 @@ from mq9.http_post import Outcome, post
 from mq9.integrations.a2a.push_configs import Job, Progress, PushConfigs, Subscription
 from mq9.integrations.a2a.records import encode
 from mq9.integrations.a2a.task_log import WAIT_S, Position, next_events
-from mq9.limits import A2A_PUSH_ACTIVE_MAX, A2A_PUSH_RETRY_S, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOK_PAUSE_S_MAX
+from mq9.limits import (
+    A2A_PUSH_ACTIVE_MAX,
+    A2A_PUSH_RETRY_S,
+    WEBHOOK_CALLS_PER_USER_MAX,
+    WEBHOOK_PAUSE_S_MAX,
+)
 from mq9.networks import Networks
 from mq9.shares import Shares
 
@@ -42,7 +47,9 @@ BUSY_S: Final = 5.0  # the pause if there is no place, or the broker has a probl
 
 
 @asynccontextmanager
-async def push_notifications(client: Client, mail_address: str, allowed: Networks) -> AsyncIterator[PushConfigs | None]:
+async def push_notifications(
+    client: Client, mail_address: str, allowed: Networks
+) -> AsyncIterator[PushConfigs | None]:
     """Send the notifications of the agent at this address during the block. None: this gateway cannot offer them.
 
     The client is only for this purpose, because the broker limits the waiting requests of a connection.
@@ -82,7 +89,9 @@ class _Sender:
         while True:
             try:
                 await self._configs.open()
-                async with self._client.work(self._configs.jobs, self._on_job, concurrency=A2A_PUSH_ACTIVE_MAX) as worker:
+                async with self._client.work(
+                    self._configs.jobs, self._on_job, concurrency=A2A_PUSH_ACTIVE_MAX
+                ) as worker:
                     await worker.wait()
             except Mq9Error as failure:
                 log.warning("push notifications wait for the broker: %s", failure)
@@ -110,7 +119,11 @@ class _Sender:
     async def _find(self, job: Job) -> Subscription | None:
         """None: the configuration was deleted, or replaced by one with another job."""
         subscription = await self._configs.find(job.task_id, job.config_id)
-        return subscription if subscription is not None and subscription.version == job.version else None
+        return (
+            subscription
+            if subscription is not None and subscription.version == job.version
+            else None
+        )
 
     async def _serve(self, job: Job) -> None:
         subscription = await self._find(job)
@@ -121,7 +134,9 @@ class _Sender:
         end_s = now_s() + TURN_S
         position = Position(progress.after, progress.question)
         while (left_s := end_s - now_s()) > 0:
-            found = await next_events(self._client, self._configs.mail_address, job.task_id, position, left_s)
+            found = await next_events(
+                self._client, self._configs.mail_address, job.task_id, position, left_s
+            )
             position = found.position
             for generation, events in groupby(found.events, itemgetter(0)):
                 if now_s() > end_s + TURN_S:  # the receiver is slow
@@ -129,7 +144,11 @@ class _Sender:
                 for _, event in events:
                     if not await self._notify(job, progress, event):
                         return
-                progress = Progress(job.version, generation, question=position.question if generation == position.after else "")
+                progress = Progress(
+                    job.version,
+                    generation,
+                    question=position.question if generation == position.after else "",
+                )
                 await self._configs.save(job, progress)
             if found.has_ended:
                 return
@@ -138,17 +157,28 @@ class _Sender:
 
     async def _notify(self, job: Job, progress: Progress, event: Event) -> bool:
         """Send one notification. False: there must be no further ones. Raises RetryLater if it has failed."""
-        async with self._calls.setdefault(job.caller, asyncio.Semaphore(WEBHOOK_CALLS_PER_USER_MAX)):
+        async with self._calls.setdefault(
+            job.caller, asyncio.Semaphore(WEBHOOK_CALLS_PER_USER_MAX)
+        ):
             subscription = await self._find(job)
             if subscription is None:
                 return False
             outcome = await _post(subscription, event, self._configs.allowed)
         if not outcome.problem:
             return True
-        pause_s = max(pause_after(progress.failures + 1, 1, WEBHOOK_PAUSE_S_MAX), outcome.retry_after_s)
-        await self._configs.save(job, replace(progress, failures=progress.failures + 1, paused_s=progress.paused_s + pause_s))
+        pause_s = max(
+            pause_after(progress.failures + 1, 1, WEBHOOK_PAUSE_S_MAX), outcome.retry_after_s
+        )
+        await self._configs.save(
+            job,
+            replace(progress, failures=progress.failures + 1, paused_s=progress.paused_s + pause_s),
+        )
         if outcome.is_gone or progress.paused_s >= A2A_PUSH_RETRY_S:
-            log.warning("a receiver gets no more push notifications of %s: %s", self._configs.mail_address, outcome.problem)
+            log.warning(
+                "a receiver gets no more push notifications of %s: %s",
+                self._configs.mail_address,
+                outcome.problem,
+            )
             return False
         raise RetryLater(pause_s, outcome.problem)
 
@@ -160,5 +190,7 @@ async def _post(subscription: Subscription, event: Event, allowed: Networks) -> 
     if config.token:
         headers["X-A2A-Notification-Token"] = config.token
     if config.authentication.scheme and config.authentication.credentials:
-        headers["Authorization"] = f"{config.authentication.scheme} {config.authentication.credentials}"
+        headers["Authorization"] = (
+            f"{config.authentication.scheme} {config.authentication.credentials}"
+        )
     return await post(config.url, headers, msgspec.json.encode(encode(event)), allowed)

@@ -66,8 +66,12 @@ def state_value(name: str) -> TaskState:
 
 def has_stopped(event: Event, *, also_interrupted: bool = True) -> bool:
     """Whether the agent has ended the task or, with `also_interrupted`, waits for the caller."""
-    states = TERMINAL_TASK_STATES | INTERRUPTED_TASK_STATES if also_interrupted else TERMINAL_TASK_STATES
-    return isinstance(event, Message) or (isinstance(event, Task | TaskStatusUpdateEvent) and event.status.state in states)
+    states = (
+        TERMINAL_TASK_STATES | INTERRUPTED_TASK_STATES if also_interrupted else TERMINAL_TASK_STATES
+    )
+    return isinstance(event, Message) or (
+        isinstance(event, Task | TaskStatusUpdateEvent) and event.status.state in states
+    )
 
 
 # --- Writing --------------------------------------------------------------------------------------------------------
@@ -83,7 +87,9 @@ def update_fields(result: Task | Message, event: Event | None) -> dict[str, Any]
     fields = {"result": encode(result)}
     if event is not None:
         value = encode(event)
-        fields["event"] = value if len(msgspec.json.encode(value)) <= TASK_EVENT_BYTES_MAX else SHORTENED
+        fields["event"] = (
+            value if len(msgspec.json.encode(value)) <= TASK_EVENT_BYTES_MAX else SHORTENED
+        )
     return fields
 
 
@@ -153,7 +159,9 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
     if isinstance(found, Task):
         task = found
     else:
-        task = Task(id=task_id, context_id=context_of(fields), history=_history(task_id, fields["events"]))
+        task = Task(
+            id=task_id, context_id=context_of(fields), history=_history(task_id, fields["events"])
+        )
         if isinstance(found, Message):
             task.status.message.CopyFrom(found)
         elif fields.get("result") is not None:  # a function that returns nothing has no artifact
@@ -161,7 +169,9 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
     state = state_value(a2a_state(fields))
     # The broker knows more than the latest event of the agent: somebody has cancelled the task, or sent an answer.
     # But an agent can continue to work while it waits for an authorisation.
-    works_without_login = task.status.state == TaskState.TASK_STATE_AUTH_REQUIRED and fields["state"] == "working"
+    works_without_login = (
+        task.status.state == TaskState.TASK_STATE_AUTH_REQUIRED and fields["state"] == "working"
+    )
     if task.status.state != state and not works_without_login:
         if isinstance(found, Message):
             task.status.state = state
@@ -174,7 +184,9 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
 
 def a2a_state(fields: dict[str, Any]) -> str:
     """The state of an mq9 task for A2A. One that has begun is `working`, also while it waits for its next run."""
-    return "working" if fields["state"] == "submitted" and fields["attempt"] else str(fields["state"])
+    return (
+        "working" if fields["state"] == "submitted" and fields["attempt"] else str(fields["state"])
+    )
 
 
 def open_question(fields: dict[str, Any]) -> dict[str, Any] | None:
@@ -204,9 +216,16 @@ def question_event(task_id: str, fields: dict[str, Any]) -> Event:
 
 def _question_status(task: Task, question: dict[str, Any], time_ms: int) -> TaskStatus:
     value = question.get("question")
-    status = _status(task, state_value(question["state"]), time_ms, "a subtask waits for an answer" if value is None else value)
+    status = _status(
+        task,
+        state_value(question["state"]),
+        time_ms,
+        "a subtask waits for an answer" if value is None else value,
+    )
     status.message.message_id = f"{task.id}-{question['id']}"
-    status.message.metadata.update({name: question[name] for name in ("agent", "choices", "type") if name in question})
+    status.message.metadata.update(
+        {name: question[name] for name in ("agent", "choices", "type") if name in question}
+    )
     return status
 
 
@@ -220,10 +239,17 @@ def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> l
         return []
     task = Task(id=task_id, context_id=context_of(fields))
     status = _status(task, state, each["time_ms"], each.get("reason") if value is None else value)
-    events: list[Event] = [TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)]
+    events: list[Event] = [
+        TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)
+    ]
     if state == TaskState.TASK_STATE_COMPLETED and fields.get("result") is not None:
         artifact = _artifact(fields["result"])
-        events.insert(0, TaskArtifactUpdateEvent(task_id=task_id, context_id=task.context_id, artifact=artifact, last_chunk=True))
+        events.insert(
+            0,
+            TaskArtifactUpdateEvent(
+                task_id=task_id, context_id=task.context_id, artifact=artifact, last_chunk=True
+            ),
+        )
     return events
 
 
@@ -235,23 +261,32 @@ def as_updates(event: Event | None) -> list[Event]:
         return [] if event is None else [event]
     status = TaskStatus(state=TaskState.TASK_STATE_COMPLETED, message=event)
     status.timestamp.GetCurrentTime()
-    return [TaskStatusUpdateEvent(task_id=event.task_id, context_id=event.context_id, status=status)]
+    return [
+        TaskStatusUpdateEvent(task_id=event.task_id, context_id=event.context_id, status=status)
+    ]
 
 
 def as_events(task: Task) -> list[Event]:
     """The whole task as events, for a reader that has missed some."""
     events: list[Event] = [
-        TaskArtifactUpdateEvent(task_id=task.id, context_id=task.context_id, artifact=artifact, last_chunk=True)
+        TaskArtifactUpdateEvent(
+            task_id=task.id, context_id=task.context_id, artifact=artifact, last_chunk=True
+        )
         for artifact in task.artifacts
     ]
-    return [*events, TaskStatusUpdateEvent(task_id=task.id, context_id=task.context_id, status=task.status)]
+    return [
+        *events,
+        TaskStatusUpdateEvent(task_id=task.id, context_id=task.context_id, status=task.status),
+    ]
 
 
 def _status(task: Task, state: TaskState, time_ms: int, value: Any) -> TaskStatus:
     status = TaskStatus(state=state)
     status.timestamp.FromMilliseconds(time_ms)
     if value is not None:
-        message = Message(message_id=f"{task.id}-{time_ms}", role=Role.ROLE_AGENT, parts=[_part(value)])
+        message = Message(
+            message_id=f"{task.id}-{time_ms}", role=Role.ROLE_AGENT, parts=[_part(value)]
+        )
         message.task_id, message.context_id = task.id, task.context_id
         status.message.CopyFrom(message)
     return status
@@ -303,12 +338,16 @@ def _without_parts(text: str) -> Message | None:
 
 def session_prefix(caller: str) -> str:
     """The beginning of the addresses of all sessions of a caller. Without a name, callers are anonymous."""
-    return f"{SESSIONS}{hashlib.sha256(caller.encode()).hexdigest()[:16] if caller else 'anonymous'}."
+    return (
+        f"{SESSIONS}{hashlib.sha256(caller.encode()).hexdigest()[:16] if caller else 'anonymous'}."
+    )
 
 
 def session_address(caller: str, context_id: str) -> str:
     """The address of the session for a context. So each task names its caller and its context."""
-    return session_prefix(caller) + base64.b32encode(context_id.encode()).decode().rstrip("=").lower()
+    return (
+        session_prefix(caller) + base64.b32encode(context_id.encode()).decode().rstrip("=").lower()
+    )
 
 
 def context_of(fields: dict[str, Any]) -> str:

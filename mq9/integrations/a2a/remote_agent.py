@@ -108,7 +108,9 @@ class RemoteAgent:
         self._mail_address = mail_address
         self._is_plain = is_plain
 
-    async def send(self, request: SendMessageRequest, caller: str | None, on_sent: OnSent | None = None) -> Task | Message:
+    async def send(
+        self, request: SendMessageRequest, caller: str | None, on_sent: OnSent | None = None
+    ) -> Task | Message:
         """Send a message. Returns when the agent has ended the task, or waits for the caller."""
         validate_history_length(request.configuration)
         with a2a_errors():
@@ -126,7 +128,9 @@ class RemoteAgent:
     async def _wait(self, sent: _Sent) -> None:
         try:
             async with asyncio.timeout(A2A_WAIT_S_MAX):
-                async for generation, event in follow(self._client, self._mail_address, sent.task.id, Position(sent.after)):
+                async for generation, event in follow(
+                    self._client, self._mail_address, sent.task.id, Position(sent.after)
+                ):
                     if sent.is_ended_by(generation, event):
                         return
         except TimeoutError:
@@ -144,14 +148,20 @@ class RemoteAgent:
                 yield apply_history_length(sent.task, request.configuration)
                 return
             is_task_shown = False
-            async for generation, event in self._follow(sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S):
+            async for generation, event in self._follow(
+                sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S
+            ):
                 if not is_task_shown and isinstance(event, Message):
                     # the task has ended, so the next message of the client must not name it
                     event.ClearField("task_id")
                     yield event
                     return
                 if not is_task_shown:
-                    yield event if isinstance(event, Task) else apply_history_length(sent.task, request.configuration)
+                    yield (
+                        event
+                        if isinstance(event, Task)
+                        else apply_history_length(sent.task, request.configuration)
+                    )
                 if is_task_shown or not isinstance(event, Task):
                     for update in as_updates(event):
                         yield update
@@ -175,7 +185,9 @@ class RemoteAgent:
         self, task_id: str, position: Position, quiet_s: float = WAIT_S
     ) -> AsyncGenerator[tuple[int, Event | None], None]:
         end_s = asyncio.get_running_loop().time() + A2A_STREAM_S_MAX
-        async for change in follow(self._client, self._mail_address, task_id, position, quiet_s=quiet_s):
+        async for change in follow(
+            self._client, self._mail_address, task_id, position, quiet_s=quiet_s
+        ):
             yield change
             if asyncio.get_running_loop().time() > end_s:
                 return
@@ -223,7 +235,9 @@ class RemoteAgent:
         with a2a_errors():
             while True:
                 try:
-                    return await list_tasks(self._client, self._mail_address, request, is_match, read)
+                    return await list_tasks(
+                        self._client, self._mail_address, request, is_match, read
+                    )
                 except (Forbidden, NotFound):
                     if not await open_with_key(self._client, self._mail_address):
                         text = f"ListTasks needs permission to read the mailbox of the agent, or its key in {VARIABLE}"
@@ -239,10 +253,16 @@ class RemoteAgent:
         for limit in (0, HISTORY_EVENTS_MAX):
             try:
                 fields = {"limit": limit, "questions_mark": ""}
-                reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields=fields)
+                reply = await self._client.command(
+                    "TASK.GET", self._mail_address, task_id, fields=fields
+                )
             except NotFound as failure:
-                raise TaskNotFoundError(failure.text if failure.code == "TASK_EVICTED" else None) from None
-            if caller is not None and not reply.get("session", "").startswith(session_prefix(caller)):
+                raise TaskNotFoundError(
+                    failure.text if failure.code == "TASK_EVICTED" else None
+                ) from None
+            if caller is not None and not reply.get("session", "").startswith(
+                session_prefix(caller)
+            ):
                 raise TaskNotFoundError
             if isinstance(decode(reply.get("result"), task_id), Task):
                 break
@@ -257,15 +277,21 @@ class RemoteAgent:
         options: SendOptions = {}
         if caller is not None:
             if len(message.context_id.encode()) > A2A_CONTEXT_BYTES_MAX:
-                raise InvalidParamsError(f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes")
+                raise InvalidParamsError(
+                    f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes"
+                )
             options["session"] = session_address(caller, message.context_id)
-            await self._client.mailbox_create(options["session"], exist_ok=True, ttl_s=SESSION_KEEP_S)
+            await self._client.mailbox_create(
+                options["session"], exist_ok=True, ttl_s=SESSION_KEEP_S
+            )
         # a client that repeats its request gets the same task
         if msg_id := _idempotency_id(message, caller):
             options["msg_id"] = msg_id
         reply = await self._post(request, options, "new")
         if "task" not in reply:
-            raise InvalidParamsError("this message was sent before, and its task does not exist any more")
+            raise InvalidParamsError(
+                "this message was sent before, and its task does not exist any more"
+            )
         if reply.get("duplicate"):
             known = await self._get(reply["task"], caller)
             return _Sent(read_task(reply["task"], known), known["generation"], 0)
@@ -299,31 +325,48 @@ class RemoteAgent:
             raise InvalidParamsError(failure.text) from None
         return _Sent(task, generation, reply["generation"])
 
-    async def _answer_subtask(self, message: Message, question: dict[str, Any], caller: str | None) -> None:
+    async def _answer_subtask(
+        self, message: Message, question: dict[str, Any], caller: str | None
+    ) -> None:
         """Returns when the task shows the question no more: its subtask can be on another broker."""
         answer = _plain_value(message, question)
         if isinstance(answer, bytes):
             raise ContentTypeNotSupportedError("the answer to a subtask is text or data")
         # Without the id of the question, the broker recognizes a repeated message, which must not answer the next question.
         msg_id = _idempotency_id(message, caller)
-        fields = {"answer": msgspec.Raw(encode_json(answer, "answer")), "id": None if msg_id else question["id"]}
+        fields = {
+            "answer": msgspec.Raw(encode_json(answer, "answer")),
+            "id": None if msg_id else question["id"],
+        }
         task_id = message.task_id
         await self._client.command(
-            "TASK.ANSWER", self._mail_address, task_id, fields=fields, msg_id=msg_id or self._client.next_id()
+            "TASK.ANSWER",
+            self._mail_address,
+            task_id,
+            fields=fields,
+            msg_id=msg_id or self._client.next_id(),
         )
         for pause_s in _CLOSED_PAUSES_S:
-            reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields={"limit": 0, "questions_mark": ""})
+            reply = await self._client.command(
+                "TASK.GET", self._mail_address, task_id, fields={"limit": 0, "questions_mark": ""}
+            )
             if all(each["id"] != question["id"] for each in reply["questions"]):
                 return
             await asyncio.sleep(pause_s)
 
     async def _post(
-        self, request: SendMessageRequest, options: SendOptions, task: str, question: dict[str, Any] | None = None
+        self,
+        request: SendMessageRequest,
+        options: SendOptions,
+        task: str,
+        question: dict[str, Any] | None = None,
     ) -> dict[str, Any]:
         headers = {"mq9-task": task}
         if self._is_plain:
             value = _plain_value(request.message, question)
-            return await self._client.post(self._mail_address, value, options, {**headers, **sender_header(request.message)})
+            return await self._client.post(
+                self._mail_address, value, options, {**headers, **sender_header(request.message)}
+            )
         return await self._client.post(self._mail_address, MessageToDict(request), options, headers)
 
 
@@ -332,12 +375,21 @@ def _plain_value(message: Message, question: dict[str, Any] | None) -> Any:
     value = plain_payload(message)
     if question is None or not isinstance(value, str):
         return value
-    return answer_in(value, Question(question["id"], choices=question.get("choices", []), type=question.get("type", "")))
+    return answer_in(
+        value,
+        Question(
+            question["id"], choices=question.get("choices", []), type=question.get("type", "")
+        ),
+    )
 
 
 def _idempotency_id(message: Message, caller: str | None) -> str:
     """Empty unless the id of the message is random: another message could have the same one."""
-    return hashlib.sha256(f"{caller}/{message.message_id}".encode()).hexdigest() if _is_uuid(message.message_id) else ""
+    return (
+        hashlib.sha256(f"{caller}/{message.message_id}".encode()).hexdigest()
+        if _is_uuid(message.message_id)
+        else ""
+    )
 
 
 def _is_uuid(text: str) -> bool:

@@ -49,7 +49,9 @@ class Position(NamedTuple):
     def at(cls, reply: dict[str, Any]) -> Position:
         """That of a reader of this reply of TASK.GET."""
         question = subtask_question(reply)
-        return cls(reply["generation"], question["id"] if question else "", reply.get("questions_mark", ""))
+        return cls(
+            reply["generation"], question["id"] if question else "", reply.get("questions_mark", "")
+        )
 
 
 class NewEvents(NamedTuple):
@@ -61,11 +63,20 @@ class NewEvents(NamedTuple):
     has_ended: bool  # no more will come
 
 
-async def next_events(client: CommandClient, mail_address: str, task_id: str, known: Position, wait_s: float) -> NewEvents:
+async def next_events(
+    client: CommandClient, mail_address: str, task_id: str, known: Position, wait_s: float
+) -> NewEvents:
     """The events after a position. Waits up to `wait_s` if neither the task nor the questions of its subtasks have changed."""
     wait_ms = max(0, math.ceil(wait_s * 1000))
-    request = {"after": known.after, "limit": EVENTS_MAX, "max_wait_ms": wait_ms, "questions_mark": known.questions_mark}
-    reply = await client.command("TASK.GET", mail_address, task_id, fields=request, wait_s=wait_ms / 1000)
+    request = {
+        "after": known.after,
+        "limit": EVENTS_MAX,
+        "max_wait_ms": wait_ms,
+        "questions_mark": known.questions_mark,
+    }
+    reply = await client.command(
+        "TASK.GET", mail_address, task_id, fields=request, wait_s=wait_ms / 1000
+    )
     after, events = _new_events(task_id, known.after, reply)
     if after < reply["generation"]:  # a question must follow all events
         return NewEvents(Position(after), events, has_ended=False)
@@ -77,7 +88,12 @@ async def next_events(client: CommandClient, mail_address: str, task_id: str, kn
 
 
 async def follow(
-    client: CommandClient, mail_address: str, task_id: str, position: Position, *, quiet_s: float = WAIT_S
+    client: CommandClient,
+    mail_address: str,
+    task_id: str,
+    position: Position,
+    *,
+    quiet_s: float = WAIT_S,
 ) -> AsyncIterator[tuple[int, Event | None]]:
     """The events of a task with their generations, until it has ended.
 
@@ -86,7 +102,9 @@ async def follow(
     now_s = asyncio.get_running_loop().time
     quiet_until_s = now_s() + quiet_s
     while True:
-        position, events, has_ended = await next_events(client, mail_address, task_id, position, quiet_until_s - now_s())
+        position, events, has_ended = await next_events(
+            client, mail_address, task_id, position, quiet_until_s - now_s()
+        )
         for change in events:
             yield change
         if has_ended:
@@ -97,14 +115,19 @@ async def follow(
                 yield position.after, None
 
 
-def _new_events(task_id: str, after: int, reply: dict[str, Any]) -> tuple[int, list[tuple[int, Event]]]:
+def _new_events(
+    task_id: str, after: int, reply: dict[str, Any]
+) -> tuple[int, list[tuple[int, Event]]]:
     """The latest generation that the client knows now, and the events with their generations."""
     found: list[tuple[int, Event]] = []
     for each in reply["events"]:
         # the broker keeps the latest 1000 events
         if each["generation"] > after + 1 or each.get("event") == SHORTENED:
             latest = reply["generation"]
-            return latest, [*found, *((latest, event) for event in as_events(read_task(task_id, reply)))]
+            return latest, [
+                *found,
+                *((latest, event) for event in as_events(read_task(task_id, reply))),
+            ]
         after = each["generation"]
         found += [(after, event) for event in read_events(task_id, each, reply)]
     return after, found
@@ -141,7 +164,10 @@ async def list_tasks(
 
 
 async def _scan(
-    client: CommandClient, mail_address: str, request: ListTasksRequest, is_match: Callable[[dict[str, Any]], bool]
+    client: CommandClient,
+    mail_address: str,
+    request: ListTasksRequest,
+    is_match: Callable[[dict[str, Any]], bool],
 ) -> list[ListTasksCursor]:
     """The positions of all matching tasks, the latest change first."""
     fields: dict[str, Any] = {"limit": 1000}
@@ -153,7 +179,9 @@ async def _scan(
     found: list[ListTasksCursor] = []
     for _ in range(SCAN_PAGES_MAX):
         reply = await client.command("TASK.LIST", mail_address, fields=fields)
-        tasks = [each for each in reply["tasks"] if is_match(each) and state in ("", _listed_state(each))]
+        tasks = [
+            each for each in reply["tasks"] if is_match(each) and state in ("", _listed_state(each))
+        ]
         found += [ListTasksCursor(each["updated_ms"], each["task"]) for each in tasks]
         if "next" not in reply:
             break

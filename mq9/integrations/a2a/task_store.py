@@ -50,7 +50,9 @@ class Generation(TaskVersion):
 class _Mailboxes:
     """The mailboxes that contain the tasks: one for each caller."""
 
-    def __init__(self, client: CommandClient, mail_address: str, owner_resolver: OwnerResolver) -> None:
+    def __init__(
+        self, client: CommandClient, mail_address: str, owner_resolver: OwnerResolver
+    ) -> None:
         self.client = client
         self._mail_address = mail_address
         self._owner_resolver = owner_resolver
@@ -65,7 +67,11 @@ class MailboxTaskStore(VersionedTaskStore):
     """The tasks of an A2A server. Two processes cannot overwrite each other's changes."""
 
     def __init__(
-        self, client: CommandClient, mail_address: str, *, owner_resolver: OwnerResolver = resolve_user_scope,
+        self,
+        client: CommandClient,
+        mail_address: str,
+        *,
+        owner_resolver: OwnerResolver = resolve_user_scope,
         task_keep_s: int = TASK_KEEP_S,
     ) -> None:
         """`mail_address` is the beginning of the addresses of the mailboxes. The store creates them when it needs them."""
@@ -74,11 +80,21 @@ class MailboxTaskStore(VersionedTaskStore):
         self._task_keep_s = task_keep_s
 
     async def save(
-        self, task: Task, *, event: Event | None, prev: Task | None, prev_version: TaskVersion, context: ServerCallContext
+        self,
+        task: Task,
+        *,
+        event: Event | None,
+        prev: Task | None,
+        prev_version: TaskVersion,
+        context: ServerCallContext,
     ) -> TaskVersion:
         """Store a task and the event that has changed it. Raises ConcurrentTaskModificationError if the version is outdated."""
         generation = prev_version.number if isinstance(prev_version, Generation) else 0
-        fields = {**update_fields(task, event), "state": state_name(task.status.state), "reason": _reason(task.context_id)}
+        fields = {
+            **update_fields(task, event),
+            "state": state_name(task.status.state),
+            "reason": _reason(task.context_id),
+        }
         is_cancellation = task.status.state == TaskState.TASK_STATE_CANCELED
         while True:
             if is_cancellation:  # needs no version, and fails only if the task has ended
@@ -87,23 +103,31 @@ class MailboxTaskStore(VersionedTaskStore):
                     raise ConcurrentTaskModificationError(task.id)
                 generation = stored.version.number
             try:
-                return Generation(await self._update(task.id, {**fields, "if_generation": generation}, context))
+                return Generation(
+                    await self._update(task.id, {**fields, "if_generation": generation}, context)
+                )
             except TaskChanged:
                 if not is_cancellation:
                     raise ConcurrentTaskModificationError(task.id) from None
             except TaskEnded:
                 raise ConcurrentTaskModificationError(task.id) from None
 
-    async def _update(self, task_id: str, fields: dict[str, Any], context: ServerCallContext) -> int:
+    async def _update(
+        self, task_id: str, fields: dict[str, Any], context: ServerCallContext
+    ) -> int:
         """Send a TASK.UPDATE. Returns the new generation."""
         address, msg_id = self._mailboxes.address(context), self._client.next_id()
         try:
-            reply = await self._client.command("TASK.UPDATE", address, task_id, fields=fields, msg_id=msg_id)
+            reply = await self._client.command(
+                "TASK.UPDATE", address, task_id, fields=fields, msg_id=msg_id
+            )
         except NotFound as failure:
             if failure.code != "MAILBOX_NOT_FOUND":
                 raise ConcurrentTaskModificationError(task_id) from None
             await self._client.mailbox_create(address, exist_ok=True, task_keep_s=self._task_keep_s)
-            reply = await self._client.command("TASK.UPDATE", address, task_id, fields=fields, msg_id=msg_id)
+            reply = await self._client.command(
+                "TASK.UPDATE", address, task_id, fields=fields, msg_id=msg_id
+            )
         # After a lost response, the reply has the latest generation, which can be that of a later change by another process.
         return min(int(reply["generation"]), int(fields["if_generation"]) + 1)
 
@@ -112,7 +136,9 @@ class MailboxTaskStore(VersionedTaskStore):
         if not is_task_id(task_id.encode()):  # a dot would lead to another mailbox
             return None
         try:
-            reply = await self._client.command("TASK.GET", self._mailboxes.address(context), task_id, fields={"limit": 0})
+            reply = await self._client.command(
+                "TASK.GET", self._mailboxes.address(context), task_id, fields={"limit": 0}
+            )
         except NotFound:
             return None
         return StoredTask(read_task(task_id, reply), Generation(reply["generation"]))
@@ -128,7 +154,9 @@ class MailboxTaskStore(VersionedTaskStore):
             return not params.context_id or fields.get("reason") == _reason(params.context_id)
 
         try:
-            return await list_tasks(self._client, self._mailboxes.address(context), params, is_match, read)
+            return await list_tasks(
+                self._client, self._mailboxes.address(context), params, is_match, read
+            )
         except NotFound:
             return ListTasksResponse(page_size=params.page_size)
 
@@ -146,11 +174,19 @@ class MailboxTaskStore(VersionedTaskStore):
 class MailboxEventStream(TaskEventStream):
     """Delivers the events of tasks that another process runs. The task store has already stored them."""
 
-    def __init__(self, client: CommandClient, mail_address: str, *, owner_resolver: OwnerResolver = resolve_user_scope) -> None:
+    def __init__(
+        self,
+        client: CommandClient,
+        mail_address: str,
+        *,
+        owner_resolver: OwnerResolver = resolve_user_scope,
+    ) -> None:
         """The arguments are those of the MailboxTaskStore."""
         self._mailboxes = _Mailboxes(client, mail_address, owner_resolver)
 
-    async def publish(self, task_id: str, event: VersionedEvent, context: ServerCallContext | None = None) -> None:
+    async def publish(
+        self, task_id: str, event: VersionedEvent, context: ServerCallContext | None = None
+    ) -> None:
         """Does nothing, because the store has saved the event together with the task."""
 
     async def subscribe(
@@ -159,7 +195,9 @@ class MailboxEventStream(TaskEventStream):
         """The events of a task after a version, until it has ended."""
         generation = after.number if isinstance(after, Generation) else 0
         address = self._mailboxes.address(context)
-        async for number, event in follow(self._mailboxes.client, address, task_id, Position(generation)):
+        async for number, event in follow(
+            self._mailboxes.client, address, task_id, Position(generation)
+        ):
             if event is not None:
                 yield VersionedEvent(event, Generation(number))
 

@@ -43,20 +43,33 @@ async def create_client(broker: CommandClient, name: str) -> Client:
     """A client for the registered agent with this name. Raises NotFound."""
     agent = await find_agent(broker, name)
     factory = ClientFactory(ClientConfig(supported_protocol_bindings=[BINDING]))
-    factory.register(BINDING, lambda card, *_: MailboxTransport(broker, card, agent.mail_address, is_plain=agent.is_plain))
+    factory.register(
+        BINDING,
+        lambda card, *_: MailboxTransport(
+            broker, card, agent.mail_address, is_plain=agent.is_plain
+        ),
+    )
     return factory.create(agent.card)
 
 
 class MailboxTransport(ClientTransport):
     """Sends the requests of a client to the mailbox of an agent."""
 
-    def __init__(self, broker: CommandClient, card: AgentCard, mail_address: str, *, is_plain: bool = False) -> None:
+    def __init__(
+        self, broker: CommandClient, card: AgentCard, mail_address: str, *, is_plain: bool = False
+    ) -> None:
         self._card = card
         self._agent = RemoteAgent(broker, mail_address, is_plain=is_plain)
 
-    async def send_message(self, request: SendMessageRequest, *, context: ClientCallContext | None = None) -> SendMessageResponse:
+    async def send_message(
+        self, request: SendMessageRequest, *, context: ClientCallContext | None = None
+    ) -> SendMessageResponse:
         reply = await self._agent.send(request, None)
-        return SendMessageResponse(task=reply) if isinstance(reply, Task) else SendMessageResponse(message=reply)
+        return (
+            SendMessageResponse(task=reply)
+            if isinstance(reply, Task)
+            else SendMessageResponse(message=reply)
+        )
 
     async def send_message_streaming(
         self, request: SendMessageRequest, *, context: ClientCallContext | None = None
@@ -64,13 +77,19 @@ class MailboxTransport(ClientTransport):
         async for event in self._agent.stream(request, None):
             yield to_stream_response(event)
 
-    async def get_task(self, request: GetTaskRequest, *, context: ClientCallContext | None = None) -> Task:
+    async def get_task(
+        self, request: GetTaskRequest, *, context: ClientCallContext | None = None
+    ) -> Task:
         return apply_history_length(await self._agent.get(request.id, None), request)
 
-    async def list_tasks(self, request: ListTasksRequest, *, context: ClientCallContext | None = None) -> ListTasksResponse:
+    async def list_tasks(
+        self, request: ListTasksRequest, *, context: ClientCallContext | None = None
+    ) -> ListTasksResponse:
         return await self._agent.list(request, None)
 
-    async def cancel_task(self, request: CancelTaskRequest, *, context: ClientCallContext | None = None) -> Task:
+    async def cancel_task(
+        self, request: CancelTaskRequest, *, context: ClientCallContext | None = None
+    ) -> Task:
         return await self._agent.cancel(request.id, None)
 
     async def subscribe(
@@ -91,17 +110,26 @@ class MailboxTransport(ClientTransport):
         raise PushNotificationNotSupportedError
 
     async def get_task_push_notification_config(
-        self, request: GetTaskPushNotificationConfigRequest, *, context: ClientCallContext | None = None
+        self,
+        request: GetTaskPushNotificationConfigRequest,
+        *,
+        context: ClientCallContext | None = None,
     ) -> TaskPushNotificationConfig:
         raise PushNotificationNotSupportedError
 
     async def list_task_push_notification_configs(
-        self, request: ListTaskPushNotificationConfigsRequest, *, context: ClientCallContext | None = None
+        self,
+        request: ListTaskPushNotificationConfigsRequest,
+        *,
+        context: ClientCallContext | None = None,
     ) -> ListTaskPushNotificationConfigsResponse:
         raise PushNotificationNotSupportedError
 
     async def delete_task_push_notification_config(
-        self, request: DeleteTaskPushNotificationConfigRequest, *, context: ClientCallContext | None = None
+        self,
+        request: DeleteTaskPushNotificationConfigRequest,
+        *,
+        context: ClientCallContext | None = None,
     ) -> None:
         raise PushNotificationNotSupportedError
 

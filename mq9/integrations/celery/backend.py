@@ -68,11 +68,20 @@ class Results:
     def _place(self, key: bytes) -> tuple[str, str]:
         """The address of the mailbox, and the key in it."""
         text = key.decode("utf-8", "surrogateescape")
-        is_plain = text.isascii() and text.replace("-", "").replace("_", "").isalnum() and len(text) <= PLAIN_KEY_CHARS_MAX
-        return f"{self.link.target.namespace}.results.{zlib.crc32(key) % SHARDS}", text if is_plain else digest(text)
+        is_plain = (
+            text.isascii()
+            and text.replace("-", "").replace("_", "").isalnum()
+            and len(text) <= PLAIN_KEY_CHARS_MAX
+        )
+        return (
+            f"{self.link.target.namespace}.results.{zlib.crc32(key) % SHARDS}",
+            text if is_plain else digest(text),
+        )
 
     def subject(self, key: bytes) -> str:
-        return self.link.nats.in_tenant(f"{self.link.target.namespace}.state.{digest(self._place(key)[1])}")
+        return self.link.nats.in_tenant(
+            f"{self.link.target.namespace}.state.{digest(self._place(key)[1])}"
+        )
 
     def try_get(self, key: bytes) -> list[bytes] | None:
         return self.link.try_find(*self._place(key))
@@ -80,10 +89,16 @@ class Results:
     def try_set(self, key: bytes, value: bytes, ttl_s: float, msg_id: str) -> bool:
         address, name = self._place(key)
         news = publish(self.subject(key).encode(), b"", b"", self._published(value))
-        return self.link.try_send(address, value, {"key": name, "ttl_s": ttl_s, "msg_id": msg_id}, news)
+        return self.link.try_send(
+            address, value, {"key": name, "ttl_s": ttl_s, "msg_id": msg_id}, news
+        )
 
     def _published(self, value: bytes) -> bytes:
-        return value if len(value) <= min(PUBLISHED_BYTES_MAX, self.link.client.objects.payload_max) else b""
+        return (
+            value
+            if len(value) <= min(PUBLISHED_BYTES_MAX, self.link.client.objects.payload_max)
+            else b""
+        )
 
     async def get(self, key: bytes) -> bytes | None:
         for _ in range(2):
@@ -175,7 +190,9 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         """A single task that has ended needs no subscription."""
         if len(self._new) == 1:
             for key in self._new - {self.backend.get_key_for_task(self.last_sent)}:
-                for meta in map(self.backend.decode_result, self.backend.results.try_get(key) or ()):
+                for meta in map(
+                    self.backend.decode_result, self.backend.results.try_get(key) or ()
+                ):
                     if meta["status"] in states.READY_STATES:
                         self._new.discard(key)
                         self.on_state_change(meta, None)
@@ -208,12 +225,18 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         for key in self._new.copy():
             self._new.discard(key)
             self._forget(key, is_renewed=True)
-            self._watches[key] = Watch(await results.link.nats.subscribe(results.subject(key), cb=partial(self._on_state, key)))
+            self._watches[key] = Watch(
+                await results.link.nats.subscribe(
+                    results.subject(key), cb=partial(self._on_state, key)
+                )
+            )
         if self._reading is None or self._reading.done():
             self._reading = results.link.spawn(self._read())
 
     def _forget(self, key: bytes, *, is_renewed: bool = False) -> None:
-        if (is_renewed or key not in self._wanted) and (watch := self._watches.pop(key, None)) is not None:
+        if (is_renewed or key not in self._wanted) and (
+            watch := self._watches.pop(key, None)
+        ) is not None:
             watch.subscription.stop()
             self.backend.results.link.nats.unsubscribe(watch.subscription)
 
@@ -246,7 +269,11 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
 
     def _due(self, generation: int) -> list[bytes]:
         now_s = time.monotonic()
-        due = {key: each for key, each in self._watches.items() if each.due_s <= now_s or each.generation != generation}
+        due = {
+            key: each
+            for key, each in self._watches.items()
+            if each.due_s <= now_s or each.generation != generation
+        }
         for watch in due.values():
             watch.generation, watch.due_s = generation, now_s + watch.interval_s
             watch.interval_s = next_pause(watch.interval_s, *READ_AGAIN_S)
@@ -263,11 +290,17 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def __init__(self, app: Any = None, url: str | None = None, **options: Any) -> None:
         super().__init__(app=app, url=url or "mq9://", **options)
-        self._target = read_target(self.url.split(";"), self.app.conf.result_backend_transport_options or {}, TIMEOUT_S)
-        self.result_consumer = ResultConsumer(self, self.app, self.accept, self._pending_results, self._pending_messages)
+        self._target = read_target(
+            self.url.split(";"), self.app.conf.result_backend_transport_options or {}, TIMEOUT_S
+        )
+        self.result_consumer = ResultConsumer(
+            self, self.app, self.accept, self._pending_results, self._pending_messages
+        )
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
-        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+        return super().__reduce__(
+            args, {**(kwargs or {}), "url": self.url, "expires": self.expires}
+        )
 
     def as_uri(self, include_password: bool = False) -> str:
         return str(self.url) if include_password else without_secrets(self.url)
@@ -277,9 +310,13 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         key = self._target, process_number()
         return Results(_links.get(key) or _links.setdefault(key, Link(self._target)))
 
-    def _call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any) -> Result:
+    def _call(
+        self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any
+    ) -> Result:
         """A worker waits for a broker that starts again. Other programs get an error at once if they were never connected."""
-        return self.results.link.call(function, *arguments, is_patient=get_current_worker_task() is not None)
+        return self.results.link.call(
+            function, *arguments, is_patient=get_current_worker_task() is not None
+        )
 
     def on_task_call(self, producer: Any, task_id: str) -> dict[str, Any]:
         self.result_consumer.last_sent = task_id
@@ -292,7 +329,11 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def get(self, key: bytes) -> bytes | None:
         found = self.results.try_get(ensure_bytes(key))
-        return self._call(self.results.get, ensure_bytes(key)) if found is None else next(iter(found), None)
+        return (
+            self._call(self.results.get, ensure_bytes(key))
+            if found is None
+            else next(iter(found), None)
+        )
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
         return self._call(self.results.get_all, [ensure_bytes(key) for key in keys])
@@ -302,7 +343,12 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def _set(self, key: bytes, value: bytes | str, expires_s: float | None) -> None:
         results = self.results
-        arguments = ensure_bytes(key), ensure_bytes(value), lifetime_s(expires_s), results.link.client.next_id()
+        arguments = (
+            ensure_bytes(key),
+            ensure_bytes(value),
+            lifetime_s(expires_s),
+            results.link.client.next_id(),
+        )
         if not results.try_set(*arguments):
             self._call(results.set, *arguments)
 
@@ -327,7 +373,9 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
         """The log is flat. So if the header contains groups, store its structure. A generator must not be read here."""
         results = header_result_args[1]
-        if type(results) in (list, tuple) and any(isinstance(result, GroupResult) for result in results):
+        if type(results) in (list, tuple) and any(
+            isinstance(result, GroupResult) for result in results
+        ):
             self.app.GroupResult(*header_result_args).save(backend=self)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
@@ -335,7 +383,9 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
             return
         chord = self._chord(request.group)
         entry = ensure_bytes(self.encode([request.id, state, self.encode_result(result, state)]))
-        entries = self._call(chord.finish_task, request.id, getattr(request, "group_index", None), entry)
+        entries = self._call(
+            chord.finish_task, request.id, getattr(request, "group_index", None), entry
+        )
         if entries is None:
             return
         callback = maybe_signature(request.chord, app=self.app)
@@ -344,7 +394,11 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         except Exception as failure:
             # the result of the callback reports every failure, as with other backends
             log.exception("Chord %r raised: %r", request.group, failure)  # noqa: TRY401  # the words of other backends
-            reported = failure if isinstance(failure, ChordError) else ChordError(f"Join error: {failure!r}")
+            reported = (
+                failure
+                if isinstance(failure, ChordError)
+                else ChordError(f"Join error: {failure!r}")
+            )
             self.chord_error_from_stack(callback, reported)
         self._call(chord.remove)
 
@@ -355,9 +409,13 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
             if state in states.PROPAGATE_STATES:
                 cause = self.exception_to_python(value)
                 raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
-            values.append(self.exception_to_python(value) if state in states.EXCEPTION_STATES else value)
+            values.append(
+                self.exception_to_python(value) if state in states.EXCEPTION_STATES else value
+            )
         header = self.restore_group(group_id, cache=False)
         if header is None:
             return values
         with allow_join_result():
-            return header.join_native(timeout=self.app.conf.result_chord_join_timeout, propagate=True)
+            return header.join_native(
+                timeout=self.app.conf.result_chord_join_timeout, propagate=True
+            )

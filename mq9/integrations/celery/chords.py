@@ -70,11 +70,15 @@ class ChordLog:
     async def add_task(self, task_id: str) -> None:
         name = digest(task_id)
         if await self._link.find(self._address, name) is None:
-            msg_id = await self._link.send(self._address, b"", self._mailbox, key=name, msg_id=name, headers={ADDED: name})
+            msg_id = await self._link.send(
+                self._address, b"", self._mailbox, key=name, msg_id=name, headers={ADDED: name}
+            )
             if msg_id % TALLY_AFTER == 0:
                 await self._read(math.inf)
 
-    async def finish_task(self, task_id: str, index: int | None, result: bytes) -> list[bytes] | None:
+    async def finish_task(
+        self, task_id: str, index: int | None, result: bytes
+    ) -> list[bytes] | None:
         """The results of all tasks in their order, if this task completes the chord."""
         headers = {TASK: digest(task_id)} | ({} if index is None else {INDEX: str(index)})
         msg_id = await self._link.send(self._address, result, self._mailbox, headers=headers)

@@ -17,7 +17,14 @@ from kombu.exceptions import OperationalError
 from mq9.client.client import Client
 from mq9.client.data.content import LOADED_BYTES_MAX
 from mq9.client.data.message import Message, Receipt
-from mq9.client.data.wire import MailboxOptions, SendOptions, json_body, json_messages, send_headers, subject
+from mq9.client.data.wire import (
+    MailboxOptions,
+    SendOptions,
+    json_body,
+    json_messages,
+    send_headers,
+    subject,
+)
 from mq9.client.runtime.background import BackgroundThread, acquire, process_number, release
 from mq9.client.runtime.calls import Call
 from mq9.client.runtime.green import log_in_program
@@ -47,7 +54,9 @@ def for_celery(failure: Mq9Error) -> OperationalError:
     if isinstance(failure, UnavailableError):
         return BrokerUnavailable(f"mq9: {failure.text}")
     if isinstance(failure, CredentialsRejected):
-        return OperationalError(f"mq9: {failure.text}; write mq9://KEY@host or mq9://USER:PASSWORD@host")
+        return OperationalError(
+            f"mq9: {failure.text}; write mq9://KEY@host or mq9://USER:PASSWORD@host"
+        )
     return OperationalError(f"mq9: {failure.text}")
 
 
@@ -70,7 +79,9 @@ class Link:
         self._begin()
 
     def _begin(self) -> None:
-        self.client = Client(self.target.servers, timeout_s=self.target.timeout_s, **self.target.connect_options)
+        self.client = Client(
+            self.target.servers, timeout_s=self.target.timeout_s, **self.target.connect_options
+        )
         self._direct = Direct(self.client.channel.connection)
         self._thread, self._opening, self._process = acquire(), asyncio.Lock(), process_number()
 
@@ -93,7 +104,12 @@ class Link:
         link = self.client.channel.connection.exchange.link
         return (link.server_errors, link.last_error) if link else (0, "")
 
-    def call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any, is_patient: bool = False) -> Result:
+    def call(
+        self,
+        function: Callable[..., Coroutine[Any, Any, Result]],
+        *arguments: Any,
+        is_patient: bool = False,
+    ) -> Result:
         """Connect if necessary, and wait for the result. With `is_patient`, also wait for a broker that is not there yet."""
         if self._process == CLOSED:
             raise BrokerUnavailable("mq9: the connection is closed")
@@ -102,7 +118,9 @@ class Link:
 
         async def run() -> Result:
             if not self.client.is_connected:
-                await (Attempts(self.target.timeout_s).run(self.open) if is_patient else self.open())
+                await (
+                    Attempts(self.target.timeout_s).run(self.open) if is_patient else self.open()
+                )
             return await function(*arguments)
 
         try:
@@ -110,17 +128,26 @@ class Link:
         except Mq9Error as failure:
             raise for_celery(failure) from failure
 
-    def try_send(self, address: str, payload: bytes, options: SendOptions, then: bytes = b"") -> bool:
+    def try_send(
+        self, address: str, payload: bytes, options: SendOptions, then: bytes = b""
+    ) -> bool:
         """The fast way of `send`: see `Direct`. After False, use the usual one, with the same `msg_id`."""
-        return self._direct.request(subject("MSG.SEND", address), payload, send_headers(options), then) is not None
+        return (
+            self._direct.request(subject("MSG.SEND", address), payload, send_headers(options), then)
+            is not None
+        )
 
     def try_find(self, address: str, key: str) -> list[bytes] | None:
         """The fast way of `find`: no payload or one. After None, use the usual way."""
-        reply = self._direct.request(subject("MSG.QUERY", address), json_body({"key": key, "encoding": "base64"}), {})
+        reply = self._direct.request(
+            subject("MSG.QUERY", address), json_body({"key": key, "encoding": "base64"}), {}
+        )
         if reply is None:
             return None
         found = json_messages(reply)
-        return None if any(each.is_reference for each in found) else [each.payload for each in found]
+        return (
+            None if any(each.is_reference for each in found) else [each.payload for each in found]
+        )
 
     def soon(self, function: Callable[..., object], *arguments: Any) -> None:
         """Call a function on the background thread, and do not wait."""
@@ -163,18 +190,28 @@ class Link:
         """Wait until the client has a later connection than this one, or is closed."""
         exchange = self.client.channel.connection.exchange
         while self.client.is_connected and self.client.generation == generation:
-            await (asyncio.wait([exchange.link.lost]) if exchange.link else exchange.connected.wait())
+            await (
+                asyncio.wait([exchange.link.lost]) if exchange.link else exchange.connected.wait()
+            )
 
     async def create(self, address: str, options: MailboxOptions) -> None:
         await self.client.mailbox_create(address, **options | MailboxOptions(exist_ok=True))
 
-    async def send(self, address: str, payload: bytes, mailbox: MailboxOptions | None, **options: Unpack[SendOptions]) -> Receipt:
+    async def send(
+        self,
+        address: str,
+        payload: bytes,
+        mailbox: MailboxOptions | None,
+        **options: Unpack[SendOptions],
+    ) -> Receipt:
         """Store a payload of any size. With `mailbox`, create the mailbox if it does not exist."""
         if len(payload) > LOADED_BYTES_MAX:  # no reader would load it
             raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=LOADED_BYTES_MAX)
         is_large = len(payload) > self.client.objects.payload_max // 2
         try:
-            return await self.client.send(address, io.BytesIO(payload) if is_large else payload, **options)
+            return await self.client.send(
+                address, io.BytesIO(payload) if is_large else payload, **options
+            )
         except NotFound:
             if mailbox is None:
                 raise
@@ -189,12 +226,18 @@ class Link:
             return None
         return found[-1] if found else None
 
-    async def read_all(self, address: str, tags: list[str] | None = None, after_id: int = 0) -> list[Message]:
+    async def read_all(
+        self, address: str, tags: list[str] | None = None, after_id: int = 0
+    ) -> list[Message]:
         """The messages of a mailbox in which all have the same priority."""
         messages: list[Message] = []
         with contextlib.suppress(NotFound):
             while page := await self.client.fetch(
-                address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, tags=tags, deliver="from_id",
+                address,
+                num_msgs=FETCH_MESSAGES_MAX,
+                max_wait_s=0,
+                tags=tags,
+                deliver="from_id",
                 from_id=(messages[-1].msg_id if messages else after_id) + 1,
             ):
                 messages += page

@@ -16,8 +16,12 @@ SECRET_OPTIONS: Final = ("token", "password", "credentials", "tls_key", "keyfile
 
 _has_scheme: Final = re.compile(r"(?i)mq9s?://").search
 # hosts and namespace
-_is_place: Final = re.compile(r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?").fullmatch
-_is_public_option: Final = re.compile(r"(?:\w+_s|priorities|announced_servers|tls_ca|tls_cert|tls_hostname)=[\w./-]*").fullmatch
+_is_place: Final = re.compile(
+    r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?"
+).fullmatch
+_is_public_option: Final = re.compile(
+    r"(?:\w+_s|priorities|announced_servers|tls_ca|tls_cert|tls_hostname)=[\w./-]*"
+).fullmatch
 _split_urls: Final = re.compile(r";(?=\s*\w+://)").split
 _match_user: Final = re.compile(r"(?!mq9_)[\w.-]+:(?=.)").match
 
@@ -36,7 +40,16 @@ def _mask_url(url: str) -> str:
         return f"{scheme}://{MASK}"
     user = _match_user(login)  # a user without a password is a key
     options = "&".join(each if _is_public_option(each) else MASK for each in query.split("&"))
-    return "".join((scheme, "://", user[0] if user else "", login and f"{MASK}@", place, query and f"?{options}"))
+    return "".join(
+        (
+            scheme,
+            "://",
+            user[0] if user else "",
+            login and f"{MASK}@",
+            place,
+            query and f"?{options}",
+        )
+    )
 
 
 def _has_url(value: object) -> bool:
@@ -48,7 +61,10 @@ def _has_url(value: object) -> bool:
 def _masked(value: Any) -> Any:
     """A copy of settings without secrets."""
     if isinstance(value, Mapping):
-        return {name: MASK if name in SECRET_OPTIONS and each else _masked(each) for name, each in value.items()}
+        return {
+            name: MASK if name in SECRET_OPTIONS and each else _masked(each)
+            for name, each in value.items()
+        }
     if not _has_url(value):
         return value
     return without_secrets(value) if isinstance(value, str) else list(map(_masked, value))
@@ -58,7 +74,11 @@ def _with_masked_input(function: Callable[..., Any]) -> Callable[..., Any]:
     def show(value: Any, *arguments: Any, **options: Any) -> Any:
         if not _has_url(value):
             return function(value, *arguments, **options)
-        return _masked(value) if isinstance(value, str) else function(_masked(value), *arguments, **options)
+        return (
+            _masked(value)
+            if isinstance(value, str)
+            else function(_masked(value), *arguments, **options)
+        )
 
     return show
 
@@ -95,6 +115,14 @@ def mask_worker_stats() -> None:
     def info(self: object, consumer: Any) -> Any:
         if not consumer.connection or consumer.connection.transport.driver_type != "mq9":
             return others(self, consumer)
-        return {"broker": _masked({name: each for name, each in consumer.connection.info().items() if name != "password"})}
+        return {
+            "broker": _masked(
+                {
+                    name: each
+                    for name, each in consumer.connection.info().items()
+                    if name != "password"
+                }
+            )
+        }
 
     step.info = info

@@ -20,11 +20,21 @@ from mq9.integrations.celery.link import Link
 class Pushes:
     """See the module. `repeat` gets the acknowledgements that may be lost."""
 
-    def __init__(self, link: Link, address: str, group: str, size: int, repeat: Callable[[Lease, int], None]) -> None:
+    def __init__(
+        self, link: Link, address: str, group: str, size: int, repeat: Callable[[Lease, int], None]
+    ) -> None:
         self.is_running = True
         self.ended = asyncio.Event()  # the reader has all messages
-        self._link, self._address, self._group, self._size, self._repeat = link, address, group, size, repeat
-        self._window = Window(link.client, address, group, link.target.lease_s, size, self._on_messages)
+        self._link, self._address, self._group, self._size, self._repeat = (
+            link,
+            address,
+            group,
+            size,
+            repeat,
+        )
+        self._window = Window(
+            link.client, address, group, link.target.lease_s, size, self._on_messages
+        )
         self.wake = self._window.wake
         self._others: int | None = None
         self._arrived: list[Batch] = []
@@ -39,7 +49,11 @@ class Pushes:
 
     async def next(self, others: int) -> list[Batch]:
         """Wait for messages, or for `wake`. `others` is the part of the size that is not for the window; with all, it ends."""
-        if others < self._size and others != self._others and (self._others is None or self._window.is_open):
+        if (
+            others < self._size
+            and others != self._others
+            and (self._others is None or self._window.is_open)
+        ):
             self._others = others
             self._window.open(0, others)
         if others < self._size and self._window.is_open:
@@ -77,7 +91,9 @@ class Pushes:
                 return
             batch = self._unconfirmed.copy()
             try:
-                await self._link.client.ack(self._address, self._group, [msg_id for _, msg_id in batch])
+                await self._link.client.ack(
+                    self._address, self._group, [msg_id for _, msg_id in batch]
+                )
             except Mq9Error:
                 for each in batch:
                     self._repeat(*each)

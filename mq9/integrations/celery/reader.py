@@ -66,7 +66,9 @@ def read_envelope(payload: bytes) -> Envelope | None:
     """None if kombu has not written the payload."""
     try:
         envelope: Envelope = loads(payload)
-        is_valid = isinstance(envelope["properties"]["delivery_info"], dict) and isinstance(envelope["body"], str)
+        is_valid = isinstance(envelope["properties"]["delivery_info"], dict) and isinstance(
+            envelope["body"], str
+        )
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return envelope if is_valid else None
@@ -231,8 +233,13 @@ class Reader:
         """Fetch from one mailbox while it belongs to a queue that the channel consumes."""
         is_missing = has_warned = False
         try:
-            while queue in self._queues and (options := self._queues[queue]().get(address)) is not None:
-                room = self._room() - sum(delivery.identity[0] == address for delivery in self._ready.copy())
+            while (
+                queue in self._queues
+                and (options := self._queues[queue]().get(address)) is not None
+            ):
+                room = self._room() - sum(
+                    delivery.identity[0] == address for delivery in self._ready.copy()
+                )
                 if room <= 0:
                     self._changed.clear()
                     await self._changed.wait()
@@ -249,7 +256,9 @@ class Reader:
                     is_missing = True
                 except (UnavailableError, CapacityError) as failure:
                     if not has_warned:
-                        log.warning("mq9: cannot read the queue %r, and will try again: %s", queue, failure)
+                        log.warning(
+                            "mq9: cannot read the queue %r, and will try again: %s", queue, failure
+                        )
                     has_warned = True
                     await asyncio.sleep(PAUSE_MAX_S)
         except Mq9Error as failure:
@@ -266,11 +275,15 @@ class Reader:
 
     async def _take_pushes(self, queue: str, address: str, prefetch: int) -> None:
         earlier = set(self._held.values())
-        pushes = self._pushes = Pushes(self._link, address, GROUP, prefetch, partial(self._report, outcome="done"))
+        pushes = self._pushes = Pushes(
+            self._link, address, GROUP, prefetch, partial(self._report, outcome="done")
+        )
         try:
             while pushes.is_running:
                 earlier = {each for each in earlier if self._held.get(each.identity) is each}
-                for messages, subject in await pushes.next(len(earlier) if self._fits_window(queue, prefetch) else prefetch):
+                for messages, subject in await pushes.next(
+                    len(earlier) if self._fits_window(queue, prefetch) else prefetch
+                ):
                     self._offer(await self._accept(queue, address, messages, subject))
         finally:
             self._pushes = None
@@ -278,7 +291,12 @@ class Reader:
 
     async def _fetch(self, address: str, count: int, wait_s: float) -> list[Message]:
         return await self._client.fetch(
-            address, group_name=GROUP, num_msgs=count, max_wait_s=wait_s, hold=True, fence=True,
+            address,
+            group_name=GROUP,
+            num_msgs=count,
+            max_wait_s=wait_s,
+            hold=True,
+            fence=True,
             ack_wait_s=self._link.target.lease_s,
         )
 
@@ -292,11 +310,18 @@ class Reader:
         if deliveries:
             self._wake()
 
-    async def _accept(self, queue: str, address: str, messages: list[Message], subject: bytes = b"") -> list[Delivery]:
+    async def _accept(
+        self, queue: str, address: str, messages: list[Message], subject: bytes = b""
+    ) -> list[Delivery]:
         """Keep the lease of fetched messages. Returns those that are new for the program."""
         if not messages:
             return []
-        lease = Lease(address, GROUP, self._link.target.lease_s, lambda msg_id, _: self._on_lost(queue, address, msg_id))
+        lease = Lease(
+            address,
+            GROUP,
+            self._link.target.lease_s,
+            lambda msg_id, _: self._on_lost(queue, address, msg_id),
+        )
         lease.begin(messages[0].fence, time.monotonic(), self._client.generation)
         lease.outcome = subject
         lease.unfinished = dict.fromkeys(message.msg_id for message in messages)
@@ -320,11 +345,21 @@ class Reader:
         try:
             envelope = read_envelope((await message.loaded()).payload)
         except Mq9Error as failure:
-            log.warning("mq9: cannot load message %d of %s: %s", message.msg_id, lease.mail_address, failure)
-            self._report(lease, message.msg_id, "release" if isinstance(failure, UnavailableError) else "dead")
+            log.warning(
+                "mq9: cannot load message %d of %s: %s", message.msg_id, lease.mail_address, failure
+            )
+            self._report(
+                lease,
+                message.msg_id,
+                "release" if isinstance(failure, UnavailableError) else "dead",
+            )
             return None
         if envelope is None:
-            log.error("mq9: rejected message %d of %s, because Celery has not sent it", message.msg_id, lease.mail_address)
+            log.error(
+                "mq9: rejected message %d of %s, because Celery has not sent it",
+                message.msg_id,
+                lease.mail_address,
+            )
             self._report(lease, message.msg_id, "dead")
         else:
             envelope["properties"]["delivery_info"]["redelivered"] = message.deliveries > 1
@@ -332,7 +367,11 @@ class Reader:
 
     def _on_lost(self, queue: str, address: str, msg_id: int) -> None:
         if not self._release_ready(lambda delivery: delivery.identity[:2] == (address, msg_id)):
-            log.warning("mq9: the lease of message %d in the queue %r has ended; another worker may run it too", msg_id, queue)
+            log.warning(
+                "mq9: the lease of message %d in the queue %r has ended; another worker may run it too",
+                msg_id,
+                queue,
+            )
 
     def _settle(self, delivery: Delivery, outcome: str) -> None:
         if self._held.pop(delivery.identity, None) is None:
@@ -364,11 +403,20 @@ class Reader:
         while self._client.is_connected:
             try:
                 await self._client.ack(
-                    lease.mail_address, GROUP, msg_ids, outcome=outcome, fence=lease.fence,
+                    lease.mail_address,
+                    GROUP,
+                    msg_ids,
+                    outcome=outcome,
+                    fence=lease.fence,
                     delay_s=0 if outcome == "retry" else None,
                 )
             except UnavailableError:
                 continue  # the call has waited until its deadline
             except Mq9Error as failure:
-                log.debug("mq9: the outcome of the messages %s of %s came too late: %s", msg_ids, lease.mail_address, failure)
+                log.debug(
+                    "mq9: the outcome of the messages %s of %s came too late: %s",
+                    msg_ids,
+                    lease.mail_address,
+                    failure,
+                )
             return

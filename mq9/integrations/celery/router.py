@@ -56,7 +56,11 @@ PRIORITY_MAX: Final = 9
 PRIORITIES: Final = (Priority.LOW, Priority.NORMAL, Priority.URGENT, Priority.CRITICAL)
 
 STORED: Final[MailboxOptions] = {"retention": "until_acked", "desc": "A queue of Celery"}
-REPLIES: Final[MailboxOptions] = {"retention": "until_acked", "desc": "Replies for a client of Celery", "ttl_s": 2 * DAY_S}
+REPLIES: Final[MailboxOptions] = {
+    "retention": "until_acked",
+    "desc": "Replies for a client of Celery",
+    "ttl_s": 2 * DAY_S,
+}
 BINDINGS: Final[MailboxOptions] = {"desc": "The bindings of Celery"}
 
 _UUID: Final = re.compile(r"[0-9a-f-]{36}")
@@ -145,7 +149,11 @@ class Router:
                 info = await self._link.client.mailbox_info(address)
                 group = next((each for each in info.groups if each.name == GROUP), None)
                 waiting = info.messages - (group.unacked if group else 0)
-                size = (size or 0) + info.delayed + (group.lag if group and group.lag < GROUP_LAG_COUNT_MAX else waiting)
+                size = (
+                    (size or 0)
+                    + info.delayed
+                    + (group.lag if group and group.lag < GROUP_LAG_COUNT_MAX else waiting)
+                )
         return size
 
     async def purge(self, queue: str) -> int:
@@ -155,7 +163,14 @@ class Router:
             self.live[queue].messages.clear()
             return size
         for address in self.mailboxes(queue):
-            fetch = partial(client.fetch, address, group_name=GROUP, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, hold=True)
+            fetch = partial(
+                client.fetch,
+                address,
+                group_name=GROUP,
+                num_msgs=FETCH_MESSAGES_MAX,
+                max_wait_s=0,
+                hold=True,
+            )
             with contextlib.suppress(NotFound):
                 count += await self._purge_delayed(address)
                 while count <= size and (messages := await fetch()):
@@ -193,9 +208,14 @@ class Router:
         if binding.queue not in self._stored:
             await self.declare(binding.queue)
         self._bindings.pop(binding.exchange, None)
-        row, tags = json.dumps(binding), [f"x{digest(binding.exchange)}", f"q{digest(binding.queue)}"]
+        row, tags = (
+            json.dumps(binding),
+            [f"x{digest(binding.exchange)}", f"q{digest(binding.queue)}"],
+        )
         try:
-            await self._link.send(self._bindings_address, row.encode(), BINDINGS, key=digest(row), tags=tags)
+            await self._link.send(
+                self._bindings_address, row.encode(), BINDINGS, key=digest(row), tags=tags
+            )
         except Forbidden:
             # Celery sends to the queues of a direct exchange by their names
             if binding.kind != "direct":
@@ -218,7 +238,10 @@ class Router:
     async def _bind_again(self) -> None:
         """Other workers can return a moment later. Until then, their bindings apply as this connection has last read them."""
         generation = self._link.client.generation
-        self._former = time.monotonic() + RECONNECT_S, [each for _, known in self._bindings.values() for each in known]
+        self._former = (
+            time.monotonic() + RECONNECT_S,
+            [each for _, known in self._bindings.values() for each in known],
+        )
         await all_results(map(self.bind, tuple(self._declared)))
         self._generation = generation
 
@@ -228,7 +251,9 @@ class Router:
             await self._bind_again()
             return await self._read_bindings(exchange)
         if time.monotonic() < self._former[0]:
-            bindings += {each for each in self._former[1] if each.exchange == exchange}.difference(bindings)
+            bindings += {each for each in self._former[1] if each.exchange == exchange}.difference(
+                bindings
+            )
         self._bindings[exchange] = time.monotonic(), bindings
         return bindings
 
@@ -242,15 +267,23 @@ class Router:
     async def subscribe(self, queue: str) -> None:
         live, errors = self.live[queue], self._link.server_errors()[0]
         for binding in tuple(live.bindings):
-            subject = self._subject(binding.exchange, digest(binding.routing_key) if binding.kind == "direct" else "*")
+            subject = self._subject(
+                binding.exchange, digest(binding.routing_key) if binding.kind == "direct" else "*"
+            )
             if subject not in live.subscriptions:
                 group = digest(queue) if live.is_shared else ""
-                live.subscriptions[subject] = await self._link.nats.subscribe(subject, group, cb=partial(self._on_live, live))
+                live.subscriptions[subject] = await self._link.nats.subscribe(
+                    subject, group, cb=partial(self._on_live, live)
+                )
         with contextlib.suppress(TimeoutError):  # the subscriptions continue after a reconnect
             await asyncio.wait_for(self._link.nats.flush(), self._target.timeout_s)
         count, text = self._link.server_errors()
         if count > errors:
-            log.warning("mq9: the queue %r gets no messages: %s; see the grants in docs/reference/celery.md", queue, text)
+            log.warning(
+                "mq9: the queue %r gets no messages: %s; see the grants in docs/reference/celery.md",
+                queue,
+                text,
+            )
 
     async def unbind(self, binding: Binding) -> None:
         self._bindings.pop(binding.exchange, None)
@@ -277,14 +310,18 @@ class Router:
         payload = msg.data
         try:
             if msg.headers and OBJECT in msg.headers:
-                payload = await Content(Download(self._link.client.objects, read_reference(payload))).load("")
+                payload = await Content(
+                    Download(self._link.client.objects, read_reference(payload))
+                ).load("")
         except Mq9Error as failure:
             log.warning("mq9: cannot load a message of %s: %s", msg.subject, failure)
             return
         if (envelope := read_envelope(payload)) is not None:
             route = envelope["properties"]["delivery_info"]
             exchange, routing_key = route.get("exchange"), str(route.get("routing_key") or "")
-            if any(each.exchange == exchange and each.matches(routing_key) for each in live.bindings):
+            if any(
+                each.exchange == exchange and each.matches(routing_key) for each in live.bindings
+            ):
                 live.messages.append(envelope)
                 self._wake()
 
@@ -306,11 +343,17 @@ class Router:
         if not exchange:
             await self._put(routing_key, payload, options, is_task=_is_task(envelope))
             return
-        is_event = envelope["properties"].get("delivery_mode") == TRANSIENT and not _is_task(envelope)
+        is_event = envelope["properties"].get("delivery_mode") == TRANSIENT and not _is_task(
+            envelope
+        )
         if is_event and not self._link.is_online:
             return  # a worker must not stop for each of its events
         read_s, bindings = self._bindings.get(exchange, (0.0, []))
-        if not is_event or exchange not in self._bindings or time.monotonic() - read_s > BINDINGS_FRESH_S:
+        if (
+            not is_event
+            or exchange not in self._bindings
+            or time.monotonic() - read_s > BINDINGS_FRESH_S
+        ):
             bindings = await self._read_bindings(exchange)
         for queue in {binding.queue for binding in bindings if binding.matches(routing_key)}:
             await self._link.send(self._target.name("queue", queue), payload, STORED, **options)
@@ -326,15 +369,23 @@ class Router:
             with contextlib.suppress(Forbidden):
                 await self._link.create(address, BINDINGS)
             put = partial(objects.put_part, address)
-            reference = await objects.upload(address, FileReader(io.BytesIO(payload).read), put, is_sealed=False)
-            await self._link.nats.publish(subject, reference.encoded(), headers={OBJECT: reference.header})
+            reference = await objects.upload(
+                address, FileReader(io.BytesIO(payload).read), put, is_sealed=False
+            )
+            await self._link.nats.publish(
+                subject, reference.encoded(), headers={OBJECT: reference.header}
+            )
 
-    async def _put(self, queue: str, payload: bytes, options: SendOptions, *, is_task: bool) -> None:
+    async def _put(
+        self, queue: str, payload: bytes, options: SendOptions, *, is_task: bool
+    ) -> None:
         """Send to a queue by its name. If it is unknown and the message is no task, then it is a reply."""
         if is_task or queue not in self.replies:
             mailbox = STORED if is_task or queue in self._stored else None
             try:
-                await self._link.send(self._target.name("queue", queue), payload, mailbox, **options)
+                await self._link.send(
+                    self._target.name("queue", queue), payload, mailbox, **options
+                )
             except NotFound:
                 if mailbox is not None:
                     raise
@@ -343,7 +394,12 @@ class Router:
         # as Celery names them; saves a request next time
         if _UUID.fullmatch(queue) and len(self.replies) < REPLY_QUEUES_KEPT:
             self.replies[queue] = None
-        await self._link.send(f"{self._target.name('reply', queue)}.{int(time.time() // DAY_S)}", payload, REPLIES, **options)
+        await self._link.send(
+            f"{self._target.name('reply', queue)}.{int(time.time() // DAY_S)}",
+            payload,
+            REPLIES,
+            **options,
+        )
 
     def _send_options(self, envelope: Envelope, msg_id: str) -> SendOptions:
         properties = envelope["properties"]
@@ -358,7 +414,9 @@ class Router:
         if not _is_task(envelope):  # a task that has expired goes to a worker, which sets its state
             if properties.get("expiration") is not None:
                 options["ttl_s"] = lifetime_s(max(float(properties["expiration"]), 1) / 1000)
-        elif (left_s := _seconds_until(envelope["headers"].get("eta"))) > self._target.eta_in_worker_s:
+        elif (
+            left_s := _seconds_until(envelope["headers"].get("eta"))
+        ) > self._target.eta_in_worker_s:
             options["delay_s"] = min(left_s - self._target.eta_in_worker_s, DELAY_S_MAX)
         return options
 

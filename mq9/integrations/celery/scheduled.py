@@ -34,14 +34,19 @@ def extend_scheduled() -> None:
     in_worker = control.Panel.data["scheduled"]
 
     def scheduled(state: Any, **options: Any) -> list[Any]:
-        tasks, consumer = list(in_worker(state, **options)), getattr(state.consumer, "task_consumer", None)
+        tasks, consumer = (
+            list(in_worker(state, **options)),
+            getattr(state.consumer, "task_consumer", None),
+        )
         link = getattr(consumer.channel.connection, "link", None) if consumer else None
         if consumer and isinstance(link, Link):
             for queue in consumer.queues:
                 try:
                     envelopes = link.call(delayed_tasks, link, queue.name, state.hostname)
                 except KombuError as failure:
-                    log.warning("cannot list the tasks with an ETA in the queue %r: %s", queue.name, failure)
+                    log.warning(
+                        "cannot list the tasks with an ETA in the queue %r: %s", queue.name, failure
+                    )
                 else:
                     tasks += [_described(each, consumer, state.hostname) for each in envelopes]
         return tasks
@@ -65,7 +70,11 @@ async def delayed_tasks(link: Link, queue: str, worker: str) -> list[Envelope]:
 
 
 async def _claim(link: Link, queue: str, worker: str) -> bool:
-    address, tags, own = f"{link.target.namespace}.bindings", [f"s{digest(queue)}"], f"worker {worker}".encode()
+    address, tags, own = (
+        f"{link.target.namespace}.bindings",
+        [f"s{digest(queue)}"],
+        f"worker {worker}".encode(),
+    )
     if claims := await link.read_all(address, tags):
         return claims[0].payload == own
     msg_id = await link.send(address, own, BINDINGS, tags=tags, ttl_s=CLAIM_S)
@@ -79,12 +88,25 @@ def _described(envelope: Envelope, consumer: Any, worker: str) -> dict[str, Any]
     """The fields that Celery has for a task in a worker."""
     headers, properties = envelope["headers"], envelope["properties"]
     try:
-        args, kwargs, _ = consumer.channel.Message(envelope, channel=consumer.channel, accept=consumer.accept).decode()
+        args, kwargs, _ = consumer.channel.Message(
+            envelope, channel=consumer.channel, accept=consumer.accept
+        ).decode()
     except (KombuError, ValueError, TypeError, KeyError):
         args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
     request = {
-        "id": headers.get("id"), "name": headers.get("task"), "type": headers.get("task"), "args": args, "kwargs": kwargs,
-        "hostname": worker, "time_start": None, "acknowledged": False, "worker_pid": None,
-        "delivery_info": {**properties["delivery_info"], "priority": properties.get("priority"), "redelivered": False},
+        "id": headers.get("id"),
+        "name": headers.get("task"),
+        "type": headers.get("task"),
+        "args": args,
+        "kwargs": kwargs,
+        "hostname": worker,
+        "time_start": None,
+        "acknowledged": False,
+        "worker_pid": None,
+        "delivery_info": {
+            **properties["delivery_info"],
+            "priority": properties.get("priority"),
+            "redelivered": False,
+        },
     }
     return {"eta": headers.get("eta"), "priority": TIMER_PRIORITY, "request": request}

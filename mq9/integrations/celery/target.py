@@ -28,11 +28,23 @@ NAMESPACE_CHARS_MAX: Final = 32
 HASH_CHARS: Final = 16
 
 TLS_OPTIONS: Final = ("tls", "tls_ca", "tls_cert", "tls_key", "tls_hostname")
-CONNECT_OPTIONS: Final = ("token", "user", "password", "credentials", "announced_servers", *TLS_OPTIONS)
+CONNECT_OPTIONS: Final = (
+    "token",
+    "user",
+    "password",
+    "credentials",
+    "announced_servers",
+    *TLS_OPTIONS,
+)
 DURATIONS: Final = ("timeout_s", "lease_s", "eta_in_worker_s")
 OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
 # The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.
-SSL_OPTIONS: Final = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key", "server_hostname": "tls_hostname"}
+SSL_OPTIONS: Final = {
+    "ca_certs": "tls_ca",
+    "certfile": "tls_cert",
+    "keyfile": "tls_key",
+    "server_hostname": "tls_hostname",
+}
 
 # PEM, a seed or an API key
 _KEY_TEXT: Final = re.compile(r"\n|--- ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")
@@ -60,7 +72,9 @@ class Target:
         words = _WORD.findall(name.lower())
         plain = ".".join(words)
         if not name or plain != name or len(name) > NAME_CHARS_MAX:
-            plain = f"{plain[: NAME_CHARS_MAX - HASH_CHARS - 1]}.{digest(name)}".replace("..", ".").lstrip(".")
+            plain = f"{plain[: NAME_CHARS_MAX - HASH_CHARS - 1]}.{digest(name)}".replace(
+                "..", "."
+            ).lstrip(".")
         return f"{self.namespace}.{kind}.{plain}"
 
 
@@ -69,7 +83,9 @@ def digest(text: str) -> str:
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:HASH_CHARS]
 
 
-def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: float, use_ssl: object = None) -> Target:
+def read_target(
+    urls: Iterable[str], options: Mapping[str, Any], timeout_s: float, use_ssl: object = None
+) -> Target:
     """Raises ImproperlyConfigured. `options` may contain those of other transports, but a URL may not."""
     given = _given_options(options, use_ssl)
     servers: list[str] = []
@@ -77,10 +93,14 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
     for url in urls:
         scheme, login, hosts, path, query = _split(url)
         if scheme not in ("mq9", "mq9s"):
-            raise ImproperlyConfigured("all URLs of the list must begin with mq9:// or mq9s://; in a password, write ; as %3B")
+            raise ImproperlyConfigured(
+                "all URLs of the list must begin with mq9:// or mq9s://; in a password, write ; as %3B"
+            )
         given |= _url_options(login, query)
         has_tls = scheme == "mq9s" or bool(use_ssl) or any(name.startswith("tls") for name in given)
-        servers += [f"{'tls' if has_tls else 'nats'}://{host}" for host in (hosts or "127.0.0.1").split(",")]
+        servers += [
+            f"{'tls' if has_tls else 'nats'}://{host}" for host in (hosts or "127.0.0.1").split(",")
+        ]
         namespaces.add(unquote(path).strip("/"))
     _check_servers(servers)
     _check_options(given)
@@ -96,7 +116,9 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
 
 def _given_options(options: Mapping[str, Any], use_ssl: object) -> dict[str, Any]:
     """The options of the transport count more than the files in `broker_use_ssl`."""
-    given = {name: value for name, value in options.items() if name in OPTIONS and value is not None}
+    given = {
+        name: value for name, value in options.items() if name in OPTIONS and value is not None
+    }
     if not isinstance(use_ssl, Mapping):
         return given
     files = {SSL_OPTIONS.get(key.removeprefix("ssl_")): value for key, value in use_ssl.items()}
@@ -113,12 +135,18 @@ def _check_servers(servers: list[str]) -> None:
 
 def _check_options(given: Mapping[str, Any]) -> None:
     if not isinstance(given.get("tls"), ssl.SSLContext | None):
-        raise ImproperlyConfigured("the mq9 option `tls` must be an ssl.SSLContext; to turn TLS on, write mq9s://")
+        raise ImproperlyConfigured(
+            "the mq9 option `tls` must be an ssl.SSLContext; to turn TLS on, write mq9s://"
+        )
     for name in ("credentials", "tls_cert", "tls_key"):
         if _KEY_TEXT.search(str(given.get(name))):  # the error for a missing file would show it
-            raise ImproperlyConfigured(f"the mq9 option `{name}` must be the path of a file, and not its content")
+            raise ImproperlyConfigured(
+                f"the mq9 option `{name}` must be the path of a file, and not its content"
+            )
     if (priorities := given.get("priorities", "rabbitmq")) not in ("rabbitmq", "redis"):
-        raise ImproperlyConfigured(f"the mq9 option `priorities` must be 'rabbitmq' or 'redis', not {priorities!r}")
+        raise ImproperlyConfigured(
+            f"the mq9 option `priorities` must be 'rabbitmq' or 'redis', not {priorities!r}"
+        )
 
 
 def _split(url: str) -> tuple[str, str, str, str, str]:
@@ -132,12 +160,16 @@ def _split(url: str) -> tuple[str, str, str, str, str]:
 
 def _url_options(login: str, query: str) -> dict[str, str]:
     options = dict(parse_qsl(query))
-    if "@" in query and any(name not in OPTIONS for name, _ in parse_qsl(query, keep_blank_values=True)):
+    if "@" in query and any(
+        name not in OPTIONS for name, _ in parse_qsl(query, keep_blank_values=True)
+    ):
         raise ImproperlyConfigured("in the password of an mq9 URL, write ? as %3F")
     if unknown := sorted(options.keys() - OPTIONS):
         # it can be the rest of a secret with &
         name = "**" if options.keys() & {"token", "password"} else unknown[0]
-        raise ImproperlyConfigured(f"the mq9 URL has the unknown option {name!r}; the options are {', '.join(OPTIONS)}")
+        raise ImproperlyConfigured(
+            f"the mq9 URL has the unknown option {name!r}; the options are {', '.join(OPTIONS)}"
+        )
     user, colon, password = login.partition(":")
     if user and colon:
         return {"user": unquote(user), "password": unquote(password)} | options
@@ -149,9 +181,7 @@ def _namespace(paths: set[str]) -> str:
         raise ImproperlyConfigured("all mq9 URLs of the list must have the same path")
     path = paths.pop() if paths else NAMESPACE
     if not _WORD.fullmatch(path) or len(path) > NAMESPACE_CHARS_MAX:
-        reason = (
-            f"the path of an mq9 URL is a namespace: up to {NAMESPACE_CHARS_MAX} letters a-z and digits, as in mq9://host/shop"
-        )
+        reason = f"the path of an mq9 URL is a namespace: up to {NAMESPACE_CHARS_MAX} letters a-z and digits, as in mq9://host/shop"
         raise ImproperlyConfigured(reason)
     return path
 
@@ -163,4 +193,6 @@ def _seconds(name: str, value: Any) -> float:
             return float(value)
     except (TypeError, ValueError):
         pass
-    raise ImproperlyConfigured(f"the mq9 option `{name}` must be a number of seconds from 1 to {highest}, not {value!r}")
+    raise ImproperlyConfigured(
+        f"the mq9 option `{name}` must be a number of seconds from 1 to {highest}, not {value!r}"
+    )

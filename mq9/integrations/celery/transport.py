@@ -58,9 +58,16 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
     # --- Queues and bindings --------------------------------------------------------------------------------------
 
-    def exchange_declare(self, exchange: str | None = None, type: str = "direct", **options: Any) -> None:  # noqa: A002  # of kombu
+    def exchange_declare(
+        self,
+        exchange: str | None = None,
+        type: str = "direct",  # noqa: A002  # of kombu
+        **options: Any,
+    ) -> None:
         if (type or "direct") not in EXCHANGE_TYPES:
-            raise ChannelError(f"mq9 has exchanges of the types direct, topic and fanout, but {exchange!r} has the type {type!r}")
+            raise ChannelError(
+                f"mq9 has exchanges of the types direct, topic and fanout, but {exchange!r} has the type {type!r}"
+            )
         super().exchange_declare(exchange, type, **options)
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
@@ -79,28 +86,40 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         else:
             size = self._link.call(self._router.declare, queue)
         if size is None:
-            raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
+            raise ChannelError(
+                f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404"
+            )
         return queue_declare_ok_t(queue, size, 0)
 
     def _binding(self, queue: str, exchange: str | None, routing_key: str | None) -> Binding:
         exchange = exchange or "amq.direct"
         return Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
 
-    def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
+    def queue_bind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any
+    ) -> None:
         binding = self._binding(queue, exchange, routing_key)
         is_control = binding.exchange.endswith(CONTROL)
         is_durable, is_exclusive = self._temporary.get(queue, (True, False))
         # Celery sends tasks to the queues of a direct exchange by their names, which needs a mailbox.
-        is_live = is_control or binding.kind == "fanout" or (binding.kind == "topic" and not is_durable)
+        is_live = (
+            is_control or binding.kind == "fanout" or (binding.kind == "topic" and not is_durable)
+        )
         if queue in self._router.live or (queue in self._temporary and is_live):
-            self._link.call(partial(self._router.bind_live, binding, is_shared=not (is_exclusive or is_control)))
+            self._link.call(
+                partial(self._router.bind_live, binding, is_shared=not (is_exclusive or is_control))
+            )
         else:
             self._link.call(self._router.bind, binding)
 
-    def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
+    def queue_unbind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any
+    ) -> None:
         self._link.call(self._router.unbind, self._binding(queue, exchange, routing_key))
 
-    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> int:
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
+    ) -> int:
         size = self._size(queue)
         if if_empty and size:
             return 0
@@ -112,7 +131,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             self._link.finish(partial(self._router.delete, queue))
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
-        return [(each.queue, each.exchange, each.routing_key) for each in self._link.call(self._router.stored_bindings)]
+        return [
+            (each.queue, each.exchange, each.routing_key)
+            for each in self._link.call(self._router.stored_bindings)
+        ]
 
     def _size(self, queue: str) -> int:
         return self._link.call(self._router.size, queue) or 0
@@ -127,8 +149,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         msg_id = message["properties"].setdefault(PUBLISH_ID, self._link.client.next_id())
         if not self._link.is_current:  # the parent of this process makes the same ids
             msg_id = message["properties"][PUBLISH_ID] = uuid.uuid4().hex
-        properties = {name: value for name, value in message["properties"].items() if name != PUBLISH_ID}
-        envelope = {**message, "properties": {**properties, "delivery_info": dict(properties["delivery_info"])}}
+        properties = {
+            name: value for name, value in message["properties"].items() if name != PUBLISH_ID
+        }
+        envelope = {
+            **message,
+            "properties": {**properties, "delivery_info": dict(properties["delivery_info"])},
+        }
         self._inplace_augment_message(envelope, exchange, routing_key)
         payload = encode(envelope)
         if not self._router.try_publish(envelope, payload, msg_id):
@@ -136,11 +163,20 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
     # --- Consuming ------------------------------------------------------------------------------------------------
 
-    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> None:
         self.qos.prefetch_count = prefetch_count
         self._reader.set_prefetch(prefetch_count)
 
-    def basic_consume(self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **_: Any) -> str:
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        **_: Any,
+    ) -> str:
         self._by_tag[consumer_tag] = Consumer(queue, no_ack, callback)
         if queue in self._router.live:
             self._link.call(self._router.subscribe, queue)
@@ -160,7 +196,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             self._link.soon(self._reader.stop, consumer.queue)
 
     def _consumer_of(self, queue: str) -> Consumer | None:
-        return next((consumer for consumer in tuple(self._by_tag.values()) if consumer.queue == queue), None)
+        return next(
+            (consumer for consumer in tuple(self._by_tag.values()) if consumer.queue == queue), None
+        )
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         if queue in self._router.live:
@@ -245,8 +283,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     can_parse_url = True
     default_port = 4222
     driver_type = driver_name = "mq9"
-    connection_errors = recoverable_connection_errors = (BrokerUnavailable, *virtual.Transport.connection_errors)
-    implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
+    connection_errors = recoverable_connection_errors = (
+        BrokerUnavailable,
+        *virtual.Transport.connection_errors,
+    )
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=EXCHANGE_TYPES
+    )
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -275,7 +318,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         host = client.hostname or "127.0.0.1"
         if "://" in host:
             return list(client.alt or [host])
-        return [f"mq9://{host}:{client.port or self.default_port}/{quote((client.virtual_host or '').strip('/'))}"]
+        return [
+            f"mq9://{host}:{client.port or self.default_port}/{quote((client.virtual_host or '').strip('/'))}"
+        ]
 
     def establish_connection(self) -> Transport:
         client = self.client
@@ -334,7 +379,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     def _deliver_one(self) -> bool:
         """Remote control comes before tasks."""
         channels = tuple(self.channels) if self.link.is_current else ()
-        return any(each.deliver_live() for each in channels) or any(each.deliver_stored() for each in channels)
+        return any(each.deliver_live() for each in channels) or any(
+            each.deliver_stored() for each in channels
+        )
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         self._hub = loop

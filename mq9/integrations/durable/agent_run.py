@@ -22,7 +22,14 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from mq9 import Capability, NotFound, RunningTask, TaskFailed, Usage, current_task
-from mq9.adapters import KeyedSteps, WaitInsideStep, encode_json, public_address, recipient_name, selection_of
+from mq9.adapters import (
+    KeyedSteps,
+    WaitInsideStep,
+    encode_json,
+    public_address,
+    recipient_name,
+    selection_of,
+)
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.budget import Budget
@@ -82,7 +89,9 @@ class Framework(NamedTuple):
     name: str
     final: tuple[type[Exception], ...]
     skips_steps: bool = False
-    upgrade: Upgrade = lambda history: (history, None) if isinstance(history, list) else ([], history)
+    upgrade: Upgrade = lambda history: (
+        (history, None) if isinstance(history, list) else ([], history)
+    )
 
 
 class ModelName(NamedTuple):
@@ -128,7 +137,9 @@ def fitted(question: dict[str, Any], name: str) -> dict[str, Any]:
         shorter = question if chars_max is None else _cut(question, chars_max) | {"cut": True}
         if fits(shorter):
             return shorter
-    raise TaskFailed(f"the arguments of {name} do not fit into a question of {_QUESTION_BYTES_MAX} bytes")
+    raise TaskFailed(
+        f"the arguments of {name} do not fit into a question of {_QUESTION_BYTES_MAX} bytes"
+    )
 
 
 def _cut(value: Any, chars_max: int) -> Any:
@@ -150,17 +161,25 @@ class _Passing(BaseException):
 def check_options(options: AgentOptions) -> None:
     """Raise INVALID_REQUEST when the worker starts, and not in its first task."""
     if not isinstance(options.get("budget", Budget()), Budget):
-        raise error("INVALID_REQUEST", reason="`budget` needs a Budget: budget=Budget(model_calls=20, tokens=100_000)")
+        raise error(
+            "INVALID_REQUEST",
+            reason="`budget` needs a Budget: budget=Budget(model_calls=20, tokens=100_000)",
+        )
     names = options.get("tools_with_steps", ())
     if isinstance(names, str) or not all(isinstance(each, str) for each in names):
-        raise error("INVALID_REQUEST", reason='`tools_with_steps` needs a list with the names of tools, such as ["ask_user"]')
+        raise error(
+            "INVALID_REQUEST",
+            reason='`tools_with_steps` needs a list with the names of tools, such as ["ask_user"]',
+        )
     if options.get("if_busy", "wait") not in ("wait", "interrupt", "refuse"):
         raise error("INVALID_REQUEST", reason='`if_busy` must be "wait", "interrupt" or "refuse"')
 
 
 def split_options(options: dict[str, Any]) -> tuple[AgentOptions, dict[str, Any]]:
     """The options of the adapter, and those for the framework."""
-    own: Any = {name: value for name, value in options.items() if name in AgentOptions.__annotations__}
+    own: Any = {
+        name: value for name, value in options.items() if name in AgentOptions.__annotations__
+    }
     check_options(own)
     return own, {name: value for name, value in options.items() if name not in own}
 
@@ -172,7 +191,9 @@ def prompt_of(payload: Any) -> str:
     try:
         return json.dumps(payload, ensure_ascii=False)
     except TypeError:
-        raise TaskFailed("this agent accepts text or JSON; for files, write a function that calls `run_agent`") from None
+        raise TaskFailed(
+            "this agent accepts text or JSON; for files, write a function that calls `run_agent`"
+        ) from None
 
 
 def current_run() -> AgentRun | None:
@@ -182,7 +203,12 @@ def current_run() -> AgentRun | None:
 
 @asynccontextmanager
 async def open_run(
-    framework: Framework, agent_name: str, prompt: Any, options: AgentOptions, *, description: str = ""
+    framework: Framework,
+    agent_name: str,
+    prompt: Any,
+    options: AgentOptions,
+    *,
+    description: str = "",
 ) -> AsyncIterator[AgentRun]:
     """Around the run of the framework. failures.py says what its exceptions mean for the task.
 
@@ -190,7 +216,10 @@ async def open_run(
     """
     task = current_task()
     if not isinstance(task, RunningTask):
-        raise error("INVALID_REQUEST", reason="an agent must run on the event loop of its worker: use a function with `async`")
+        raise error(
+            "INVALID_REQUEST",
+            reason="an agent must run on the event loop of its worker: use a function with `async`",
+        )
     run = AgentRun(task, framework, options, outer=_current.get())
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
         scope = await run.begin(prompt, _digest(agent_name or description))
@@ -206,7 +235,14 @@ async def open_run(
 class AgentRun:
     """`outer` is the run in whose tool or hook this one runs."""
 
-    def __init__(self, task: RunningTask, framework: Framework, options: AgentOptions, *, outer: AgentRun | None) -> None:
+    def __init__(
+        self,
+        task: RunningTask,
+        framework: Framework,
+        options: AgentOptions,
+        *,
+        outer: AgentRun | None,
+    ) -> None:
         self.task = task
         self.steps = KeyedSteps(task, repeats_output=not framework.skips_steps)
         self.failures = Failures(framework.final)
@@ -216,9 +252,15 @@ class AgentRun:
         if outer is not None:
             self.budget = self.budget.lower(outer.budget)
         self._name = options.get("name", "agent")
-        form = f"{framework.name} {self._name}" if outer is None and options.get("conversation", True) else ""
+        form = (
+            f"{framework.name} {self._name}"
+            if outer is None and options.get("conversation", True)
+            else ""
+        )
         if_busy = options.get("if_busy", "wait")
-        self.conversation = Conversation(task, self.steps, form=form, upgrade=framework.upgrade, if_busy=if_busy)
+        self.conversation = Conversation(
+            task, self.steps, form=form, upgrade=framework.upgrade, if_busy=if_busy
+        )
         self._meter = _meters.setdefault(id(task), Meter(task, self.steps))
         self._tools_with_steps = frozenset(options.get("tools_with_steps", ()))
         # by scope: of the model calls that have not failed
@@ -240,7 +282,9 @@ class AgentRun:
 
     async def begin(self, prompt: Any, agent: str = "") -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
-        stored = await self.task.step(self._name, _step_of(agent, self._first_step), prompt, type=Any)
+        stored = await self.task.step(
+            self._name, _step_of(agent, self._first_step), prompt, type=Any
+        )
         await self.conversation.open(stored, stored["scope"], agent)
         return str(stored["scope"])
 
@@ -252,7 +296,11 @@ class AgentRun:
         self.failures.check()
         if self.conversation.is_open:
             items = history()
-            await (self.conversation.end(items, state) if isinstance(items, list) else self.conversation.end([], items))
+            await (
+                self.conversation.end(items, state)
+                if isinstance(items, list)
+                else self.conversation.end([], items)
+            )
 
     async def on_failed(self, failure: Exception) -> None:
         """The framework has raised this."""
@@ -271,7 +319,12 @@ class AgentRun:
         return log
 
     async def _tracked_step(
-        self, name: str, function: Callable[[], Awaitable[Any]], key: str, *, replays_errors: bool = False
+        self,
+        name: str,
+        function: Callable[[], Awaitable[Any]],
+        key: str,
+        *,
+        replays_errors: bool = False,
     ) -> Any:
         if not self.steps.can_store:  # the outer step has the changes
             return await self.steps.step(name, function, key=key)
@@ -282,7 +335,9 @@ class AgentRun:
             has_run = True
             with log.recording() if log is not None else nullcontext(list) as take_changes:
                 result, changes = await function(), take_changes()
-            return {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
+            return (
+                {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
+            )
 
         value = await self.steps.step(name, recorded, key=key, replays_errors=replays_errors)
         if not _has_changes(value):
@@ -298,10 +353,14 @@ class AgentRun:
         async def new_scope(_agent: str) -> str:
             return secrets.token_hex(8)
 
-        with _setting(_scope, await self.task.step("nested agent", _step_of(agent_name, new_scope), prompt)):
+        with _setting(
+            _scope, await self.task.step("nested agent", _step_of(agent_name, new_scope), prompt)
+        ):
             yield
 
-    async def _adding(self, function: Callable[[], Awaitable[Any]], items: ItemsIn | None, key: str) -> Any:
+    async def _adding(
+        self, function: Callable[[], Awaitable[Any]], items: ItemsIn | None, key: str
+    ) -> Any:
         value = await function()
         if items is not None and self.conversation.is_open:
             await self.conversation.add(items(value), key=key)
@@ -329,11 +388,18 @@ class AgentRun:
         number = next(each for each in count(len(numbers)) if each not in numbers)
         numbers.add(number)
         position = f"{scope} {number}"
-        function = partial(self._adding, partial(self._request, model, request), items, f"model {_digest(position)}")
+        function = partial(
+            self._adding,
+            partial(self._request, model, request),
+            items,
+            f"model {_digest(position)}",
+        )
         keys = {"key": f"{scope} {prompt}", "position": position} if prompt else {"key": position}
         try:
             with self._watched():
-                value = await self.steps.step("model", function, replays_errors=replays_errors, **keys)
+                value = await self.steps.step(
+                    "model", function, replays_errors=replays_errors, **keys
+                )
         except BaseException:  # also a cancellation; it is raised again
             if not replays_errors:  # the next call takes the place of this one
                 numbers.discard(number)
@@ -346,19 +412,27 @@ class AgentRun:
         billed, name = [Usage()], model.name
         await self._meter.begin_call(self.budget)
         try:
-            with gen_ai_span("chat", model.name, attributes) as add_attributes, self._real_call(), _setting(_billed, billed):
+            with (
+                gen_ai_span("chat", model.name, attributes) as add_attributes,
+                self._real_call(),
+                _setting(_billed, billed),
+            ):
                 reply = await request()
                 name = reply.model or name
                 self.on_billed(reply.input_tokens, reply.output_tokens)
-                add_attributes({
-                    "gen_ai.response.model": name,
-                    "gen_ai.usage.input_tokens": reply.input_tokens,
-                    "gen_ai.usage.output_tokens": reply.output_tokens,
-                })
+                add_attributes(
+                    {
+                        "gen_ai.response.model": name,
+                        "gen_ai.usage.input_tokens": reply.input_tokens,
+                        "gen_ai.usage.output_tokens": reply.output_tokens,
+                    }
+                )
         finally:
             self._meter.end_call(used := billed[-1])
             if used:
-                self.task.count_model_call(name, input_tokens=used.input_tokens, output_tokens=used.output_tokens)
+                self.task.count_model_call(
+                    name, input_tokens=used.input_tokens, output_tokens=used.output_tokens
+                )
         return reply.value
 
     @staticmethod
@@ -405,33 +479,53 @@ class AgentRun:
                 if not is_step:
                     return await self._adding(function, items, key)
                 try:
-                    step = partial(self._adding, partial(self._run_tool, call, function, passing), items, key)
+                    step = partial(
+                        self._adding, partial(self._run_tool, call, function, passing), items, key
+                    )
                     return await self._tracked_step(
-                        f"tool {call.name[:_NAME_CHARS_MAX]}", step, key + variant, replays_errors=replays_errors
+                        f"tool {call.name[:_NAME_CHARS_MAX]}",
+                        step,
+                        key + variant,
+                        replays_errors=replays_errors,
                     )
                 except _Passing as passed:
                     raise passed.args[0] from None
 
     async def _run_tool(
-        self, call: ToolCall, function: Callable[[], Awaitable[Any]], passing: tuple[type[Exception], ...]
+        self,
+        call: ToolCall,
+        function: Callable[[], Awaitable[Any]],
+        passing: tuple[type[Exception], ...],
     ) -> Any:
-        attributes = {"gen_ai.tool.name": call.name, "gen_ai.tool.call.id": call.id, "gen_ai.tool.type": "function"}
+        attributes = {
+            "gen_ai.tool.name": call.name,
+            "gen_ai.tool.call.id": call.id,
+            "gen_ai.tool.type": "function",
+        }
         with gen_ai_span("execute_tool", call.name, attributes), self._real_call():
             try:
                 return await function()
             except passing as signal:
                 raise _Passing(signal) from None
             except WaitInsideStep:
-                raise TaskFailed(f'the tool {call.name} waits: pass tools_with_steps=["{call.name}"] to the adapter') from None
+                raise TaskFailed(
+                    f'the tool {call.name} waits: pass tools_with_steps=["{call.name}"] to the adapter'
+                ) from None
 
-    async def call_other(self, name: str, function: Callable[[], Awaitable[Any]], *, key: str) -> Any:
+    async def call_other(
+        self, name: str, function: Callable[[], Awaitable[Any]], *, key: str
+    ) -> Any:
         """A step for other code that the framework calls, such as a guardrail. Calls with the same key keep their order."""
         with self._watched():
-            return await self._tracked_step(name[:_NAME_CHARS_MAX], function, f"{_scope.get()} {key}")
+            return await self._tracked_step(
+                name[:_NAME_CHARS_MAX], function, f"{_scope.get()} {key}"
+            )
 
     def has_tool_result(self, call: ToolCall, variant: str = "") -> bool:
         """Whether `call_tool` would return a stored result."""
-        return self.steps.has_step(f"tool {call.name[:_NAME_CHARS_MAX]}", key=self.key_of(call) + variant)
+        return self.steps.has_step(
+            f"tool {call.name[:_NAME_CHARS_MAX]}", key=self.key_of(call) + variant
+        )
 
     def has_other(self, name: str, key: str) -> bool:
         """The same for `call_other`."""
@@ -450,7 +544,9 @@ class AgentRun:
         if name not in self._decisions:
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
-                self._decisions[name] = await self.task.ask(described.question("approve"), name=name, type=bool)
+                self._decisions[name] = await self.task.ask(
+                    described.question("approve"), name=name, type=bool
+                )
         return self._decisions[name]
 
     def has_decision(self, call: ToolCall) -> bool:
@@ -474,11 +570,15 @@ class AgentRun:
     async def call_agent(self, agent: str, text: str, output: AgentOutput | None = None) -> Any:
         """The result of a subtask, which shares the budget. `output` gets its live output. Raises TaskFailed."""
         scope = _scope.get()
-        name = f"{public_address(agent)[:_NAME_CHARS_MAX]} {_digest(scope, len(self._numbers[scope]))}"
+        name = (
+            f"{public_address(agent)[:_NAME_CHARS_MAX]} {_digest(scope, len(self._numbers[scope]))}"
+        )
         headers = await self._meter.headers_for_subtask(self.budget)
         if output is None:
             return await self.task.call(agent, text, name=name, headers=headers)
-        return await output.relay(await self.task.submit(agent, text, name=name, headers=headers), public_address(agent))
+        return await output.relay(
+            await self.task.submit(agent, text, name=name, headers=headers), public_address(agent)
+        )
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
@@ -497,11 +597,17 @@ class AgentRun:
             raise
 
 
-async def ask_agent(agent: str, text: str, *, is_hand_off: bool = False, output: AgentOutput | None = None) -> str:
+async def ask_agent(
+    agent: str, text: str, *, is_hand_off: bool = False, output: AgentOutput | None = None
+) -> str:
     """The result of another agent for the model. A model also gets its failure as text, but a hand-off fails the task."""
     run, name = current_run(), recipient_name(agent) if isinstance(agent, Capability) else agent
     try:
-        result = await (current_task().call(agent, text, name=name) if run is None else run.call_agent(agent, text, output))
+        result = await (
+            current_task().call(agent, text, name=name)
+            if run is None
+            else run.call_agent(agent, text, output)
+        )
     except TaskFailed as failure:
         if is_hand_off:
             raise
@@ -512,12 +618,18 @@ async def ask_agent(agent: str, text: str, *, is_hand_off: bool = False, output:
         if is_hand_off:
             raise TaskFailed(failure) from None
         return f"The agent has no result: {failure.text}"
-    return result if isinstance(result, str) else encode_json(result, "the result of the agent").decode()
+    return (
+        result
+        if isinstance(result, str)
+        else encode_json(result, "the result of the agent").decode()
+    )
 
 
 def tool_name_for(agent: str, prefix: str) -> str:
     """The APIs of models accept only 64 letters, digits and underscores."""
-    name = "".join(each if each.isascii() and each.isalnum() else "_" for each in public_address(agent))
+    name = "".join(
+        each if each.isascii() and each.isalnum() else "_" for each in public_address(agent)
+    )
     name = f"{prefix}_{name}"
     # two could get one name
     if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):
@@ -525,7 +637,9 @@ def tool_name_for(agent: str, prefix: str) -> str:
     return name[:64]
 
 
-def _step_of(agent: str, function: Callable[[str], Awaitable[Any]]) -> Callable[[Any], Awaitable[Any]]:
+def _step_of(
+    agent: str, function: Callable[[str], Awaitable[Any]]
+) -> Callable[[Any], Awaitable[Any]]:
     """Parallel agents can have the same prompt. A replay tells equal calls of methods apart by the `name` of their object."""
 
     async def method(_self: Any, _prompt: Any) -> Any:

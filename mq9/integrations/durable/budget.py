@@ -30,7 +30,10 @@ class Budget:
     def __post_init__(self) -> None:
         for limit in (self.model_calls, self.tokens):
             if limit is not None and (type(limit) is not int or limit < 0):
-                raise error("INVALID_REQUEST", reason=f"a budget must be a whole number from 0; it is {limit!r:.60}")
+                raise error(
+                    "INVALID_REQUEST",
+                    reason=f"a budget must be a whole number from 0; it is {limit!r:.60}",
+                )
 
     def __bool__(self) -> bool:
         return self.model_calls is not None or self.tokens is not None
@@ -43,16 +46,26 @@ class Budget:
 
     def within(self, headers: Mapping[str, str]) -> Budget:
         """The lower limits of this budget and of that in the headers of a task. Raises TaskFailed."""
-        return self.lower(Budget(model_calls=_limit_in(headers, CALLS_HEADER), tokens=_limit_in(headers, TOKENS_HEADER)))
+        return self.lower(
+            Budget(
+                model_calls=_limit_in(headers, CALLS_HEADER),
+                tokens=_limit_in(headers, TOKENS_HEADER),
+            )
+        )
 
     def lower(self, other: Budget) -> Budget:
         """The lower limits of both."""
-        return Budget(model_calls=_lower(self.model_calls, other.model_calls), tokens=_lower(self.tokens, other.tokens))
+        return Budget(
+            model_calls=_lower(self.model_calls, other.model_calls),
+            tokens=_lower(self.tokens, other.tokens),
+        )
 
     def rest(self, used: Usage) -> Budget:
         """What is left for a subtask."""
         return Budget(
-            model_calls=None if self.model_calls is None else max(0, self.model_calls - used.model_calls),
+            model_calls=None
+            if self.model_calls is None
+            else max(0, self.model_calls - used.model_calls),
             tokens=None if self.tokens is None else max(0, self.tokens - used.tokens),
         )
 
@@ -63,9 +76,13 @@ class Budget:
         if self.tokens is None:
             return
         if used.tokens >= self.tokens:
-            raise TaskFailed(f"the task has used {used.tokens} tokens, and its budget is {self.tokens}")
+            raise TaskFailed(
+                f"the task has used {used.tokens} tokens, and its budget is {self.tokens}"
+            )
         if has_response and not used.tokens:
-            raise TaskFailed("the task has a budget of tokens, but its model reports none: turn on its usage for streams")
+            raise TaskFailed(
+                "the task has a budget of tokens, but its model reports none: turn on its usage for streams"
+            )
 
 
 def shared_headers(budgets: Mapping[int, Budget]) -> dict[str, str]:
@@ -77,10 +94,14 @@ def shared_headers(budgets: Mapping[int, Budget]) -> dict[str, str]:
 def shared_in(headers: Mapping[str, str]) -> dict[int, Budget]:
     """The inverse of `shared_headers`. Raises TaskFailed."""
     try:
-        limits = msgspec.json.decode(header(headers, _SHARED_HEADER) or "{}", type=dict[int, tuple[_Limit, _Limit]])
+        limits = msgspec.json.decode(
+            header(headers, _SHARED_HEADER) or "{}", type=dict[int, tuple[_Limit, _Limit]]
+        )
     except msgspec.DecodeError as failure:
         raise TaskFailed(f"the header {_SHARED_HEADER} is not valid: {failure}") from None
-    return {depth: Budget(model_calls=calls, tokens=tokens) for depth, (calls, tokens) in limits.items()}
+    return {
+        depth: Budget(model_calls=calls, tokens=tokens) for depth, (calls, tokens) in limits.items()
+    }
 
 
 def _limit_in(headers: Mapping[str, str], name: str) -> int | None:
@@ -88,7 +109,9 @@ def _limit_in(headers: Mapping[str, str], name: str) -> int | None:
     if text is None:
         return None
     if not text.strip().isdecimal() or len(text) > _DIGITS_MAX:
-        raise TaskFailed(f"the header {name} must be a whole number, such as 5000; it is {text!r:.60}")
+        raise TaskFailed(
+            f"the header {name} must be a whole number, such as 5000; it is {text!r:.60}"
+        )
     return int(text)
 
 

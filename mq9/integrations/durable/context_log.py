@@ -28,7 +28,20 @@ from mq9.adapters import class_name, is_of_program, loaded_class
 
 log = logging.getLogger("mq9.client")
 
-_VALUES: Final = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, PurePath, type(None))
+_VALUES: Final = (
+    str,
+    int,
+    float,
+    bytes,
+    date,
+    time,
+    timedelta,
+    Decimal,
+    UUID,
+    Enum,
+    PurePath,
+    type(None),
+)
 _SEQUENCES: Final = (list, deque, tuple, set, frozenset)
 _WRITERS_MAX: Final = 1000
 _PRIVATE: Final = "a tool has changed %s, which this replay lacks: keep the state of a task in attributes without `_`"
@@ -92,12 +105,18 @@ class ContextLog:
                 if verb == "private":
                     continue
                 place = ".".join(map(str, ["context", *path, arguments[0]]))
-                raise TaskFailed(f"a replay cannot restore {place}, which a tool has written: {failure}") from None
+                raise TaskFailed(
+                    f"a replay cannot restore {place}, which a tool has written: {failure}"
+                ) from None
 
     def _at(self, path: list[Any]) -> Any:
         value = self._context
         for key in map(_decode, path):
-            value = value[key] if isinstance(value, dict | list | deque | tuple) else getattr(value, key)
+            value = (
+                value[key]
+                if isinstance(value, dict | list | deque | tuple)
+                else getattr(value, key)
+            )
         return value
 
     def _is_own(self, container: Any) -> bool:
@@ -142,7 +161,12 @@ class WorkerContext:
 def _copied(node: _Node, copies: dict[int, Any], *, is_root: bool = False) -> Any:
     value, members, _ = node
     is_data = isinstance(value, dict | list | deque | set) or (is_root and _is_record(value))
-    if id(value) in copies or members is None or isinstance(value, tuple | frozenset) or not (is_data or _lacks_methods(value)):
+    if (
+        id(value) in copies
+        or members is None
+        or isinstance(value, tuple | frozenset)
+        or not (is_data or _lacks_methods(value))
+    ):
         return copies.get(id(value), value)
     own = copies[id(value)] = copy.copy(value)
     for key, member in () if isinstance(value, set) else members.items():
@@ -152,14 +176,22 @@ def _copied(node: _Node, copies: dict[int, Any], *, is_root: bool = False) -> An
 
 def _lacks_methods(value: Any) -> bool:
     classes = [each for each in type(value).__mro__ if each.__module__ != "pydantic.main"]
-    return not any(inspect.isroutine(each) and name[0] != "_" for kind in classes for name, each in vars(kind).items())
+    return not any(
+        inspect.isroutine(each) and name[0] != "_"
+        for kind in classes
+        for name, each in vars(kind).items()
+    )
 
 
 # --- Snapshots and their differences ----------------------------------------------------------------------------------
 
 
 def _is_record(value: Any) -> bool:
-    return dataclasses.is_dataclass(value) or isinstance(value, msgspec.Struct) or hasattr(type(value), "__pydantic_fields__")
+    return (
+        dataclasses.is_dataclass(value)
+        or isinstance(value, msgspec.Struct)
+        or hasattr(type(value), "__pydantic_fields__")
+    )
 
 
 def _snapshot(value: Any, outer: tuple[int, ...] = ()) -> _Node:
@@ -176,8 +208,14 @@ def _private_of(value: Any) -> dict[str, Any] | None:
     """The private values and the sizes of private containers, in an object of the program."""
     if not is_of_program(type(value)):
         return None
-    attributes = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
-    data = {name: each for name, each in attributes.items() if name[0] == "_" and isinstance(each, (dict, *_SEQUENCES, *_VALUES))}
+    attributes = getattr(value, "__dict__", {}) | (
+        getattr(value, "__pydantic_private__", None) or {}
+    )
+    data = {
+        name: each
+        for name, each in attributes.items()
+        if name[0] == "_" and isinstance(each, (dict, *_SEQUENCES, *_VALUES))
+    }
     return {name: each if isinstance(each, _VALUES) else len(each) for name, each in data.items()}
 
 
@@ -188,8 +226,15 @@ def _members_of(value: Any, *, is_root: bool) -> dict[Any, Any] | None:
         return dict(enumerate(value))
     if callable(value):
         return None
-    slots = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ()) if not name.startswith("__")]
-    attributes = {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(value, "__dict__", {})
+    slots = [
+        name
+        for kind in type(value).__mro__
+        for name in vars(kind).get("__slots__", ())
+        if not name.startswith("__")
+    ]
+    attributes = {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(
+        value, "__dict__", {}
+    )
     public = {name: each for name, each in attributes.items() if not name.startswith("_")}
     is_plain = len(public) == len(attributes) and bool(slots or hasattr(value, "__dict__"))
     return public if is_root or is_plain or _is_record(value) else None
@@ -212,16 +257,37 @@ def _changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Cha
 def _member_changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Change]]:
     if old.members is None or new.members is None:
         return
-    kept = [key for key, member in new.members.items() if key in old.members and _is_same(old.members[key], member)]
+    kept = [
+        key
+        for key, member in new.members.items()
+        if key in old.members and _is_same(old.members[key], member)
+    ]
     is_changed = not len(kept) == len(old.members) == len(new.members)
     if is_changed and isinstance(new.value, _SEQUENCES):
-        kept = [] if isinstance(new.value, set) else [key for position, key in enumerate(kept) if key == position]
-        yield new.value, [path, "tail", len(kept), [_encode(each) for each in list(new.members.values())[len(kept) :]]]
+        kept = (
+            []
+            if isinstance(new.value, set)
+            else [key for position, key in enumerate(kept) if key == position]
+        )
+        yield (
+            new.value,
+            [
+                path,
+                "tail",
+                len(kept),
+                [_encode(each) for each in list(new.members.values())[len(kept) :]],
+            ],
+        )
     elif is_changed:
-        yield from ((new.value, [path, *change]) for change in _key_changes(old.members, new.members, set(kept)))
+        yield from (
+            (new.value, [path, *change])
+            for change in _key_changes(old.members, new.members, set(kept))
+        )
     for key in kept:
         if new.members[key].members is not None or new.members[key].private:
-            yield from _changes(old.members[key], new.members[key], [*path, _encode(_snapshot(key))])
+            yield from _changes(
+                old.members[key], new.members[key], [*path, _encode(_snapshot(key))]
+            )
 
 
 def _key_changes(old: dict[Any, _Node], new: dict[Any, _Node], kept: set[Any]) -> Iterator[Change]:
@@ -234,7 +300,11 @@ def _key_changes(old: dict[Any, _Node], new: dict[Any, _Node], kept: set[Any]) -
 
 def _links(root: _Node, changes: list[Change]) -> Iterator[tuple[Any, Change]]:
     """JSON makes two objects of one that is in two places, such as the selected element of a list. These changes join them."""
-    written = [[*path, key] if verb == "set" else path for path, verb, key, *_ in changes if verb in ("set", "tail")]
+    written = [
+        [*path, key] if verb == "set" else path
+        for path, verb, key, *_ in changes
+        if verb in ("set", "tail")
+    ]
 
     def is_written(place: tuple[Any, list[Any]]) -> bool:
         return any(place[1][: len(path)] == path for path in written)
@@ -253,7 +323,9 @@ def _places_in(root: _Node) -> dict[int, list[tuple[Any, list[Any]]]]:
     unvisited: list[tuple[_Node, list[Any]]] = [(root, [])]
     while unvisited:
         node, path = unvisited.pop()
-        for key, member in () if isinstance(node.value, set | frozenset) else (node.members or {}).items():
+        for key, member in (
+            () if isinstance(node.value, set | frozenset) else (node.members or {}).items()
+        ):
             if member.members is not None and member.value.__class__ not in (tuple, frozenset):
                 own_path = [*path, _encode(_snapshot(key))]
                 places.setdefault(id(member.value), []).append((node.value, own_path))
@@ -299,10 +371,20 @@ def _encode(node: _Node) -> Any:
         encoded["value"] = value.name
     elif isinstance(value, str | int | float | PurePath):
         encoded["value"] = str(value)
-    elif isinstance(value, _VALUES) and kind.__module__ in ("builtins", "datetime", "decimal", "uuid"):
+    elif isinstance(value, _VALUES) and kind.__module__ in (
+        "builtins",
+        "datetime",
+        "decimal",
+        "uuid",
+    ):
         encoded["value"] = msgspec.to_builtins(value)
-    elif node.members is not None and getattr(value, "default_factory", None) is getattr(value, "maxlen", None) is None:
-        encoded["members"] = [[_encode(_snapshot(key)), _encode(each)] for key, each in node.members.items()]
+    elif (
+        node.members is not None
+        and getattr(value, "default_factory", None) is getattr(value, "maxlen", None) is None
+    ):
+        encoded["members"] = [
+            [_encode(_snapshot(key)), _encode(each)] for key, each in node.members.items()
+        ]
     return encoded
 
 
@@ -310,13 +392,19 @@ def _decode(encoded: Any) -> Any:
     if not isinstance(encoded, dict):
         return list(map(_decode, encoded)) if isinstance(encoded, list) else encoded
     if encoded.keys() == {"type"}:
-        raise TypeError(f"a {encoded['type']} cannot be stored; create it before the run, or keep it in an attribute with `_`")
+        raise TypeError(
+            f"a {encoded['type']} cannot be stored; create it before the run, or keep it in an attribute with `_`"
+        )
     kind = loaded_class(encoded["type"])
     if "members" in encoded:
         return _object_of(kind, {_decode(key): _decode(each) for key, each in encoded["members"]})
     if issubclass(kind, Enum):
         return kind[encoded["value"]]
-    return kind(encoded["value"]) if issubclass(kind, str | int | float | PurePath) else msgspec.convert(encoded["value"], kind)
+    return (
+        kind(encoded["value"])
+        if issubclass(kind, str | int | float | PurePath)
+        else msgspec.convert(encoded["value"], kind)
+    )
 
 
 def _object_of(kind: Any, members: dict[Any, Any]) -> Any:

@@ -20,7 +20,17 @@ from mq9 import RetryLater, RunningTask, TaskFailed
 from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
-from mq9.integrations.durable.turns import IMPORTED, Entry, Turn, canonical, history_in, merged_state, split, state_in, turns_in
+from mq9.integrations.durable.turns import (
+    IMPORTED,
+    Entry,
+    Turn,
+    canonical,
+    history_in,
+    merged_state,
+    split,
+    state_in,
+    turns_in,
+)
 
 log = logging.getLogger("mq9.client")
 
@@ -43,7 +53,9 @@ class Conversation:
     `form` names the agent and the format of its items; with an empty one, there is no conversation.
     """
 
-    def __init__(self, task: RunningTask, steps: KeyedSteps, *, form: str, upgrade: Upgrade, if_busy: str) -> None:
+    def __init__(
+        self, task: RunningTask, steps: KeyedSteps, *, form: str, upgrade: Upgrade, if_busy: str
+    ) -> None:
         self.items: list[Any] = []
         self.state: Any = None
         self.preface = self.quotation = ""
@@ -85,9 +97,15 @@ class Conversation:
         elif stored.waits or not stored.session:
             earlier = Earlier(stored.session, waits=stored.waits)
         elif stored.entries:
-            earlier = Earlier(stored.session, until=max(stored.entries), state=state_in(stored.entries.values(), agent))
+            earlier = Earlier(
+                stored.session,
+                until=max(stored.entries),
+                state=state_in(stored.entries.values(), agent),
+            )
         else:
-            earlier = await read_earlier(self._steps, message, self._form, has_summary=bool(stored.summary))
+            earlier = await read_earlier(
+                self._steps, message, self._form, has_summary=bool(stored.summary)
+            )
         return dict(msgspec.to_builtins(earlier))
 
     async def open(self, entered: dict[str, Any], turn_id: str, agent: str) -> None:
@@ -108,7 +126,11 @@ class Conversation:
             return
         self.state, self.quotation = earlier.state, earlier.quotation
         if earlier.history is not None:
-            self.items, self.state = (earlier.history, earlier.state) if earlier.has_items else self._upgrade(earlier.history)
+            self.items, self.state = (
+                (earlier.history, earlier.state)
+                if earlier.has_items
+                else self._upgrade(earlier.history)
+            )
         if (stored := self._stored or await self._read(enter=self._can_wait)) is None:
             return
         if stored.waits:  # a retry has put this turn at the end of the queue
@@ -120,7 +142,11 @@ class Conversation:
             stored = await self._link.read(enter=enter)
         if stored is not None and not stored.waits:
             self._stored = stored
-            stored.entries = {number: entry for number, entry in stored.entries.items() if entry.get("form") == self._form}
+            stored.entries = {
+                number: entry
+                for number, entry in stored.entries.items()
+                if entry.get("form") == self._form
+            }
         return stored
 
     async def _use(self, stored: StoredConversation, turn_id: str) -> None:
@@ -133,10 +159,16 @@ class Conversation:
         if self.earlier.history is not None:
             await self._import_checkpoint()
             return
-        entries = [entry for number, entry in stored.entries.items() if number <= self.earlier.until]
+        entries = [
+            entry for number, entry in stored.entries.items() if number <= self.earlier.until
+        ]
         history, known = history_in(entries, self._agent), {entry.get("turn") for entry in entries}
-        self._is_overtaken = any(turn.task != task and turn.id not in known for turn in self._turns.values())
-        self._before = {turn.id: turn.items for turn in history if turn.task != task and turn.id in self._turns}
+        self._is_overtaken = any(
+            turn.task != task and turn.id not in known for turn in self._turns.values()
+        )
+        self._before = {
+            turn.id: turn.items for turn in history if turn.task != task and turn.id in self._turns
+        }
         self.items = _copy([item for items in self._before.values() for item in items])
 
     async def _import_checkpoint(self) -> None:
@@ -179,7 +211,9 @@ class Conversation:
         if self._stored is None or not self.is_open or (state is None and not self._has_state):
             return
         if self._is_overtaken:
-            state = merged_state(self.state, state, state_in(self._stored.entries.values(), self._agent))
+            state = merged_state(
+                self.state, state, state_in(self._stored.entries.values(), self._agent)
+            )
         self._has_state = True
         entry = {"form": self._form, "agent": self._agent, "state": state}
         with _final_refusals():
@@ -208,7 +242,9 @@ class Conversation:
         """
         await self.withdraw_refused()
         async with self._lock:
-            previous = next((self._turns[each] for each, items in reversed(self._before.items()) if items), None)
+            previous = next(
+                (self._turns[each] for each, items in reversed(self._before.items()) if items), None
+            )
             if self._own.order:
                 await self._append(self._own, self._own.entry_marking(_REFUSED))
             elif previous is not None and _REFUSED in previous.keys:
@@ -218,21 +254,37 @@ class Conversation:
         """Remove what a provider or a guardrail would refuse in each later turn: a lone prompt, or large new tool results."""
         async with self._lock:
             own = self._own
-            accepted = max((added.stop for key, added in own.keys.items() if key.startswith("model")), default=0)
-            kept = [each for each in own.order if each < accepted or len(canonical(own.pool[each])) < _REFUSED_BYTES_MIN]
+            accepted = max(
+                (added.stop for key, added in own.keys.items() if key.startswith("model")),
+                default=0,
+            )
+            kept = [
+                each
+                for each in own.order
+                if each < accepted or len(canonical(own.pool[each])) < _REFUSED_BYTES_MIN
+            ]
             has_only_prompt = all(each in own.keys.get("prompt", ()) for each in own.order)
-            await self._append(own, own.entry_for([] if has_only_prompt else [own.pool[each] for each in kept]))
+            await self._append(
+                own, own.entry_for([] if has_only_prompt else [own.pool[each] for each in kept])
+            )
 
     async def _append(self, turn: Turn, entry: Entry | None) -> None:
         if entry is not None and self.is_open:
             if_busy = self._if_busy if turn is self._own and self._if_busy != "wait" else None
             with _final_refusals():
-                await self._link.append(self.earlier.session, {"form": self._form, **entry}, if_busy=if_busy)
+                await self._link.append(
+                    self.earlier.session, {"form": self._form, **entry}, if_busy=if_busy
+                )
             turn.apply(entry)
 
 
 def _without_last_results(turn: Turn) -> list[Any]:
-    results = {each for key, added in turn.keys.items() if not key.startswith(("prompt", "model")) for each in added}
+    results = {
+        each
+        for key, added in turn.keys.items()
+        if not key.startswith(("prompt", "model"))
+        for each in added
+    }
     order = list(turn.order)
     while order and order[-1] in results:
         order.pop()

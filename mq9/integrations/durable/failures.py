@@ -27,7 +27,9 @@ _RETRY_AFTER_S_MAX: Final = 86_400  # daily quotas are the longest usual ones
 class Truncated(ConnectionError):
     """The stream of a model has ended without its end marker."""
 
-    def __init__(self, reason: str = "the stream of the model has ended before its response was complete") -> None:
+    def __init__(
+        self, reason: str = "the stream of the model has ended before its response was complete"
+    ) -> None:
         super().__init__(reason)
 
 
@@ -68,8 +70,16 @@ class Failures:
 
 def retry_after_s(failure: BaseException) -> float:
     """How long the provider wants to be left alone; 0 if it has not said so. Of several fallback models, the shortest time."""
-    sources = [source for each in _with_causes(failure) for source in (each, getattr(each, "response", None))]
-    pauses_s = [_pause_s(headers) for source in sources if isinstance(headers := getattr(source, "headers", None), Mapping)]
+    sources = [
+        source
+        for each in _with_causes(failure)
+        for source in (each, getattr(each, "response", None))
+    ]
+    pauses_s = [
+        _pause_s(headers)
+        for source in sources
+        if isinstance(headers := getattr(source, "headers", None), Mapping)
+    ]
     return min((min(each, _RETRY_AFTER_S_MAX) for each in pauses_s if each > 0), default=0)
 
 

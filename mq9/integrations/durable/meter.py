@@ -56,7 +56,11 @@ class Meter:
         """The usage of each tree that contains the task, with running calls and so many more."""
         while True:
             calls = self._billed.model_calls + self._running_calls + more
-            claimed = await self._link.claim(self._earlier.model_calls + calls) if self._link is not None else None
+            claimed = (
+                await self._link.claim(self._earlier.model_calls + calls)
+                if self._link is not None
+                else None
+            )
             if claimed is None:
                 self._learn(await self._steps.usage())
                 return [self._earlier + self._billed + Usage(self._running_calls + more)]

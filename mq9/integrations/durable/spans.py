@@ -10,7 +10,9 @@ Attributes = Mapping[str, str | int]
 
 
 @contextmanager
-def gen_ai_span(operation: str, target: str, attributes: Attributes) -> Iterator[Callable[[Attributes], None]]:
+def gen_ai_span(
+    operation: str, target: str, attributes: Attributes
+) -> Iterator[Callable[[Attributes], None]]:
     """`target` is the name of the agent, the model or the tool. Yields a function that adds attributes."""
     if "opentelemetry.trace" not in sys.modules:  # the program does not use it
         yield lambda _: None
@@ -22,7 +24,10 @@ def gen_ai_span(operation: str, target: str, attributes: Attributes) -> Iterator
     started = trace.get_tracer("mq9").start_as_current_span(
         f"{operation} {target}".strip(),
         kind=trace.SpanKind.CLIENT if operation == "chat" else trace.SpanKind.INTERNAL,
-        attributes={"gen_ai.operation.name": operation, **{name: value for name, value in attributes.items() if value}},
+        attributes={
+            "gen_ai.operation.name": operation,
+            **{name: value for name, value in attributes.items() if value},
+        },
         record_exception=False,  # its text can contain a part of a prompt
         set_status_on_exception=False,
     )

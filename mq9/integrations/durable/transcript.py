@@ -46,7 +46,11 @@ class Transcript:
             if agent is None:  # such as the summary
                 continue
             # an event
-            if not task and header(headers, "mq9-session") is None and "task" in message.get("tags", ()):
+            if (
+                not task
+                and header(headers, "mq9-session") is None
+                and "task" in message.get("tags", ())
+            ):
                 named = json.loads(base64.b64decode(message["payload"]))["task"]
                 task = named if named in exchanges else ""
             if header(headers, "mq9-history") == "plain" and not message.get("key"):
@@ -54,7 +58,9 @@ class Transcript:
                 task = tasks.setdefault(entry["turn"], task)
                 entries.setdefault((agent, entry["form"]), []).append(entry)
             exchange = exchanges.setdefault(task, Exchange(task))
-            (exchange.state_ids if message.get("key") else exchange.msg_ids).append(message["msg_id"])
+            (exchange.state_ids if message.get("key") else exchange.msg_ids).append(
+                message["msg_id"]
+            )
         for turn in (turn for each in entries.values() for turn in history_in(each)):
             exchanges[tasks[turn.id]].items += turn.items
         return [each for each in exchanges.values() if each.msg_ids]
@@ -66,7 +72,10 @@ class Transcript:
     async def trim(self, *, keep: int, summary: str | None = None) -> None:
         """Remove all but the last `keep` turns. `summary` replaces the summary first. The thread state stays."""
         if type(keep) is not int or keep < 0:
-            raise error("INVALID_REQUEST", reason=f"`keep` must be a whole number from 0; it is {keep!r:.60}")
+            raise error(
+                "INVALID_REQUEST",
+                reason=f"`keep` must be a whole number from 0; it is {keep!r:.60}",
+            )
         turns = await self.turns()
         if summary is not None:
             await self._client.send(self._session, summary, key="summary")
@@ -75,7 +84,9 @@ class Transcript:
 
     async def _messages(self) -> AsyncIterator[dict[str, Any]]:
         fields = {"from_id": 1, "encoding": "base64"}
-        while page := (await self._client.command("MSG.QUERY", self._session, fields=fields))["messages"]:
+        while page := (await self._client.command("MSG.QUERY", self._session, fields=fields))[
+            "messages"
+        ]:
             for message in page:
                 yield message
             fields["from_id"] = page[-1]["msg_id"] + 1
@@ -84,7 +95,12 @@ class Transcript:
         if header(message["headers"], "mq9-object") is None:
             return json.loads(base64.b64decode(message["payload"]))
         found = await self._client.fetch(
-            self._session, num_msgs=1, max_wait_s=0, deliver="from_id", from_id=message["msg_id"], tags=["history"]
+            self._session,
+            num_msgs=1,
+            max_wait_s=0,
+            deliver="from_id",
+            from_id=message["msg_id"],
+            tags=["history"],
         )
         if [each.msg_id for each in found] != [message["msg_id"]]:
             raise error("MESSAGE_NOT_FOUND")

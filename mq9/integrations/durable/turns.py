@@ -50,10 +50,14 @@ class Turn:
 
     def entry_adding(self, items: list[Any], key: str) -> Entry | None:
         """The items replace those with the same key. None: they are the same."""
-        if [self.pool[position] for position in self.keys.get(key, ()) if position in self.order] == items:
+        if [
+            self.pool[position] for position in self.keys.get(key, ()) if position in self.order
+        ] == items:
             return None
         kept = [position for position in self.order if position not in self.keys.get(key, ())]
-        return self._entry(items, [*kept, *range(len(self.pool), len(self.pool) + len(items))]) | {"key": key}
+        return self._entry(items, [*kept, *range(len(self.pool), len(self.pool) + len(items))]) | {
+            "key": key
+        }
 
     def entry_marking(self, key: str) -> Entry:
         """An entry without items."""
@@ -78,8 +82,14 @@ class Turn:
         at = len(self.pool)
         entry: Entry = {"turn": self.id, "at": at, "items": items}
         if not at:
-            entry |= {name: value for name, value in (("task", self.task), ("agent", self.agent)) if value}
-        return entry if order == [*self.order, *range(at, at + len(items))] else entry | {"order": order}
+            entry |= {
+                name: value for name, value in (("task", self.task), ("agent", self.agent)) if value
+            }
+        return (
+            entry
+            if order == [*self.order, *range(at, at + len(items))]
+            else entry | {"order": order}
+        )
 
 
 def turns_in(entries: Iterable[Entry]) -> dict[str, Turn]:
@@ -133,7 +143,10 @@ def split(items: list[Any], earlier: list[list[Any]], own: list[Any]) -> list[li
     # From the end, because frameworks drop old items. A new item joins the turn of the next known one.
     parts: list[deque[Any]] = [deque() for _ in turns]
     index = len(earlier)
-    own_start = max((position for position, item in enumerate(items) if own and item == own[0]), default=len(items))
+    own_start = max(
+        (position for position, item in enumerate(items) if own and item == own[0]),
+        default=len(items),
+    )
     parts[index].extend(items[own_start:])
     if own_start < len(items):
         index = max(index - 1, 0)

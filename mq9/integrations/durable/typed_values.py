@@ -32,7 +32,9 @@ def restored(stored: Any, name: str) -> Any:
     if not name:
         return stored
     try:
-        adapter = _adapter_for(loaded_class(name.removeprefix(_LIST)), is_list=name.startswith(_LIST))
+        adapter = _adapter_for(
+            loaded_class(name.removeprefix(_LIST)), is_list=name.startswith(_LIST)
+        )
         return adapter.validate_json(json.dumps(stored), by_alias=True, by_name=True)
     except Exception:  # noqa: BLE001  # a validator of the program can raise anything
         return stored

@@ -8,7 +8,12 @@ from importlib.metadata import PackageNotFoundError, version
 from itertools import takewhile
 from typing import Final
 
-OLDEST: Final = {"langchain-core": "1.8", "langgraph": "1.2.22", "openai-agents": "0.28", "pydantic-ai-slim": "2.82"}
+OLDEST: Final = {
+    "langchain-core": "1.8",
+    "langgraph": "1.2.22",
+    "openai-agents": "0.28",
+    "pydantic-ai-slim": "2.82",
+}
 
 
 @contextmanager
@@ -18,14 +23,20 @@ def importing(*packages: str) -> Iterator[None]:
     for name, found in installed.items():
         oldest = _numbers_in(OLDEST[name])
         if not oldest <= _numbers_in(found) < [oldest[0] + 1]:
-            raise ImportError(f"this adapter of mq9 needs {name}>={OLDEST[name]},<{oldest[0] + 1}, and {found} is installed")
+            raise ImportError(
+                f"this adapter of mq9 needs {name}>={OLDEST[name]},<{oldest[0] + 1}, and {found} is installed"
+            )
     try:
         yield
     except (ImportError, AttributeError, TypeError) as failure:
         if len(installed) < len(packages):
             raise
-        present, working = (", ".join(f"{name} {each[name]}" for name in packages) for each in (installed, OLDEST))
-        raise ImportError(f"this adapter of mq9 cannot use {present}: {failure}. It works with {working}") from failure
+        present, working = (
+            ", ".join(f"{name} {each[name]}" for name in packages) for each in (installed, OLDEST)
+        )
+        raise ImportError(
+            f"this adapter of mq9 cannot use {present}: {failure}. It works with {working}"
+        ) from failure
 
 
 def _installed(name: str) -> str:

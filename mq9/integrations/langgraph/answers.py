@@ -28,12 +28,16 @@ def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Colle
     """`tools` are the names that an edited call can have. Raises ValueError for an unusable answer."""
     if _is_review_of_one_call(interrupt):  # LangGraph validates this decision
         decision = parsed(answer)
-        return decision if isinstance(decision, dict) and "type" in decision else _decision_for(answer)
+        return (
+            decision if isinstance(decision, dict) and "type" in decision else _decision_for(answer)
+        )
     if rules := answer_rules(interrupt):
         answer = AnswerRules(rules, is_sealed=False).accepted(answer)
         return use.fit(answer) if use.is_object else answer
     match interrupt.value:
-        case {"action_requests": list(actions), "review_configs": list(configs)} if not (use.is_condition or use.words):
+        case {"action_requests": list(actions), "review_configs": list(configs)} if not (
+            use.is_condition or use.words
+        ):
             return _review(parsed(answer), actions, configs, tools)
         case {"approve": str(), "arguments": _} if use == AnswerUse():
             # unknown code may compare it with "yes"
@@ -87,7 +91,9 @@ def _review(answer: Any, actions: list[Any], configs: list[Any], tools: Collecti
     for decision, action in zip(decisions, actions, strict=True):
         name = action["name"]
         if not (_is_complete(decision, {name, *tools}) and decision["type"] in allowed[name]):
-            raise ValueError(f"{name} needs a complete decision of one of the types {allowed[name]}")
+            raise ValueError(
+                f"{name} needs a complete decision of one of the types {allowed[name]}"
+            )
     return answer
 
 

@@ -53,11 +53,21 @@ class _Place(NamedTuple):
     @classmethod
     def of(cls, config: RunnableConfig, checkpoint_id: str | None = None) -> Self:
         fields = config["configurable"]
-        return cls(str(fields["thread_id"]), fields.get("checkpoint_ns", ""), checkpoint_id or get_checkpoint_id(config) or "")
+        return cls(
+            str(fields["thread_id"]),
+            fields.get("checkpoint_ns", ""),
+            checkpoint_id or get_checkpoint_id(config) or "",
+        )
 
     @property
     def config(self) -> RunnableConfig:
-        return {"configurable": {"thread_id": self.thread, "checkpoint_ns": self.namespace, "checkpoint_id": self.id}}
+        return {
+            "configurable": {
+                "thread_id": self.thread,
+                "checkpoint_ns": self.namespace,
+                "checkpoint_id": self.id,
+            }
+        }
 
 
 class _Write(NamedTuple):
@@ -106,20 +116,31 @@ class TaskSaver(BaseCheckpointSaver[str]):
     # --- Changes ----------------------------------------------------------------------------------------------
 
     async def aput(
-        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
     ) -> RunnableConfig:
         place, values = _Place.of(config, checkpoint["id"]), checkpoint["channel_values"]
         change: Change = {
             "put": list(place),
             "parent": get_checkpoint_id(config),
-            "checkpoint": encode(self.serde, {**checkpoint, "channel_values": {}}, as_text=self.has_text),
+            "checkpoint": encode(
+                self.serde, {**checkpoint, "channel_values": {}}, as_text=self.has_text
+            ),
             "metadata": self._encode(get_checkpoint_metadata(config, metadata)),
         }
-        encoded = {channel: self._encode_value(values[channel]) for channel in new_versions if channel in values}
+        encoded = {
+            channel: self._encode_value(values[channel])
+            for channel in new_versions
+            if channel in values
+        }
         async with self._lock:
             lists = self._thread(place).lists
             change["values"] = [
-                [name, new_versions[name], _difference(lists.get(name, []), each)] for name, each in encoded.items()
+                [name, new_versions[name], _difference(lists.get(name, []), each)]
+                for name, each in encoded.items()
             ]
             await self._store(change)
         if self._mirror is not None:
@@ -127,13 +148,25 @@ class TaskSaver(BaseCheckpointSaver[str]):
         return place.config
 
     async def aput_writes(
-        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+        self,
+        config: RunnableConfig,
+        writes: Sequence[tuple[str, Any]],
+        task_id: str,
+        task_path: str = "",
     ) -> None:
         values = [
-            [WRITES_IDX_MAP.get(name, index), name, self._encode_value(value)] for index, (name, value) in enumerate(writes)
+            [WRITES_IDX_MAP.get(name, index), name, self._encode_value(value)]
+            for index, (name, value) in enumerate(writes)
         ]
         async with self._lock:
-            await self._store({"writes": list(_Place.of(config)), "task": task_id, "path": task_path, "values": values})
+            await self._store(
+                {
+                    "writes": list(_Place.of(config)),
+                    "task": task_id,
+                    "path": task_path,
+                    "values": values,
+                }
+            )
         if self._mirror is not None:
             await self._mirror.aput_writes(config, writes, task_id, task_path)
 
@@ -153,7 +186,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
             thread.checkpoints[place.id] = change
             for channel, version, value in change["values"]:
                 if is_list := isinstance(value, dict) and "keep" in value:
-                    thread.lists[channel] = thread.lists.get(channel, [])[: value["keep"]] + value["add"]
+                    thread.lists[channel] = (
+                        thread.lists.get(channel, [])[: value["keep"]] + value["add"]
+                    )
                 thread.values[channel, version] = thread.lists[channel] if is_list else value
         elif "writes" in change:
             place = _Place(*change["writes"])
@@ -161,7 +196,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
             for index, channel, value in change["values"]:
                 # only errors, interrupts and answers are replaced
                 if index < 0 or (change["task"], index) not in writes:
-                    writes[change["task"], index] = _Write(change["path"], change["task"], index, channel, value)
+                    writes[change["task"], index] = _Write(
+                        change["path"], change["task"], index, channel, value
+                    )
         else:
             for key in [key for key in self._threads if key[0] == change["delete"]]:
                 del self._threads[key]
@@ -170,7 +207,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
         namespace = place.namespace
         # a subagent with `checkpointer=True` keeps its state from one call of its tool to the next
         if ":" not in namespace:
-            namespace = "|".join(each for each in namespace.split("|") if not each.startswith(TASK_PREFIX))
+            namespace = "|".join(
+                each for each in namespace.split("|") if not each.startswith(TASK_PREFIX)
+            )
         return self._threads.setdefault((place.thread, namespace), _Thread())
 
     def lasting_namespaces(self) -> Sequence[str]:
@@ -196,8 +235,16 @@ class TaskSaver(BaseCheckpointSaver[str]):
         fields = config["configurable"] if config else {}
         wanted = (fields.get("thread_id"), fields.get("checkpoint_ns"), fields.get("checkpoint_id"))
         before_id = get_checkpoint_id(before) if before else None
-        places = [_Place(*key, each) for key, thread in self._threads.items() for each in thread.checkpoints]
-        places = [place for place in places if all(each in (None, own) for each, own in zip(wanted, place, strict=True))]
+        places = [
+            _Place(*key, each)
+            for key, thread in self._threads.items()
+            for each in thread.checkpoints
+        ]
+        places = [
+            place
+            for place in places
+            if all(each in (None, own) for each, own in zip(wanted, place, strict=True))
+        ]
         places.sort(key=lambda place: place.id, reverse=True)
         found = (self._read(place) for place in places if before_id is None or place.id < before_id)
         return islice((each for each in found if _has_fields(each.metadata, filter or {})), limit)
@@ -206,9 +253,12 @@ class TaskSaver(BaseCheckpointSaver[str]):
         thread = self._thread(place)
         stored = thread.checkpoints[place.id]
         checkpoint = self._decode(stored["checkpoint"])
-        versions = [each for each in checkpoint["channel_versions"].items() if each in thread.values]
+        versions = [
+            each for each in checkpoint["channel_versions"].items() if each in thread.values
+        ]
         checkpoint["channel_values"] = {
-            channel: self._decode_value(thread.values[channel, version]) for channel, version in versions
+            channel: self._decode_value(thread.values[channel, version])
+            for channel, version in versions
         }
         writes = sorted(thread.writes.get(place.id, {}).values())
         return CheckpointTuple(
@@ -216,7 +266,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
             checkpoint=checkpoint,
             metadata=self._decode(stored["metadata"]),
             parent_config=place._replace(id=stored["parent"]).config if stored["parent"] else None,
-            pending_writes=[(each.task, each.channel, self._decode_value(each.value)) for each in writes],
+            pending_writes=[
+                (each.task, each.channel, self._decode_value(each.value)) for each in writes
+            ],
         )
 
     def get_next_version(self, current: str | float | None, channel: None) -> str:
@@ -228,16 +280,28 @@ class TaskSaver(BaseCheckpointSaver[str]):
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return self.get_tuple(config)
 
-    async def alist(self, config: RunnableConfig | None, **filters: Any) -> AsyncIterator[CheckpointTuple]:
+    async def alist(
+        self, config: RunnableConfig | None, **filters: Any
+    ) -> AsyncIterator[CheckpointTuple]:
         for each in self.list(config, **filters):
             yield each
 
     def put(
-        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
     ) -> RunnableConfig:
         return self._wait(self.aput(config, checkpoint, metadata, new_versions))
 
-    def put_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
+    def put_writes(
+        self,
+        config: RunnableConfig,
+        writes: Sequence[tuple[str, Any]],
+        task_id: str,
+        task_path: str = "",
+    ) -> None:
         self._wait(self.aput_writes(config, writes, task_id, task_path))
 
     def delete_thread(self, thread_id: str) -> None:
@@ -247,7 +311,10 @@ class TaskSaver(BaseCheckpointSaver[str]):
         """For a subgraph that a node without `async` calls."""
         if running_loop() is self._steps.loop:
             work.close()
-            raise error("INVALID_REQUEST", reason="a function with `async` must call its graph with `ainvoke`")
+            raise error(
+                "INVALID_REQUEST",
+                reason="a function with `async` must call its graph with `ainvoke`",
+            )
         return asyncio.run_coroutine_threadsafe(work, self._steps.loop).result()
 
     # --- Values -----------------------------------------------------------------------------------------------
@@ -258,11 +325,18 @@ class TaskSaver(BaseCheckpointSaver[str]):
         if BaseMessage not in type(value).__mro__:
             return encode(self.serde, value)
         own, extra = value.__dict__, value.__pydantic_extra__
-        if not own.get("id") or own.get("artifact") is not None or (extra and extra.get("artifact") is not None):
+        if (
+            not own.get("id")
+            or own.get("artifact") is not None
+            or (extra and extra.get("artifact") is not None)
+        ):
             return encode(self.serde, value)
         fields = (type(value), own, extra)
         if (known := self._messages.get(own["id"])) is None or known[0] != fields:
-            known = self._messages[own["id"]] = copy.deepcopy(fields), encode(self.serde, value, as_text=self.has_text)
+            known = self._messages[own["id"]] = (
+                copy.deepcopy(fields),
+                encode(self.serde, value, as_text=self.has_text),
+            )
         return known[1]
 
     def _decode(self, text: Encoded) -> Any:
@@ -272,18 +346,30 @@ class TaskSaver(BaseCheckpointSaver[str]):
         if type(value) is list:
             return self.earlier.shortened(list(map(self._encode, value)))
         if self.earlier and type(value) is dict and "messages" in value:  # the input of a subgraph
-            return {"fields": [[self._encode(name), self._encode_value(each)] for name, each in value.items()]}
+            return {
+                "fields": [
+                    [self._encode(name), self._encode_value(each)] for name, each in value.items()
+                ]
+            }
         return self._encode(value)
 
     def _decode_value(self, value: Any) -> Any:
         if isinstance(value, dict):
             return {self._decode(name): self._decode_value(each) for name, each in value["fields"]}
-        return self._decode(value) if isinstance(value, str) else [self._decode(item) for item in self.earlier.expanded(value)]
+        return (
+            self._decode(value)
+            if isinstance(value, str)
+            else [self._decode(item) for item in self.earlier.expanded(value)]
+        )
 
 
 def is_plain_message(value: Any) -> bool:
     """Whether a saver with `has_text` stores it as text: it has an id, and only what a model can read."""
-    return isinstance(value, BaseMessage) and bool(value.id) and getattr(value, "artifact", None) is None
+    return (
+        isinstance(value, BaseMessage)
+        and bool(value.id)
+        and getattr(value, "artifact", None) is None
+    )
 
 
 def encode(serde: SerializerProtocol, value: Any, *, as_text: bool = False) -> Encoded:
@@ -300,7 +386,9 @@ def decode(serde: SerializerProtocol, text: Encoded) -> Any:
     """The inverse of `encode`."""
     kind, is_text, escaped = text.partition("\n")
     if is_text:
-        return serde.loads_typed((kind, escaped.encode().decode("unicode_escape").encode("latin-1")))
+        return serde.loads_typed(
+            (kind, escaped.encode().decode("unicode_escape").encode("latin-1"))
+        )
     kind, _, data = text.rpartition(" ")
     return serde.loads_typed((kind, base64.b64decode(data)))
 
@@ -311,7 +399,9 @@ def _difference(previous: list[Encoded], value: Any) -> Any:
     if value[: len(previous)] == previous:
         return {"keep": len(previous), "add": value[len(previous) :]}
     pairs = enumerate(zip(previous, value, strict=False))
-    keep = next((index for index, (old, new) in pairs if old != new), min(len(previous), len(value)))
+    keep = next(
+        (index for index, (old, new) in pairs if old != new), min(len(previous), len(value))
+    )
     return {"keep": keep, "add": value[keep:]}
 
 

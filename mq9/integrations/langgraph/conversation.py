@@ -15,17 +15,34 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    HumanMessage,
+    ToolMessage,
+    messages_from_dict,
+)
 from langchain_core.runnables import RunnableConfig
 from langgraph.channels import EphemeralValue, UntrackedValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata, empty_checkpoint
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    Checkpoint,
+    CheckpointMetadata,
+    empty_checkpoint,
+)
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.durable.turns import NO_RESULT, canonical, paired
-from mq9.integrations.langgraph.checkpoints import Encoded, TaskSaver, decode, encode, is_plain_message
+from mq9.integrations.langgraph.checkpoints import (
+    Encoded,
+    TaskSaver,
+    decode,
+    encode,
+    is_plain_message,
+)
 from mq9.integrations.langgraph.earlier_items import EarlierItems
 
 MESSAGES: Final = "messages"  # the conversation in the state of most graphs
@@ -42,17 +59,25 @@ def item_of(serde: SerializerProtocol, value: Any) -> Item:
     if not isinstance(value, BaseMessage):
         return {"encoded": encode(serde, value)}
     with suppress(TypeError, ValueError):
-        item: Item = msgspec.json.decode(canonical({name: each for name, each in value if each or name == "content"}))
+        item: Item = msgspec.json.decode(
+            canonical({name: each for name, each in value if each or name == "content"})
+        )
         if _value_in(serde, item) == value:
             return item
-    pairing = {name: getattr(value, name) for name in ("tool_calls", "tool_call_id") if hasattr(value, name)}
+    pairing = {
+        name: getattr(value, name)
+        for name in ("tool_calls", "tool_call_id")
+        if hasattr(value, name)
+    }
     return {"encoded": encode(serde, value), "type": value.type, **pairing}
 
 
 def _value_in(serde: SerializerProtocol, item: Item) -> Any:
     if "encoded" in item:
         return decode(serde, item["encoded"])
-    return messages_from_dict([{"type": item["type"], "data": {name: item[name] for name in item.keys() - {"channel"}}}])[0]
+    return messages_from_dict(
+        [{"type": item["type"], "data": {name: item[name] for name in item.keys() - {"channel"}}}]
+    )[0]
 
 
 def upgrade(serde: SerializerProtocol, history: Encoded) -> tuple[list[Item], dict[str, Encoded]]:
@@ -61,13 +86,21 @@ def upgrade(serde: SerializerProtocol, history: Encoded) -> tuple[list[Item], di
     return [item for items in lists for item in items], state
 
 
-def _divided(serde: SerializerProtocol, values: dict[str, Any]) -> tuple[list[list[Item]], dict[str, Encoded]]:
+def _divided(
+    serde: SerializerProtocol, values: dict[str, Any]
+) -> tuple[list[list[Item]], dict[str, Encoded]]:
     """The items of each list, and the state."""
     lists, state = [], {}
     for name, value in values.items():
         if (encoded := _state_form(serde, name, value)) is None:
             label = {} if name == MESSAGES else {"channel": name}
-            lists.append([item_of(serde, each) | label for each in value if getattr(each, "id", "") != _PREFACE_ID])
+            lists.append(
+                [
+                    item_of(serde, each) | label
+                    for each in value
+                    if getattr(each, "id", "") != _PREFACE_ID
+                ]
+            )
         elif not name.endswith(("__pregel_tasks", "__start__", "__end__")):
             state[name] = encoded
     return lists, state
@@ -85,7 +118,11 @@ def _state_form(serde: SerializerProtocol, name: str, value: Any) -> Encoded | N
 def _repaired(items: list[Item]) -> list[Item]:
     return paired(
         items,
-        lambda item: [call["id"] for call in (*item.get("tool_calls", ()), *item.get("invalid_tool_calls", ())) if call["id"]],
+        lambda item: [
+            call["id"]
+            for call in (*item.get("tool_calls", ()), *item.get("invalid_tool_calls", ()))
+            if call["id"]
+        ],
         lambda item: [item["tool_call_id"]] if item.get("tool_call_id") else [],
         lambda item, call_id: {
             "type": "tool",
@@ -109,7 +146,9 @@ class _Use:
 
 
 def _is_tool_use(message: Any) -> bool:
-    return isinstance(message, ToolMessage) or (isinstance(message, AIMessage) and bool(message.tool_calls))
+    return isinstance(message, ToolMessage) or (
+        isinstance(message, AIMessage) and bool(message.tool_calls)
+    )
 
 
 def _with_tool_use(uses: list[_Use], stored: list[Item]) -> list[Item]:
@@ -120,7 +159,11 @@ def _with_tool_use(uses: list[_Use], stored: list[Item]) -> list[Item]:
         return [*others, *of_graph]
     calls = {each for item in of_graph for each in _call_ids(item)}
     results = {item["tool_call_id"] for item in of_graph if "tool_call_id" in item}
-    others = [item for item in others if calls.isdisjoint(_call_ids(item)) and item.get("tool_call_id") not in results]
+    others = [
+        item
+        for item in others
+        if calls.isdisjoint(_call_ids(item)) and item.get("tool_call_id") not in results
+    ]
     older = [item for item in others if item.get("tool_call_id") not in calls]
     newer = [item for item in others if item.get("tool_call_id") in calls]
     return [*older, *of_graph, *newer]
@@ -158,10 +201,15 @@ class Thread:
             items = _repaired(stored) if name == MESSAGES else stored
             self._values[name] = values = [_value_in(serde, item) for item in items]
             for item, value in zip(items, values, strict=True):
-                encoded = encode(serde, value, as_text=run.conversation.has_entries and is_plain_message(value))
+                encoded = encode(
+                    serde, value, as_text=run.conversation.has_entries and is_plain_message(value)
+                )
                 self.earlier.add(name, hashlib.sha256(canonical(item)).hexdigest()[:12], encoded)
         if preface := run.conversation.preface:
-            self._values[MESSAGES] = [HumanMessage(preface, id=_PREFACE_ID), *self._values.get(MESSAGES, ())]
+            self._values[MESSAGES] = [
+                HumanMessage(preface, id=_PREFACE_ID),
+                *self._values.get(MESSAGES, ()),
+            ]
         self._earlier_ids = {getattr(each, "id", None) for each in self._values.get(MESSAGES, ())}
         self._tool_use: dict[int, _Use] = {}  # by `id` of the message, which this keeps alive
 
@@ -185,9 +233,14 @@ class Thread:
         new = (messages or [])[len(self._values.get(MESSAGES, ())) :]
         # middleware can still redact it
         if not any(isinstance(each, AIMessage | ToolMessage) for each in new):
-            await self._run.conversation.add([item_of(self._serde, each) for each in new], key="prompt")
+            await self._run.conversation.add(
+                [item_of(self._serde, each) for each in new], key="prompt"
+            )
         await self._keep_tool_use(messages or [])
-        forms = {name: _state_form(self._serde, name, value) for name, value in _lasting(graph, values).items()}
+        forms = {
+            name: _state_form(self._serde, name, value)
+            for name, value in _lasting(graph, values).items()
+        }
         state = self._state | {name: each for name, each in forms.items() if each is not None}
         if state != self._state:
             self._state = state
@@ -204,24 +257,43 @@ class Thread:
             elif _is_tool_use(message) and not self._is_earlier(message, position):
                 self._tool_use[key] = _Use(message, item_of(self._serde, message))
         if self._tool_use:
-            await self._run.conversation.revise(partial(_with_tool_use, list(self._tool_use.values())))
+            await self._run.conversation.revise(
+                partial(_with_tool_use, list(self._tool_use.values()))
+            )
 
     def _is_earlier(self, message: Any, position: int) -> bool:
         message_id = getattr(message, "id", None)
-        return message_id in self._earlier_ids if message_id else position < len(self._values.get(MESSAGES, ()))
+        return (
+            message_id in self._earlier_ids
+            if message_id
+            else position < len(self._values.get(MESSAGES, ()))
+        )
 
     def own_messages(self, messages: list[Any]) -> list[Any]:
         """Those of this turn."""
-        return [each for position, each in enumerate(messages) if not self._is_earlier(each, position)]
+        return [
+            each for position, each in enumerate(messages) if not self._is_earlier(each, position)
+        ]
 
-    async def end(self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot) -> None:
+    async def end(
+        self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot
+    ) -> None:
         saver = graph.checkpointer
         assert isinstance(saver, BaseCheckpointSaver), "the worker gives each graph one"
-        stateful = [name for name, each in graph.get_subgraphs(recurse=True) if getattr(each, "checkpointer", None) is True]
+        stateful = [
+            name
+            for name, each in graph.get_subgraphs(recurse=True)
+            if getattr(each, "checkpointer", None) is True
+        ]
         values: dict[str, Any] = {}
-        for namespace in saver.lasting_namespaces() if isinstance(saver, TaskSaver) else ["", *stateful]:
+        for namespace in (
+            saver.lasting_namespaces() if isinstance(saver, TaskSaver) else ["", *stateful]
+        ):
             checkpoint = await saver.aget(_within(config, namespace)) or empty_checkpoint()
-            values |= {f"{namespace}|{name}".lstrip("|"): each for name, each in checkpoint["channel_values"].items()}
+            values |= {
+                f"{namespace}|{name}".lstrip("|"): each
+                for name, each in checkpoint["channel_values"].items()
+            }
         if not isinstance(graph.output_channels, str):
             values |= _lasting(graph, snapshot.values)  # some channels store only their changes
         lists, state = _divided(self._serde, values)
@@ -243,22 +315,40 @@ def awaits_input(snapshot: StateSnapshot) -> bool:
 
 def _lasting(graph: Pregel[Any, Any, Any, Any], values: dict[str, Any]) -> dict[str, Any]:
     names = values.keys() & graph.channels.keys()
-    return {name: values[name] for name in names if not isinstance(graph.channels[name], EphemeralValue | UntrackedValue)}
+    return {
+        name: values[name]
+        for name in names
+        if not isinstance(graph.channels[name], EphemeralValue | UntrackedValue)
+    }
 
 
 def _within(config: RunnableConfig, namespace: str) -> RunnableConfig:
-    return {"configurable": {"thread_id": config["configurable"]["thread_id"], "checkpoint_ns": namespace}}
+    return {
+        "configurable": {
+            "thread_id": config["configurable"]["thread_id"],
+            "checkpoint_ns": namespace,
+        }
+    }
 
 
-async def take_over_newer(saver: BaseCheckpointSaver[Any], mirror: BaseCheckpointSaver[Any], config: RunnableConfig) -> None:
+async def take_over_newer(
+    saver: BaseCheckpointSaver[Any], mirror: BaseCheckpointSaver[Any], config: RunnableConfig
+) -> None:
     """The program may have called `update_state` on its own checkpointer while the task has waited."""
     stored, mirrored = await saver.aget_tuple(config), await mirror.aget_tuple(config)
-    if mirrored is not None and (stored is None or mirrored.checkpoint["id"] > stored.checkpoint["id"]):
-        await _put_whole(saver, mirrored.parent_config or config, mirrored.checkpoint, mirrored.metadata)
+    if mirrored is not None and (
+        stored is None or mirrored.checkpoint["id"] > stored.checkpoint["id"]
+    ):
+        await _put_whole(
+            saver, mirrored.parent_config or config, mirrored.checkpoint, mirrored.metadata
+        )
 
 
 async def _put_whole(
-    saver: BaseCheckpointSaver[Any], parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata
+    saver: BaseCheckpointSaver[Any],
+    parent: RunnableConfig,
+    checkpoint: Checkpoint,
+    metadata: CheckpointMetadata,
 ) -> None:
     config: RunnableConfig = {"configurable": {"checkpoint_ns": "", **parent["configurable"]}}
     await saver.aput(config, checkpoint, metadata, checkpoint["channel_versions"])

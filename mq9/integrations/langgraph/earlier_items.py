@@ -45,11 +45,17 @@ class EarlierItems:
                 short.append({"of": name, "first": end, "last": end} if name else item)
             index += 1
             if name:
-                short[-1]["is_whole"] = short[-1]["first"][0] == 0 and index == len(self._lists[name])
+                short[-1]["is_whole"] = short[-1]["first"][0] == 0 and index == len(
+                    self._lists[name]
+                )
         return short
 
     def expanded(self, short: Sequence[Any]) -> list[str]:
-        return [item for each in short for item in ([each] if isinstance(each, str) else self._items_of(each))]
+        return [
+            item
+            for each in short
+            for item in ([each] if isinstance(each, str) else self._items_of(each))
+        ]
 
     def _items_of(self, reference: dict[str, Any]) -> list[str]:
         ids = self._ids.get(reference["of"], [])
@@ -60,4 +66,7 @@ class EarlierItems:
 
 
 def _index_in(ids: list[str], old_index: int, item_id: str) -> int | None:
-    return next((index for index in reversed(range(min(old_index + 1, len(ids)))) if ids[index] == item_id), None)
+    return next(
+        (index for index in reversed(range(min(old_index + 1, len(ids)))) if ids[index] == item_id),
+        None,
+    )

@@ -59,8 +59,20 @@ class Effects(BaseCallbackHandler):
     # LangChain would format each prompt for this callback
     ignore_llm = ignore_chat_model = ignore_chain = True
 
-    def __init__(self, run: AgentRun, output: AgentOutput, take_changes: Callable[[], Any], *, holds_text: bool) -> None:
-        self._run, self._output, self._take_changes, self._holds_text = run, output, take_changes, holds_text
+    def __init__(
+        self,
+        run: AgentRun,
+        output: AgentOutput,
+        take_changes: Callable[[], Any],
+        *,
+        holds_text: bool,
+    ) -> None:
+        self._run, self._output, self._take_changes, self._holds_text = (
+            run,
+            output,
+            take_changes,
+            holds_text,
+        )
         self._open_calls: dict[str, str] = {}  # the source for each id
         self._unsaved: deque[list[Any]] = deque()
         self._lock = asyncio.Lock()
@@ -78,11 +90,18 @@ class Effects(BaseCallbackHandler):
         """Also for the update of a node, which has the calls that have failed or were rejected."""
         for message in tool_messages_in(output):
             if (source := self._open_calls.pop(message.tool_call_id, None)) is not None:
-                text, kind = "" if self._holds_text else str(message.text), "error" if message.status == "error" else "result"
+                text, kind = (
+                    "" if self._holds_text else str(message.text),
+                    "error" if message.status == "error" else "result",
+                )
                 self._emit(kind, source, message.tool_call_id, message.name or "", text)
 
     def on_custom(self, namespace: str, value: Any) -> None:
-        self._emit("custom", source_of(namespace), to_jsonable_python(value, fallback=str, bytes_mode="base64"))
+        self._emit(
+            "custom",
+            source_of(namespace),
+            to_jsonable_python(value, fallback=str, bytes_mode="base64"),
+        )
 
     def on_custom_event(self, name: str, data: Any, *, metadata: Any = None, **_: Any) -> None:
         self.on_custom((metadata or {}).get(NODE, ""), {"name": name, "data": data})
@@ -95,7 +114,10 @@ class Effects(BaseCallbackHandler):
     async def save(self, *, has_paused: bool = False) -> None:
         """Before a node or a tool counts as finished, and before a question."""
         async with self._lock:
-            fields = {"context": self._take_changes(), "output": [self._unsaved.popleft() for _ in range(len(self._unsaved))]}
+            fields = {
+                "context": self._take_changes(),
+                "output": [self._unsaved.popleft() for _ in range(len(self._unsaved))],
+            }
             if has_paused:
                 fields["open_calls"] = dict(self._open_calls)
             if any(fields.values()):
@@ -109,7 +131,9 @@ class Effects(BaseCallbackHandler):
 
 
 @asynccontextmanager
-async def open_effects(run: AgentRun, output: AgentOutput, context: Any, *, holds_text: bool) -> AsyncIterator[Effects]:
+async def open_effects(
+    run: AgentRun, output: AgentOutput, context: Any, *, holds_text: bool
+) -> AsyncIterator[Effects]:
     """Repeats the effects of earlier runs."""
     await run.steps.repeat_output()
     log, rows = ContextLog(context, object()), await run.steps.checkpoints(_EFFECTS)

@@ -28,20 +28,32 @@ _WRAPPERS: Final = ("wrap_model_call", "awrap_model_call")
 def can_refuse_text(graph: Pregel[Any, Any, Any, Any]) -> bool:
     """Whether middleware stands between the text of the model and the output."""
     nodes = [item for each in with_subgraphs(graph) for item in each.nodes.items()]
-    if any(name.endswith((".after_model", ".after_agent")) and not name.startswith(_KEEPING_TEXT) for name, _ in nodes):
+    if any(
+        name.endswith((".after_model", ".after_agent")) and not name.startswith(_KEEPING_TEXT)
+        for name, _ in nodes
+    ):
         return True
-    functions = functions_in([vars(node.bound).get(name) for _, node in nodes for name in ("func", "afunc")])
+    functions = functions_in(
+        [vars(node.bound).get(name) for _, node in nodes for name in ("func", "afunc")]
+    )
     return any(_sees_response(each) for function in functions for each in _wrappers_in(function))
 
 
 def _wrappers_in(method: Any) -> list[Callable[..., Any]]:
     """The code of the program, if the method wraps a model call: itself, or the function under the decorator."""
     middleware = getattr(method, "__self__", None)
-    if not any(getattr(type(middleware), name, None) is getattr(method, "__func__", method) for name in _WRAPPERS):
+    if not any(
+        getattr(type(middleware), name, None) is getattr(method, "__func__", method)
+        for name in _WRAPPERS
+    ):
         return []
     if not method.__module__.startswith(_LIBRARIES):
         return [method]
-    inner = [each for each in functions_in([method.__func__]) if not (each.__module__ or "").startswith(_LIBRARIES)]
+    inner = [
+        each
+        for each in functions_in([method.__func__])
+        if not (each.__module__ or "").startswith(_LIBRARIES)
+    ]
     # a dynamic prompt gets no handler
     return [each for each in inner if len(inspect.signature(each).parameters) == 2]
 
@@ -56,4 +68,6 @@ def _sees_response(wrapper: Callable[..., Any]) -> bool:
     results = [each.value for each in nodes if isinstance(each, ast.Return)]
     results = [each.value if isinstance(each, ast.Await) else each for each in results]
     returned = [each.func for each in results if isinstance(each, ast.Call)]
-    return any(isinstance(each, ast.Name) and each.id == handler and each not in returned for each in nodes)
+    return any(
+        isinstance(each, ast.Name) and each.id == handler and each not in returned for each in nodes
+    )

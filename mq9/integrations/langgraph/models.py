@@ -24,7 +24,13 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import BaseChatModel
 from langchain_core.load import dumps
-from langchain_core.messages import AIMessageChunk, BaseMessage, message_chunk_to_message, message_to_dict, messages_from_dict
+from langchain_core.messages import (
+    AIMessageChunk,
+    BaseMessage,
+    message_chunk_to_message,
+    message_to_dict,
+    messages_from_dict,
+)
 from langchain_core.outputs import ChatGeneration, ChatResult, Generation, LLMResult
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import TAG_NOSTREAM
@@ -50,20 +56,31 @@ _HOOK_NODES: Final = (
     ".after_model:",
     ".after_agent:",
 )  # their models do not address the user
-_END_KEYS: Final = ("finish_reason", "normalized_finish_reason", "finish_state", "stop_reason", "stopReason", "done_reason")
+_END_KEYS: Final = (
+    "finish_reason",
+    "normalized_finish_reason",
+    "finish_state",
+    "stop_reason",
+    "stopReason",
+    "done_reason",
+)
 _NODE_TAG: Final = "graph:step:"  # begins a tag of the node itself, and of no chain inside it
 
 
 class _Call:
     """One call of a chat model. Its step runs on the event loop of the worker, and waits for `finish`."""
 
-    def __init__(self, run: AgentRun, metadata: dict[str, Any], scope: str, effects: Effects | None) -> None:
+    def __init__(
+        self, run: AgentRun, metadata: dict[str, Any], scope: str, effects: Effects | None
+    ) -> None:
         """Without `effects`, neither pages nor the conversation get the response."""
         self.is_open = True
         self.has_step = False
         self.began_on_loop = running_loop() is run.steps.loop
         self.run, self._metadata, self._scope, self._effects = run, metadata, scope, effects
-        self._model = ModelName(metadata.get("ls_model_name") or "", metadata.get("ls_provider") or "")
+        self._model = ModelName(
+            metadata.get("ls_model_name") or "", metadata.get("ls_provider") or ""
+        )
         self._source = source_of(metadata.get(NODE, ""))
         self._output = effects.output_of(self._source).response() if effects else None
         self._seen: dict[str, Any] = {}  # the metadata of all chunks
@@ -79,13 +96,17 @@ class _Call:
             of_release_6 = dumps([each.model_copy(update={"id": None}) for each in messages])
             if self.run.steps.has_step("model", f"{self._scope} {of_release_6}"):
                 return of_release_6
-        return repr([self._model.name, self._metadata["schemas"], *(each.content for each in messages)])
+        return repr(
+            [self._model.name, self._metadata["schemas"], *(each.content for each in messages)]
+        )
 
     def begin(self, prompt: str) -> None:
         """Without a prompt, no later run gets this response."""
         self.has_step = True
         scope = self._scope if prompt else secrets.token_hex(8)
-        step = self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=prompt, items=self._items_in)
+        step = self.run.call_model(
+            self._model, self._wait_for_reply, scope=scope, prompt=prompt, items=self._items_in
+        )
         self._step = _on_loop(self.run, step)
 
     async def _wait_for_reply(self) -> ModelReply:
@@ -101,7 +122,11 @@ class _Call:
         return reply
 
     def _items_in(self, value: Any) -> list[Any]:
-        if self._effects is None or TASK_PREFIX in self._scope or not value[0]["data"].get("tool_calls"):
+        if (
+            self._effects is None
+            or TASK_PREFIX in self._scope
+            or not value[0]["data"].get("tool_calls")
+        ):
             return []
         message = message_chunk_to_message(messages_from_dict(value)[0])
         message.name = self._metadata.get("lc_agent_name") or message.name
@@ -110,23 +135,33 @@ class _Call:
     async def stored(self) -> list[ChatGeneration] | None:
         """The response of an earlier run. None: the step waits for a new one."""
         step = asyncio.wrap_future(self._step)
-        await asyncio.wait([step, asyncio.wrap_future(self._needs_request)], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(
+            [step, asyncio.wrap_future(self._needs_request)], return_when=asyncio.FIRST_COMPLETED
+        )
         if self._needs_request.done():
             # `finish` or the model raises it
             step.add_done_callback(lambda _: step.cancelled() or step.exception())
             return None
         self.is_open = False
-        return [ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"]) for each in await step]
+        return [
+            ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"])
+            for each in await step
+        ]
 
     def on_chunk(self, chunk: Any) -> None:
         """Raises Truncated at the last one, which LangChain adds itself if the provider has sent none."""
         if not self.has_step:
             self.begin("")
         usage = getattr(chunk, "usage_metadata", None) or {}
-        self._billed += Usage(0 if self._billed else 1, usage.get("input_tokens", 0), usage.get("output_tokens", 0))
+        self._billed += Usage(
+            0 if self._billed else 1, usage.get("input_tokens", 0), usage.get("output_tokens", 0)
+        )
         self._seen |= {name: each for name, each in chunk.response_metadata.items() if each}
         is_added = getattr(chunk, "chunk_position", None) == "last" and not chunk.response_metadata
-        has_end = not self._seen.keys().isdisjoint(_END_KEYS) or self._seen.get("status") in ("completed", "incomplete")
+        has_end = not self._seen.keys().isdisjoint(_END_KEYS) or self._seen.get("status") in (
+            "completed",
+            "incomplete",
+        )
         # local and fake models report no end
         if is_added and "model_provider" in self._seen and not has_end:
             raise Truncated
@@ -146,7 +181,11 @@ class _Call:
     async def fail(self, failure: BaseException) -> None:
         """Returns when the step has ended."""
         self.is_open = False
-        if not (self.has_step and isinstance(failure, Exception) and self._reply.set_running_or_notify_cancel()):
+        if not (
+            self.has_step
+            and isinstance(failure, Exception)
+            and self._reply.set_running_or_notify_cancel()
+        ):
             self.cancel()
             return
         self._reply.set_exception(failure)
@@ -165,7 +204,11 @@ class _Call:
 
 def _show(chunk: Any, output: AgentOutput) -> None:
     if chunk.additional_kwargs or not isinstance(chunk.content, str):
-        reasoning = "".join(each.get("reasoning") or "" for each in chunk.content_blocks if each["type"] == "reasoning")
+        reasoning = "".join(
+            each.get("reasoning") or ""
+            for each in chunk.content_blocks
+            if each["type"] == "reasoning"
+        )
         output.reasoning(reasoning or chunk.additional_kwargs.get("reasoning_content") or "")
     output.text(str(chunk.text))
 
@@ -177,31 +220,51 @@ def _reply_with(generations: Sequence[Any]) -> ModelReply:
         [message_to_dict(each.message) | {"info": each.generation_info} for each in generations],
     )
     model = str(message.response_metadata.get("model_name") or "")
-    return ModelReply(to_jsonable_python(items, fallback=str), model, usage.get("input_tokens", 0), usage.get("output_tokens", 0))
+    return ModelReply(
+        to_jsonable_python(items, fallback=str),
+        model,
+        usage.get("input_tokens", 0),
+        usage.get("output_tokens", 0),
+    )
 
 
 @cache
 def _wrap_models() -> None:
     """Once for the process. A call without the callback `ModelSteps` stays as it is."""
-    generate, agenerate = (vars(BaseChatModel)[name] for name in ("_generate_with_cache", "_agenerate_with_cache"))
+    generate, agenerate = (
+        vars(BaseChatModel)[name] for name in ("_generate_with_cache", "_agenerate_with_cache")
+    )
 
-    def generate_once(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+    def generate_once(
+        model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any
+    ) -> Any:
         steps, stored = _steps_in(run_manager), None
         if steps is not None and running_loop() is not steps.run.steps.loop:
             stored = _on_loop(steps.run, steps.stored(run_manager.run_id, messages)).result()
         return stored or generate(model, messages, stop=stop, run_manager=run_manager, **options)
 
-    async def agenerate_once(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+    async def agenerate_once(
+        model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any
+    ) -> Any:
         steps = _steps_in(run_manager)
         stored = await steps.stored(run_manager.run_id, messages) if steps is not None else None
-        return stored or await agenerate(model, messages, stop=stop, run_manager=run_manager, **options)
+        return stored or await agenerate(
+            model, messages, stop=stop, run_manager=run_manager, **options
+        )
 
     for original, wrapper in ((generate, generate_once), (agenerate, agenerate_once)):
         setattr(BaseChatModel, original.__name__, wraps(original)(wrapper))
 
 
 def _steps_in(run_manager: Any) -> ModelSteps | None:
-    return next((each for each in reversed(getattr(run_manager, "handlers", ())) if isinstance(each, ModelSteps)), None)
+    return next(
+        (
+            each
+            for each in reversed(getattr(run_manager, "handlers", ()))
+            if isinstance(each, ModelSteps)
+        ),
+        None,
+    )
 
 
 class ModelSteps(BaseCallbackHandler):
@@ -221,16 +284,27 @@ class ModelSteps(BaseCallbackHandler):
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
         _wrap_models()
-        return (_StreamedSteps if run.streams else cls)(run, effects, Counter(await run.steps.checkpoints(FAILED_NODE)))
+        return (_StreamedSteps if run.streams else cls)(
+            run, effects, Counter(await run.steps.checkpoints(FAILED_NODE))
+        )
 
-    def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any) -> None:
+    def on_chat_model_start(
+        self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any
+    ) -> None:
         parameters = fields.get("invocation_params") or {}
         metadata: dict[str, Any] = dict(fields.get("metadata") or {})
         metadata["schemas"] = [parameters.get("tools"), parameters.get("response_format")]
         node = metadata.get(NODE, "")
-        is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(each in node for each in _HOOK_NODES)
+        is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(
+            each in node for each in _HOOK_NODES
+        )
         self._with_calls.add(node)
-        self._calls[run_id] = _Call(self.run, metadata, f"{node} {self._failures[node]}", self._effects if is_shown else None)
+        self._calls[run_id] = _Call(
+            self.run,
+            metadata,
+            f"{node} {self._failures[node]}",
+            self._effects if is_shown else None,
+        )
 
     async def stored(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
         """Begin the step of a call. None: it needs a request."""
@@ -267,7 +341,9 @@ class ModelSteps(BaseCallbackHandler):
         # the caller gets the same question again, which can quote a response
         if is_caused_by_answer(error):
             return
-        is_failure = isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | RetryLater | Mq9Error)
+        is_failure = isinstance(error, Exception) and not isinstance(
+            error, GraphBubbleUp | RetryLater | Mq9Error
+        )
         if node in self._with_calls and is_failure and not self.run.failures.is_of_call(error):
             self._with_calls.remove(node)
             self._failures[node] += 1

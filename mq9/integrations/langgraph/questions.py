@@ -22,7 +22,15 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
 from mq9 import TaskFailed
-from mq9.adapters import QUESTION_NOTE, AnswerUse, AskOptions, CallSite, consent_in, parsed, running_loop
+from mq9.adapters import (
+    QUESTION_NOTE,
+    AnswerUse,
+    AskOptions,
+    CallSite,
+    consent_in,
+    parsed,
+    running_loop,
+)
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.langgraph.answers import answer_rules, question_of, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph
@@ -61,7 +69,9 @@ class Questions(BaseCallbackHandler):
 
     @classmethod
     async def open(cls, run: AgentRun, graph: AnyGraph) -> Self:
-        questions = cls(run, graph, msgspec.convert(await run.steps.checkpoints(QUESTION_NOTE), list[_Note]))
+        questions = cls(
+            run, graph, msgspec.convert(await run.steps.checkpoints(QUESTION_NOTE), list[_Note])
+        )
         # release 0.6 has asked these, without names
         for question_id, question in run.task.snapshot or []:
             rules: AskOptions = {"type": bool} if question_id.startswith(BREAKPOINT) else {}
@@ -83,7 +93,9 @@ class Questions(BaseCallbackHandler):
         while True:
             answer = await self._answer(note, question, answer_rules(interrupt))
             try:
-                return Command(resume={interrupt.id: resume_value(interrupt, answer, note.use, tools)})
+                return Command(
+                    resume={interrupt.id: resume_value(interrupt, answer, note.use, tools)}
+                )
             except ValueError as failure:
                 log.warning("a graph asks again: %s", failure)
                 await self._discard_answer(note)
@@ -105,7 +117,9 @@ class Questions(BaseCallbackHandler):
     async def _answer(self, note: _Note, question: Any, rules: AskOptions) -> Any:
         key = note.id, note.discarded
         if key not in self._answers:
-            self._answers[key] = await self._run.task.ask(question, name=f"question {note.id} {note.discarded}", **rules)
+            self._answers[key] = await self._run.task.ask(
+                question, name=f"question {note.id} {note.discarded}", **rules
+            )
         return self._answers[key]
 
     async def _discard_answer(self, note: _Note) -> None:
@@ -138,12 +152,16 @@ class Questions(BaseCallbackHandler):
         while self._unsaved:
             await self._save(self._unsaved.pop(0))
 
-    def guarded(self, saver: BaseCheckpointSaver[Any], effects: Effects) -> BaseCheckpointSaver[Any]:
+    def guarded(
+        self, saver: BaseCheckpointSaver[Any], effects: Effects
+    ) -> BaseCheckpointSaver[Any]:
         """The same checkpointer, which stores no write before its effects and notes, and no answer of a failed node."""
         loop = self._run.steps.loop
 
         @wraps(type(saver).aput_writes)  # LangGraph reads the signature
-        async def aput_writes(_: Any, config: Any, writes: Writes, *args: Any, **keywords: Any) -> None:
+        async def aput_writes(
+            _: Any, config: Any, writes: Writes, *args: Any, **keywords: Any
+        ) -> None:
             await effects.save()
             await self._save_notes_before(writes)
             await saver.aput_writes(config, _without_failed_answer(writes), *args, **keywords)
@@ -162,7 +180,9 @@ def is_caused_by_answer(failure: BaseException) -> bool:
     if not isinstance(failure, TypeError | ValueError | LookupError | AttributeError):
         return False
     asking = [each for each in _entries(failure) if "interrupt" in _names_in(each)]
-    return _call_of_interrupt(failure) is not None or any(_site_of(each).reads_answer() for each in asking)
+    return _call_of_interrupt(failure) is not None or any(
+        _site_of(each).reads_answer() for each in asking
+    )
 
 
 def _without_failed_answer(writes: Writes) -> Writes:
@@ -173,7 +193,11 @@ def _without_failed_answer(writes: Writes) -> Writes:
 def _boolean_keys(graph: AnyGraph) -> frozenset[str]:
     """The fields of the state that have the type `bool`."""
     channels = [item for each in with_subgraphs(graph) for item in each.channels.items()]
-    others = {name for name, channel in channels if getattr(channel, "ValueType", None) not in (bool, bool | None)}
+    others = {
+        name
+        for name, channel in channels
+        if getattr(channel, "ValueType", None) not in (bool, bool | None)
+    }
     return frozenset(name for name, _ in channels if name not in others)
 
 

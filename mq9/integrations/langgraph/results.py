@@ -21,7 +21,9 @@ _REPEATED_MIN: Final = 10  # messages of earlier turns in one result, for a warn
 class Results:
     """For one worker. `earlier_messages` is its option."""
 
-    def __init__(self, graph: CompiledStateGraph[Any, Any, Any, Any], *, earlier_messages: bool | None) -> None:
+    def __init__(
+        self, graph: CompiledStateGraph[Any, Any, Any, Any], *, earlier_messages: bool | None
+    ) -> None:
         self._graph = graph
         self._keeps_earlier = earlier_messages is None or earlier_messages
         self._may_warn = earlier_messages is None
@@ -40,7 +42,11 @@ class Results:
 
     def _answer(self, values: dict[str, Any]) -> Any:
         last, structured = values[MESSAGES][-1], values.get("structured_response")
-        if structured is not None and isinstance(last, ToolMessage) and last.name not in self._tool_names():
+        if (
+            structured is not None
+            and isinstance(last, ToolMessage)
+            and last.name not in self._tool_names()
+        ):
             return to_jsonable_python(structured)  # the message only confirms it
         return str(last.text)
 

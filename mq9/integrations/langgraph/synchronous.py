@@ -18,7 +18,13 @@ from langgraph.pregel import Pregel
 
 from mq9.errors import error
 
-_SAVER_METHODS: Final = ("get_tuple", "put", "put_writes", "get_delta_channel_history", "get_transcript")
+_SAVER_METHODS: Final = (
+    "get_tuple",
+    "put",
+    "put_writes",
+    "get_delta_channel_history",
+    "get_transcript",
+)
 _threaded_node: Final[ContextVar[str]] = ContextVar("threaded_node", default="")
 
 
@@ -36,8 +42,14 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
     """For the nodes whose middleware has no variant with `async`. Raises INVALID_REQUEST."""
     for node in graph.nodes.values():
         fields = vars(node.bound)
-        wrappers = [fields.get(name) for name in ("func", "afunc", "_wrap_tool_call", "_awrap_tool_call")]
-        missing = {each.__name__[0] == "a": each.__self__.name for each in functions_in(wrappers) if _is_unimplemented(each)}
+        wrappers = [
+            fields.get(name) for name in ("func", "afunc", "_wrap_tool_call", "_awrap_tool_call")
+        ]
+        missing = {
+            each.__name__[0] == "a": each.__self__.name
+            for each in functions_in(wrappers)
+            if _is_unimplemented(each)
+        }
         lacks_async, lacks_sync = missing.get(True), missing.get(False)
         if lacks_async and lacks_sync:
             reason = f"the middleware {lacks_sync} has `async`, and {lacks_async} does not: LangChain cannot combine them"
@@ -47,7 +59,9 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
 
 
 def _is_unimplemented(method: Any) -> bool:
-    return inspect.ismethod(method) and method.__qualname__.startswith(("AgentMiddleware.wrap_", "AgentMiddleware.awrap_"))
+    return inspect.ismethod(method) and method.__qualname__.startswith(
+        ("AgentMiddleware.wrap_", "AgentMiddleware.awrap_")
+    )
 
 
 def functions_in(values: list[Any]) -> list[Any]:
@@ -75,7 +89,9 @@ async def _in_own_thread(function: Callable[..., Any], /, *args: Any, **keywords
         pool.shutdown(wait=False)
 
 
-async def asynchronous(saver: BaseCheckpointSaver[Any], config: RunnableConfig) -> BaseCheckpointSaver[Any]:
+async def asynchronous(
+    saver: BaseCheckpointSaver[Any], config: RunnableConfig
+) -> BaseCheckpointSaver[Any]:
     """The same checkpointer, with the methods that `SqliteSaver` and `PostgresSaver` lack."""
     with suppress(NotImplementedError):
         await saver.aget_tuple(config)
@@ -92,12 +108,18 @@ async def asynchronous(saver: BaseCheckpointSaver[Any], config: RunnableConfig) 
         for each in await asyncio.to_thread(lambda: list(saver.list(*args, **keywords))):
             yield each
 
-    return view_of(saver, alist=alist, **{f"a{name}": in_thread(name) for name in _SAVER_METHODS if hasattr(saver, name)})
+    return view_of(
+        saver,
+        alist=alist,
+        **{f"a{name}": in_thread(name) for name in _SAVER_METHODS if hasattr(saver, name)},
+    )
 
 
 def view_of(saver: BaseCheckpointSaver[Any], **methods: Any) -> BaseCheckpointSaver[Any]:
     """The same checkpointer with other methods."""
-    view: BaseCheckpointSaver[Any] = object.__new__(type(type(saver).__name__, (type(saver),), methods))
+    view: BaseCheckpointSaver[Any] = object.__new__(
+        type(type(saver).__name__, (type(saver),), methods)
+    )
     # a copy would have its own state, such as a connection that it opens later
     view.__dict__ = saver.__dict__
     return view

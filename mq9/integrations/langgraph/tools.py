@@ -39,11 +39,17 @@ def agent_tool(agent: str, description: str, *, name: str = "", hand_off: bool =
 
     async def ask(text: str) -> str:
         effects = current_effects.get() if hand_off else None
-        return await ask_agent(agent, text, is_hand_off=hand_off, output=effects.output_of("") if effects else None)
+        return await ask_agent(
+            agent, text, is_hand_off=hand_off, output=effects.output_of("") if effects else None
+        )
 
     name = name or tool_name_for(agent, "transfer_to" if hand_off else "ask")
     return StructuredTool.from_function(
-        coroutine=ask, name=name, description=description, return_direct=hand_off, metadata={_SUBTASK: True}
+        coroutine=ask,
+        name=name,
+        description=description,
+        return_direct=hand_off,
+        metadata={_SUBTASK: True},
     )
 
 
@@ -54,27 +60,43 @@ def make_tools_steps(graph: Pregel[Any, Any, Any, Any]) -> None:
         for name, tool in tools.items():
             if "ainvoke" not in vars(tool):
                 tools[name] = tool.model_copy()
-                vars(tools[name]).update(ainvoke=partial(_invoke, tool), invoke=partial(_invoke_in_thread, tool))
+                vars(tools[name]).update(
+                    ainvoke=partial(_invoke, tool), invoke=partial(_invoke_in_thread, tool)
+                )
 
 
 def with_subgraphs(graph: Pregel[Any, Any, Any, Any]) -> list[Pregel[Any, Any, Any, Any]]:
     """Without remote ones."""
-    return [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
+    return [
+        graph,
+        *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel)),
+    ]
 
 
 def tool_nodes(graph: Pregel[Any, Any, Any, Any]) -> list[ToolNode]:
     """Also those of subgraphs."""
-    return [node.bound for each in with_subgraphs(graph) for node in each.nodes.values() if isinstance(node.bound, ToolNode)]
+    return [
+        node.bound
+        for each in with_subgraphs(graph)
+        for node in each.nodes.values()
+        if isinstance(node.bound, ToolNode)
+    ]
 
 
-def _invoke_in_thread(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
+def _invoke_in_thread(
+    tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any
+) -> Any:
     run = current_run()
     if run is None or not is_threaded_node():
         return tool.invoke(call, config, **options)
-    return asyncio.run_coroutine_threadsafe(_invoke(tool, call, config, **options), run.steps.loop).result()
+    return asyncio.run_coroutine_threadsafe(
+        _invoke(tool, call, config, **options), run.steps.loop
+    ).result()
 
 
-async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
+async def _invoke(
+    tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any
+) -> Any:
     run = current_run()
     if run is None or not isinstance(call, dict) or call.get("type") != "tool_call":
         return await tool.ainvoke(call, config, **options)
@@ -82,9 +104,17 @@ async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = Non
 
     async def own_task() -> Any:
         is_step = not (run.has_steps(tool.name) or _SUBTASK in (tool.metadata or {}))
-        outcome, named = partial(_outcome_of, tool, call), ToolCall(tool.name, call_id, _arguments_in(tool, call))
-        passing, items = (GraphBubbleUp, ValidationError), None if TASK_PREFIX in node else partial(_items_in, call_id)
-        return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=passing, items=items)
+        outcome, named = (
+            partial(_outcome_of, tool, call),
+            ToolCall(tool.name, call_id, _arguments_in(tool, call)),
+        )
+        passing, items = (
+            (GraphBubbleUp, ValidationError),
+            None if TASK_PREFIX in node else partial(_items_in, call_id),
+        )
+        return await run.call_tool(
+            named, outcome, is_step=is_step, scope=node, passing=passing, items=items
+        )
 
     name = f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}"
     # the types of LangGraph fail for a coroutine function
@@ -105,12 +135,19 @@ async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:
 
 
 def _items_in(call_id: str, stored: dict[str, Any]) -> list[Any]:
-    return [item_of(_serde, each) for each in tool_messages_in(_result_in(stored)) if each.tool_call_id == call_id]
+    return [
+        item_of(_serde, each)
+        for each in tool_messages_in(_result_in(stored))
+        if each.tool_call_id == call_id
+    ]
 
 
 def _arguments_in(tool: BaseTool, call: dict[str, Any]) -> str:
     """Those of the model, without the state and other values that the node has added."""
-    return json.dumps({name: value for name, value in call["args"].items() if name in tool.args}, default=lambda _: None)
+    return json.dumps(
+        {name: value for name, value in call["args"].items() if name in tool.args},
+        default=lambda _: None,
+    )
 
 
 def _stored_form(result: Any) -> dict[str, Any]:
@@ -121,4 +158,8 @@ def _stored_form(result: Any) -> dict[str, Any]:
 
 
 def _result_in(stored: dict[str, Any]) -> Any:
-    return decode(_serde, stored["encoded"]) if "encoded" in stored else messages_from_dict([stored])[0]
+    return (
+        decode(_serde, stored["encoded"])
+        if "encoded" in stored
+        else messages_from_dict([stored])[0]
+    )

@@ -31,7 +31,14 @@ from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, sp
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.langgraph.breakpoints import find_breakpoints
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
-from mq9.integrations.langgraph.conversation import MESSAGES, Thread, awaits_input, take_over_newer, upgrade, without_lone_prompt
+from mq9.integrations.langgraph.conversation import (
+    MESSAGES,
+    Thread,
+    awaits_input,
+    take_over_newer,
+    upgrade,
+    without_lone_prompt,
+)
 from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.guardrails import can_refuse_text
 from mq9.integrations.langgraph.models import ModelSteps
@@ -64,7 +71,10 @@ def graph_worker(
     In a conversation, an output has the messages of all turns. With `earlier_messages=False`, it has only those of its own.
     """
     if not isinstance(graph, Pregel):
-        raise error("INVALID_REQUEST", reason="`graph_worker` needs a compiled graph: pass the result of `compile()`")
+        raise error(
+            "INVALID_REQUEST",
+            reason="`graph_worker` needs a compiled graph: pass the result of `compile()`",
+        )
     own, others = split_options(options)
     if "thread_id" in (others.get("config") or {}).get("configurable", {}):
         log.warning(
@@ -73,8 +83,14 @@ def graph_worker(
     make_tools_steps(graph)
     for each in with_subgraphs(graph):
         move_into_threads(each)
-    serde = (graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else BaseCheckpointSaver).serde
-    framework = Framework("langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde))
+    serde = (
+        graph.checkpointer
+        if isinstance(graph.checkpointer, BaseCheckpointSaver)
+        else BaseCheckpointSaver
+    ).serde
+    framework = Framework(
+        "langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde)
+    )
     holds_text = own.get("hold_text", can_refuse_text(graph))
     given = WorkerContext(others.get("context"), "context")
     results = Results(graph, earlier_messages=earlier_messages)
@@ -88,7 +104,9 @@ def graph_worker(
         async with open_run(framework, graph.get_name(), None, own) as run:
             with Hold("text", "reasoning") if holds_text else nullcontext():
                 async with open_effects(run, output, context, holds_text=holds_text) as effects:
-                    driver = _Driver(run, Thread(run, serde), effects, await Questions.open(run, graph))
+                    driver = _Driver(
+                        run, Thread(run, serde), effects, await Questions.open(run, graph)
+                    )
                     state = await driver.run_graph(graph, payload, others | {"context": context})
         match state.values:
             case {"messages": [*_, AIMessage() as last]} if holds_text and run.streams:
@@ -100,20 +118,32 @@ def graph_worker(
 
 def _final_errors() -> tuple[type[Exception], ...]:
     """Another attempt would renew a `run_limit`. LangChain is optional, and a graph that uses it has imported it."""
-    modules = {name: sys.modules.get(f"langchain.agents.middleware.{module}") for module, name in _VERDICTS.items()}
-    return GraphRecursionError, *(getattr(module, name) for name, module in modules.items() if hasattr(module, name))
+    modules = {
+        name: sys.modules.get(f"langchain.agents.middleware.{module}")
+        for module, name in _VERDICTS.items()
+    }
+    return GraphRecursionError, *(
+        getattr(module, name) for name, module in modules.items() if hasattr(module, name)
+    )
 
 
 def _refuses_input(failure: Exception) -> bool:
     """Whether middleware before the model has raised it. LangGraph names the node in a note."""
-    return any(".before_agent'" in note or ".before_model'" in note for note in getattr(failure, "__notes__", ()))
+    return any(
+        ".before_agent'" in note or ".before_model'" in note
+        for note in getattr(failure, "__notes__", ())
+    )
 
 
 def _converted(graph: Graph, context: Any) -> Any:
     """LangGraph would convert a dictionary at each resumption, into an object that the adapter does not see."""
     schema = graph.context_schema
     is_record = hasattr(schema, "__dataclass_fields__") or hasattr(schema, "model_fields")
-    return schema(**context) if schema is not None and is_record and isinstance(context, dict) else context
+    return (
+        schema(**context)
+        if schema is not None and is_record and isinstance(context, dict)
+        else context
+    )
 
 
 @dataclass
@@ -127,15 +157,24 @@ class _Driver:
     own_saver: BaseCheckpointSaver[Any] | None = None
 
     async def run_graph(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
-        breakpoints = {f"{name}_nodes": options[name] for name in ("interrupt_before", "interrupt_after") if options.get(name)}
+        breakpoints = {
+            f"{name}_nodes": options[name]
+            for name in ("interrupt_before", "interrupt_after")
+            if options.get(name)
+        }
         with closing(await ModelSteps.open(self.run, self.effects)) as models:
             config = merge_configs(
                 options.get("config"),
-                {"configurable": {"thread_id": _thread_id(self.run.task)}, "callbacks": [models, self.questions, self.effects]},
+                {
+                    "configurable": {"thread_id": _thread_id(self.run.task)},
+                    "callbacks": [models, self.questions, self.effects],
+                },
             )
             saver = await self._checkpointer(graph, config)
             await self.thread.begin(saver, config)
-            graph = graph.copy({"checkpointer": self.questions.guarded(saver, self.effects), **breakpoints})
+            graph = graph.copy(
+                {"checkpointer": self.questions.guarded(saver, self.effects), **breakpoints}
+            )
             state = await self._run_to_end(graph, payload, options | {"config": config})
         if self.run.conversation.is_open:
             await self.thread.end(graph, config, state)
@@ -143,7 +182,9 @@ class _Driver:
 
     async def _checkpointer(self, graph: Graph, config: RunnableConfig) -> BaseCheckpointSaver[Any]:
         """That of the program, unless it would lose its checkpoints with the worker."""
-        own = self.own_saver = graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
+        own = self.own_saver = (
+            graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
+        )
         if own is not None and type(own) is not InMemorySaver:
             return await asynchronous(own, config)
         saver = await TaskSaver.open(self.run.task, mirror=own)
@@ -152,12 +193,18 @@ class _Driver:
             await take_over_newer(saver, own, config)
         return saver
 
-    async def _run_to_end(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
+    async def _run_to_end(
+        self, graph: Graph, payload: Any, options: dict[str, Any]
+    ) -> StateSnapshot:
         while True:
             state = await graph.aget_state(options["config"])
             next_input: Any = None  # continues from the checkpoint
             if awaits_input(state):
-                next_input = _first_messages(payload, self.run.conversation.quotation) if _is_message(graph, payload) else payload
+                next_input = (
+                    _first_messages(payload, self.run.conversation.quotation)
+                    if _is_message(graph, payload)
+                    else payload
+                )
             elif not state.tasks:
                 # `next` lacks the nodes that have ended after the last checkpoint
                 self.run.steps.skip_answers()
@@ -178,9 +225,13 @@ class _Driver:
                     raise
                 await self.questions.reopen(state.interrupts[0], failure)
 
-    async def _was_updated(self, graph: Graph, config: RunnableConfig, state: StateSnapshot) -> bool:
+    async def _was_updated(
+        self, graph: Graph, config: RunnableConfig, state: StateSnapshot
+    ) -> bool:
         """Whether the program has called `update_state` while this run has waited in the memory of its worker."""
-        if self.own_saver is None or not isinstance(saver := graph.checkpointer, BaseCheckpointSaver):
+        if self.own_saver is None or not isinstance(
+            saver := graph.checkpointer, BaseCheckpointSaver
+        ):
             return False
         if isinstance(saver, TaskSaver):
             await take_over_newer(saver, self.own_saver, config)
@@ -189,8 +240,14 @@ class _Driver:
 
     async def _advance(self, graph: Graph, next_input: Any, options: dict[str, Any]) -> None:
         """Run the graph until it ends or pauses."""
-        modes: list[Any] = ["updates", "custom", "values"] if self.run.conversation.is_open else ["updates", "custom"]
-        events: Any = graph.astream(next_input, stream_mode=modes, durability="sync", subgraphs=True, **options)
+        modes: list[Any] = (
+            ["updates", "custom", "values"]
+            if self.run.conversation.is_open
+            else ["updates", "custom"]
+        )
+        events: Any = graph.astream(
+            next_input, stream_mode=modes, durability="sync", subgraphs=True, **options
+        )
         async for path, mode, value in events:
             if mode == "custom":
                 self.effects.on_custom("|".join(path), value)
@@ -210,11 +267,20 @@ def _is_message(graph: Graph, payload: Any) -> bool:
 
 
 def _first_messages(payload: str, quotation: str) -> Any:
-    return {MESSAGES: [{"role": "user", "content": text} for text in ((quotation, payload) if quotation else (payload,))]}
+    return {
+        MESSAGES: [
+            {"role": "user", "content": text}
+            for text in ((quotation, payload) if quotation else (payload,))
+        ]
+    }
 
 
 def _thread_id(task: RunningTask) -> str:
     """The broker selects the id of a task. With it alone, it could give the checkpoints of a sealed task to another caller."""
     if not task.id:
         return secrets.token_hex(16)  # no later message can continue the thread
-    return f"{task.id} {task.message.sealed_id} {task.message.sender}" if task.message.sender else task.id
+    return (
+        f"{task.id} {task.message.sealed_id} {task.message.sender}"
+        if task.message.sender
+        else task.id
+    )

@@ -62,7 +62,10 @@ class Copies:
             self._agents[id(agent)] = self._agents[id(own)] = agent, own
             if isinstance(agent.model, Model):
                 own.model = step_model(agent.model, self.run)
-            own.handoffs = [self.of(each) if isinstance(each, Agent) else self._of_handoff(each) for each in agent.handoffs]
+            own.handoffs = [
+                self.of(each) if isinstance(each, Agent) else self._of_handoff(each)
+                for each in agent.handoffs
+            ]
             own.tools = [self._with_rules(each, "is_enabled") for each in agent.tools]
             own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
             own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
@@ -82,11 +85,17 @@ class Copies:
         config = config if isinstance(config, RunConfig) else RunConfig(**config or {})
         if self.has_config(config):
             return config
-        if config.sandbox is not None and config.sandbox.session is None and config.sandbox.session_state is None:
+        if (
+            config.sandbox is not None
+            and config.sandbox.session is None
+            and config.sandbox.session_state is None
+        ):
             self._workspace = Workspace(self.run)
         return replace(
             config,
-            model=step_model(config.model, self.run) if isinstance(config.model, Model) else config.model,
+            model=step_model(config.model, self.run)
+            if isinstance(config.model, Model)
+            else config.model,
             model_provider=StepProvider(config.model_provider, self.run),
             input_guardrails=[self._of_guardrail(each) for each in config.input_guardrails or ()],
             output_guardrails=[self._of_guardrail(each) for each in config.output_guardrails or ()],
@@ -99,14 +108,18 @@ class Copies:
         clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]  # a clone loses it
         return clone
 
-    async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()) -> list[Tool]:
+    async def _tools_of(
+        self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()
+    ) -> list[Tool]:
         """The SDK calls this when a turn of the agent begins."""
         progress = current_progress.get()
         if agent.name != progress.agent.name and not progress.is_nested:
             await self.run.conversation.set_state(state_of(self._start, self.original(agent)))
         progress.agent = agent
         return [
-            self._workspace.tool(each) if self._workspace is not None and id(each) in added else self._of_tool(each)
+            self._workspace.tool(each)
+            if self._workspace is not None and id(each) in added
+            else self._of_tool(each)
             for each in await type(agent).get_all_tools(agent, run_context)
         ]
 
@@ -115,8 +128,12 @@ class Copies:
         if id(tool) not in self._tools:
             own = self._with_rules(step_tool(tool, self.run), *_RULES)
             if isinstance(own, FunctionTool):
-                own.tool_input_guardrails = [self._of_tool_guardrail(each) for each in own.tool_input_guardrails or ()]
-                own.tool_output_guardrails = [self._of_tool_guardrail(each) for each in own.tool_output_guardrails or ()]
+                own.tool_input_guardrails = [
+                    self._of_tool_guardrail(each) for each in own.tool_input_guardrails or ()
+                ]
+                own.tool_output_guardrails = [
+                    self._of_tool_guardrail(each) for each in own.tool_output_guardrails or ()
+                ]
             self._tools[id(tool)] = tool, own
         return self._tools[id(tool)][1]
 
@@ -150,7 +167,9 @@ class Copies:
             return _stored_verdict(output.output_info, output.behavior)
 
         async def stored(data: Any) -> ToolGuardrailFunctionOutput:
-            decision = await self._decision(f"guardrail {name}", data.context.tool_call_id, partial(decide, data))
+            decision = await self._decision(
+                f"guardrail {name}", data.context.tool_call_id, partial(decide, data)
+            )
             return ToolGuardrailFunctionOutput(*_verdict_in(*decision))
 
         return replace(guardrail, guardrail_function=stored, name=name)
@@ -167,9 +186,13 @@ class Copies:
 
             if target is not None and not self.run.has_steps(handoff.tool_name):
                 call = ToolCall(handoff.tool_name, "", arguments or "")
-                if await self.run.call_tool(call, is_target, replays_errors=handoff.failure_error_function is not None):
+                if await self.run.call_tool(
+                    call, is_target, replays_errors=handoff.failure_error_function is not None
+                ):
                     return self.of(target)
-            return self.of(chosen[0] if chosen else await handoff.on_invoke_handoff(context, arguments))
+            return self.of(
+                chosen[0] if chosen else await handoff.on_invoke_handoff(context, arguments)
+            )
 
         own: Handoff[Any, Any] = self._with_rules(copy.copy(handoff), "is_enabled")
         own.on_invoke_handoff = invoke
@@ -187,7 +210,9 @@ class Copies:
             step, unchecked = partial(decide, *arguments), current_progress.get().unchecked
             if name not in unchecked:
                 unchecked.append(name)
-            decision = await self.run.call_other(f"guardrail {name}", step, key=type(guardrail).__name__)
+            decision = await self.run.call_other(
+                f"guardrail {name}", step, key=type(guardrail).__name__
+            )
             output = GuardrailFunctionOutput(*_verdict_in(*decision))
             if name in unchecked and not output.tripwire_triggered:
                 unchecked.remove(name)

@@ -86,5 +86,9 @@ def active_agent(start: Agent[Any], state: dict[str, Any] | None) -> Agent[Any]:
     namesakes = [each for each in reachable(start) if each.name == state["agent"]]
     if state["index"] < len(namesakes):
         return namesakes[int(state["index"])]
-    log.warning("the conversation continues with %s, which has no handoff() that leads to %s", start.name, state["agent"])
+    log.warning(
+        "the conversation continues with %s, which has no handoff() that leads to %s",
+        start.name,
+        state["agent"],
+    )
     return start

@@ -10,13 +10,24 @@ from typing import Any, Final, cast
 
 from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
 from agents.usage import deserialize_usage
-from openai.types.responses import Response, ResponseCompletedEvent, ResponseOutputMessage, ResponseOutputText
+from openai.types.responses import (
+    Response,
+    ResponseCompletedEvent,
+    ResponseOutputMessage,
+    ResponseOutputText,
+)
 from pydantic_core import to_jsonable_python
 
 from mq9 import Capability
 from mq9.adapters import public_address
 from mq9.errors import error
-from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent, tool_name_for
+from mq9.integrations.durable.agent_run import (
+    AgentRun,
+    ModelName,
+    ModelReply,
+    ask_agent,
+    tool_name_for,
+)
 from mq9.integrations.durable.failures import Truncated
 from mq9.integrations.openai_agents.history import calls_in
 from mq9.integrations.openai_agents.progress import current_progress
@@ -31,7 +42,11 @@ OnEvent = Callable[[Any], None]
 
 def step_model(model: Model, run: AgentRun, name: str | None = None) -> Model:
     """The same model, but each response is a step."""
-    return model if isinstance(model, _AgentModel | _StepModel) else cast(Model, _StepModel(model, run, name))
+    return (
+        model
+        if isinstance(model, _AgentModel | _StepModel)
+        else cast(Model, _StepModel(model, run, name))
+    )
 
 
 class StepProvider(ModelProvider):
@@ -59,7 +74,9 @@ class _StepModel:
     async def get_response(self, *args: Any, **keywords: Any) -> ModelResponse:
         stored = await self._stored(None, args, keywords)
         # Other providers return items that the types of OpenAI do not permit, so nothing validates them.
-        response = ModelResponse(output=[], usage=deserialize_usage(stored["usage"]), response_id=stored["id"])
+        response = ModelResponse(
+            output=[], usage=deserialize_usage(stored["usage"]), response_id=stored["id"]
+        )
         response.output = Response.construct(output=stored["output"]).output
         return response
 
@@ -76,18 +93,29 @@ class _StepModel:
         stored = call.result()
         usage = to_jsonable_python(deserialize_usage(stored["usage"]))
         response = Response.construct(id=stored["id"], output=stored["output"], usage=usage)
-        yield ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
+        yield ResponseCompletedEvent(
+            type="response.completed", response=response, sequence_number=0
+        )
 
-    async def _stored(self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        progress, sent = current_progress.get(), keywords["input"] if "input" in keywords else args[1]
+    async def _stored(
+        self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> Any:
+        progress, sent = (
+            current_progress.get(),
+            keywords["input"] if "input" in keywords else args[1],
+        )
         await progress.on_results(() if isinstance(sent, str) else reversed(sent))
         request = partial(self._reply, on_event, args, keywords)
         items = None if progress.is_nested else _with_calls
-        stored = await self._run.call_model(self._name, request, items=items, replays_errors=progress.is_nested)
+        stored = await self._run.call_model(
+            self._name, request, items=items, replays_errors=progress.is_nested
+        )
         progress.on_response(stored["output"], is_held=stored.get("is_held", False))
         return stored
 
-    async def _reply(self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]) -> ModelReply:
+    async def _reply(
+        self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> ModelReply:
         if self._run.streams and can_stream(self._model):
             with suppress(NotImplementedError):  # the model has no streams
                 async with aclosing(events_of(self._model, *args, **keywords)) as events:
@@ -101,9 +129,13 @@ class _StepModel:
 
     def _bill(self, event: Any) -> None:
         usage = getattr(getattr(event, "response", None), "usage", None)
-        self._run.on_billed(getattr(usage, "input_tokens", 0) or 0, getattr(usage, "output_tokens", 0) or 0)
+        self._run.on_billed(
+            getattr(usage, "input_tokens", 0) or 0, getattr(usage, "output_tokens", 0) or 0
+        )
 
-    async def _read_stream(self, events: AsyncIterator[Any], on_event: OnEvent | None) -> ModelReply:
+    async def _read_stream(
+        self, events: AsyncIterator[Any], on_event: OnEvent | None
+    ) -> ModelReply:
         progress = current_progress.get()
         output = progress.output and progress.output.response()
         items, deltas, response, has_begun = [], [], None, False
@@ -137,20 +169,38 @@ def _with_calls(stored: dict[str, Any]) -> list[Any]:
     return stored["output"] if any(map(calls_in, stored["output"])) else []
 
 
-def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: str = "") -> ModelReply:
+def _reply_with(
+    output: list[Any], usage: Any, response_id: str | None, model: str = ""
+) -> ModelReply:
     """`usage` is that of the API or that of the SDK, which have the same fields."""
-    names = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
+    names = (
+        "input_tokens",
+        "output_tokens",
+        "total_tokens",
+        "input_tokens_details",
+        "output_tokens_details",
+    )
     fields = {name: value for name in names if (value := getattr(usage, name, None)) is not None}
     items = [
-        each.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False) | {"type": each.type} for each in output
+        each.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
+        | {"type": each.type}
+        for each in output
     ]
-    value = {"output": items, "usage": {"requests": 1, **to_jsonable_python(fields, exclude_none=True)}, "id": response_id}
+    value = {
+        "output": items,
+        "usage": {"requests": 1, **to_jsonable_python(fields, exclude_none=True)},
+        "id": response_id,
+    }
     return ModelReply(value, model, fields.get("input_tokens", 0), fields.get("output_tokens", 0))
 
 
 def agent_hand_off(agent: str, description: str) -> Agent[Any]:
     """An element of `handoffs`. The agent of mq9 gets the conversation as a subtask, and its result is the final output."""
-    name = tool_name_for(agent, "transfer_to").removeprefix("transfer_to_") if isinstance(agent, Capability) else agent
+    name = (
+        tool_name_for(agent, "transfer_to").removeprefix("transfer_to_")
+        if isinstance(agent, Capability)
+        else agent
+    )
     # the model and the caller see it, so it must have no owner token
     name = str(public_address(name))
     return Agent(name=name, handoff_description=description, model=_AgentModel(agent))
@@ -160,7 +210,13 @@ class _AgentModel(Model):
     def __init__(self, agent: str) -> None:
         self._agent = agent
 
-    async def get_response(self, system_instructions: str | None, input: Any, *_: Any, **__: Any) -> ModelResponse:  # noqa: A002
+    async def get_response(
+        self,
+        system_instructions: str | None,
+        input: Any,  # noqa: A002
+        *_: Any,
+        **__: Any,
+    ) -> ModelResponse:
         progress = current_progress.get(None)
         if progress is not None:
             await progress.on_results(() if isinstance(input, str) else reversed(input))
@@ -168,20 +224,39 @@ class _AgentModel(Model):
         text = await ask_agent(self._agent, _transcript(input), is_hand_off=True, output=output)
         content = ResponseOutputText(type="output_text", text=text, annotations=[])
         # The id is the one that the SDK removes before it sends the item to OpenAI.
-        message = ResponseOutputMessage(id="__fake_id__", type="message", role="assistant", status="completed", content=[content])
+        message = ResponseOutputMessage(
+            id="__fake_id__",
+            type="message",
+            role="assistant",
+            status="completed",
+            content=[content],
+        )
         return ModelResponse(output=[message], usage=Usage(), response_id=None)
 
     def stream_response(self, *_: Any, **__: Any) -> AsyncIterator[Any]:
-        raise error("INVALID_REQUEST", reason="a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`")
+        raise error(
+            "INVALID_REQUEST",
+            reason="a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`",
+        )
 
 
 def _transcript(items: str | list[dict[str, Any]]) -> str:
     """The texts of a conversation. A single message has no role."""
     if isinstance(items, str):
         return items
-    turns = [(item["role"], text) for item in items if "role" in item and (text := _text_of(item.get("content")))]
-    return turns[0][1] if len(turns) == 1 else "\n\n".join(f"{role}: {text}" for role, text in turns)
+    turns = [
+        (item["role"], text)
+        for item in items
+        if "role" in item and (text := _text_of(item.get("content")))
+    ]
+    return (
+        turns[0][1] if len(turns) == 1 else "\n\n".join(f"{role}: {text}" for role, text in turns)
+    )
 
 
 def _text_of(content: str | list[dict[str, Any]] | None) -> str:
-    return content if isinstance(content, str) else "".join(part.get("text", "") for part in content or ())
+    return (
+        content
+        if isinstance(content, str)
+        else "".join(part.get("text", "") for part in content or ())
+    )

@@ -24,11 +24,19 @@ class Progress:
     """
 
     def __init__(
-        self, run: AgentRun, agent: Agent[Any], config: RunConfig, output: AgentOutput | None, *, is_nested: bool
+        self,
+        run: AgentRun,
+        agent: Agent[Any],
+        config: RunConfig,
+        output: AgentOutput | None,
+        *,
+        is_nested: bool,
     ) -> None:
         self.agent = agent
         self.is_nested = is_nested
-        self.unchecked = [each.get_name() for each in (*agent.input_guardrails, *(config.input_guardrails or ()))]
+        self.unchecked = [
+            each.get_name() for each in (*agent.input_guardrails, *(config.input_guardrails or ()))
+        ]
         self._run, self._config, self._output = run, config, output
         # by id: the name of the tool, and its source
         self._open_calls: dict[str, tuple[str, AgentOutput | None]] = {}
@@ -44,7 +52,9 @@ class Progress:
         """Whether a guardrail can still block what the active agent writes."""
         if self._run.holds_text is not None:
             return self._run.holds_text
-        return bool(self.unchecked or self.agent.output_guardrails or self._config.output_guardrails)
+        return bool(
+            self.unchecked or self.agent.output_guardrails or self._config.output_guardrails
+        )
 
     @property
     def outer_output(self) -> AgentOutput | None:
@@ -61,7 +71,14 @@ class Progress:
                 name = item.get("name") or item["type"].removesuffix("_call")
                 self._open_calls[call_id] = name, output
                 if output is not None:
-                    arguments = next((item[each] for each in ("arguments", "input", "action", "operation") if each in item), "")
+                    arguments = next(
+                        (
+                            item[each]
+                            for each in ("arguments", "input", "action", "operation")
+                            if each in item
+                        ),
+                        "",
+                    )
                     self._held.append(partial(output.tool_call, call_id, name, arguments))
         if not self.is_holding:
             self.release()
@@ -72,7 +89,11 @@ class Progress:
         for item in items:
             if not self._open_calls:
                 break
-            found += [(item, each, *self._open_calls.pop(each)) for each in results_in(item) if each in self._open_calls]
+            found += [
+                (item, each, *self._open_calls.pop(each))
+                for each in results_in(item)
+                if each in self._open_calls
+            ]
         for item, call_id, name, output in reversed(found):
             await self.keep_result(item)
             if output is not None:

@@ -30,10 +30,23 @@ from mq9 import TaskFailed
 from mq9.adapters import running_loop
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput
-from mq9.integrations.durable.agent_run import REFUSAL, Framework, ToolCall, open_run, prompt_of, split_options
+from mq9.integrations.durable.agent_run import (
+    REFUSAL,
+    Framework,
+    ToolCall,
+    open_run,
+    prompt_of,
+    split_options,
+)
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.openai_agents.copies import Copies
-from mq9.integrations.openai_agents.history import active_agent, reachable, repaired, state_of, without_prompt
+from mq9.integrations.openai_agents.history import (
+    active_agent,
+    reachable,
+    repaired,
+    state_of,
+    without_prompt,
+)
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 
 _FRAMEWORK: Final = Framework("openai-agents", (AgentsException,))
@@ -48,7 +61,8 @@ def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable
     """
     if not isinstance(agent, Agent):
         raise error(
-            "INVALID_REQUEST", reason=f"this `agent_worker` needs an Agent of the OpenAI Agents SDK, and not {type(agent)}"
+            "INVALID_REQUEST",
+            reason=f"this `agent_worker` needs an Agent of the OpenAI Agents SDK, and not {type(agent)}",
         )
     if reason := _obstacle(agent, split_options(options)[1]):
         raise error("INVALID_REQUEST", reason=reason)
@@ -62,7 +76,9 @@ def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable
     return work
 
 
-async def run_agent(agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, **options: Any) -> RunResult:
+async def run_agent(
+    agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, **options: Any
+) -> RunResult:
     """`Runner.run` inside the function of a worker. It gets all options that are not in `AgentOptions`, such as `context`.
 
     With `keep_agent`, a turn of a conversation begins with the agent to which the previous one has handed off.
@@ -74,8 +90,12 @@ async def run_agent(agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, 
         set_default_agent_runner(_NestedRunner(get_default_agent_runner()))
     async with open_run(_FRAMEWORK, agent.name, prompt, own) as run:
         conversation, context = run.conversation, others.get("context")
-        if conversation.items and (others.get("conversation_id") or others.get("previous_response_id")):
-            raise TaskFailed("with conversation_id or previous_response_id, OpenAI has the history: pass conversation=False")
+        if conversation.items and (
+            others.get("conversation_id") or others.get("previous_response_id")
+        ):
+            raise TaskFailed(
+                "with conversation_id or previous_response_id, OpenAI has the history: pass conversation=False"
+            )
         run.track(context.context if isinstance(context, RunContextWrapper) else context)
         preface, new = _as_items(conversation.preface), _as_items(conversation.quotation)
         new += ItemHelpers.input_to_new_input_list(prompt)
@@ -86,14 +106,21 @@ async def run_agent(agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, 
         copies = Copies(run, agent)
         first = copies.of_first(active_agent(agent, conversation.state) if keep_agent else agent)
         try:
-            with _running(copies, first, others, _output_inside(AgentOutput(run.task)), is_nested=False):
+            with _running(
+                copies, first, others, _output_inside(AgentOutput(run.task)), is_nested=False
+            ):
                 result = await _run_with_approvals(copies, first, prompt, others)
         except InputGuardrailTripwireTriggered:
             if conversation.is_open:
                 await conversation.revise(partial(without_prompt, to_jsonable_python(new)))
             raise
         state = state_of(agent, copies.original(result.last_agent))
-        await run.end(lambda: [each for each in to_jsonable_python(result.to_input_list()) if each not in preface], state)
+        await run.end(
+            lambda: [
+                each for each in to_jsonable_python(result.to_input_list()) if each not in preface
+            ],
+            state,
+        )
     return result
 
 
@@ -118,11 +145,19 @@ def _output_inside(outermost: AgentOutput | None) -> AgentOutput | None:
 
 @contextmanager
 def _running(
-    copies: Copies, agent: Agent[Any], options: dict[str, Any], output: AgentOutput | None, *, is_nested: bool
+    copies: Copies,
+    agent: Agent[Any],
+    options: dict[str, Any],
+    output: AgentOutput | None,
+    *,
+    is_nested: bool,
 ) -> Iterator[None]:
     """Around the run of a copy. This replaces the `run_config` in `options`."""
     config = options["run_config"] = copies.of_config(options.get("run_config"))
-    tokens = _copies.set(copies), current_progress.set(Progress(copies.run, agent, config, output, is_nested=is_nested))
+    tokens = (
+        _copies.set(copies),
+        current_progress.set(Progress(copies.run, agent, config, output, is_nested=is_nested)),
+    )
     try:
         yield
     finally:
@@ -130,12 +165,16 @@ def _running(
         current_progress.reset(tokens[1])
 
 
-async def _run_with_approvals(copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]) -> RunResult:
+async def _run_with_approvals(
+    copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]
+) -> RunResult:
     while (result := await _reported(Runner.run(agent, prompt, **options))).interruptions:
         prompt = result.to_state()
         for item in result.interruptions:
             call = _call_in(item)
-            scope = next((scope for scope, calls in sorted(copies.asking.items()) if call in calls), "")
+            scope = next(
+                (scope for scope, calls in sorted(copies.asking.items()) if call in calls), ""
+            )
             if scope:
                 copies.asking[scope].remove(call)
             if await copies.run.approve(call, _details_of(item), scope=scope):
@@ -149,7 +188,11 @@ async def _reported(running: Awaitable[RunResult]) -> RunResult:
     """No further request shows the last results of a run."""
     result, progress = await running, current_progress.get()
     progress.unchecked.clear()
-    results = (each for each in reversed(result.new_items) if each.type in ("tool_call_output_item", "handoff_output_item"))
+    results = (
+        each
+        for each in reversed(result.new_items)
+        if each.type in ("tool_call_output_item", "handoff_output_item")
+    )
     await progress.on_results(dict(each.to_input_item()) for each in results)
     return result
 
@@ -159,7 +202,9 @@ async def _run_subagent(copies: Copies, running: Awaitable[RunResult]) -> RunRes
     scope = copies.run.scope
     current_progress.set(copies.subagents.setdefault(scope, current_progress.get()))
     result = await _reported(running)
-    copies.asking[scope] = [_call_in(each) for each in result.interruptions if each.agent.name == result.last_agent.name]
+    copies.asking[scope] = [
+        _call_in(each) for each in result.interruptions if each.agent.name == result.last_agent.name
+    ]
     return result
 
 
@@ -170,7 +215,14 @@ def _call_in(item: ToolApprovalItem) -> ToolCall:
 def _details_of(item: ToolApprovalItem) -> str:
     """The calls of shells and editors have no `arguments`, but the caller must see what it approves."""
     fields = to_jsonable_python(item.raw_item, exclude_none=True, fallback=str)
-    return next((json.dumps(fields[name]) for name in ("action", "operation", "operations") if name in fields), "")
+    return next(
+        (
+            json.dumps(fields[name])
+            for name in ("action", "operation", "operations")
+            if name in fields
+        ),
+        "",
+    )
 
 
 class _NestedRunner(AgentRunner):
@@ -185,7 +237,9 @@ class _NestedRunner(AgentRunner):
             return await self._inner.run(starting_agent, input, **options)
         agent, can_store = copies.of(starting_agent), copies.run.steps.can_store
         is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
-        with _running(copies, agent, options, _output_inside(None) if is_tool else None, is_nested=True):
+        with _running(
+            copies, agent, options, _output_inside(None) if is_tool else None, is_nested=True
+        ):
             if is_tool:
                 return await _run_subagent(copies, self._inner.run(agent, input, **options))
             prompt = input if isinstance(input, str | list) else ""
@@ -196,9 +250,16 @@ class _NestedRunner(AgentRunner):
         copies = _copies.get()
         if copies is None or running_loop() is not None or copies.run.task.link.has_ended:
             return self._inner.run_sync(starting_agent, input, **options)
-        return asyncio.run_coroutine_threadsafe(self.run(starting_agent, input, **options), copies.run.steps.loop).result()
+        return asyncio.run_coroutine_threadsafe(
+            self.run(starting_agent, input, **options), copies.run.steps.loop
+        ).result()
 
-    def run_streamed(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResultStreaming:  # noqa: A002  # the same
+    def run_streamed(
+        self,
+        starting_agent: Agent[Any],
+        input: Any,  # noqa: A002  # the same
+        **options: Any,
+    ) -> RunResultStreaming:
         copies = _copies_for(starting_agent, options)
         if copies is None:
             return self._inner.run_streamed(starting_agent, input, **options)
@@ -209,7 +270,11 @@ class _NestedRunner(AgentRunner):
 def _copies_for(agent: Agent[Any], options: dict[str, Any]) -> Copies | None:
     """None outside a task, and for the runs of this module. Raises TaskFailed."""
     copies = _copies.get()
-    if copies is None or running_loop() is not copies.run.steps.loop or copies.run.task.link.has_ended:
+    if (
+        copies is None
+        or running_loop() is not copies.run.steps.loop
+        or copies.run.task.link.has_ended
+    ):
         return None
     if copies.original(agent) is not agent and copies.has_config(options.get("run_config")):
         return None

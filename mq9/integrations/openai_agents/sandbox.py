@@ -48,6 +48,8 @@ class Workspace:
     def _check_complete(self) -> None:
         if self._skipped:
             reason = f"the new sandbox lacks the changes of an approved call of {self._skipped}, which must not run again"
-            failure = TaskFailed(f"{reason}: give the SandboxAgent a lasting one with SandboxRunConfig(session=...)")
+            failure = TaskFailed(
+                f"{reason}: give the SandboxAgent a lasting one with SandboxRunConfig(session=...)"
+            )
             self._run.failures.on_step_failed(failure)  # the SDK hides it
             raise failure

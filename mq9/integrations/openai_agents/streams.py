@@ -68,4 +68,6 @@ class _CheckedChunks:
             has_ended = has_ended or any(each.finish_reason for each in chunk.choices or ())
             yield chunk
         if not has_ended:
-            raise Truncated("the stream of the model has ended without a finish_reason; if it never has one, pass stream=False")
+            raise Truncated(
+                "the stream of the model has ended without a finish_reason; if it never has one, pass stream=False"
+            )

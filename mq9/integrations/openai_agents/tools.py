@@ -36,13 +36,22 @@ from pydantic_core import to_jsonable_python
 
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
-from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, ask_agent, tool_name_for
+from mq9.integrations.durable.agent_run import (
+    REFUSAL,
+    AgentRun,
+    Refused,
+    ToolCall,
+    ask_agent,
+    tool_name_for,
+)
 from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.openai_agents.progress import current_progress
 
 _SUBTASK: Final = "mq9_subtask"  # an attribute of a tool
 _CLASS: Final = "$class"  # in the stored result of a tool, beside its `value`
-_ANY_CALL: Final = ResponseFunctionToolCall(type="function_call", call_id="call", name="tool", arguments="{}")
+_ANY_CALL: Final = ResponseFunctionToolCall(
+    type="function_call", call_id="call", name="tool", arguments="{}"
+)
 _texts: Final = TypeAdapter(str)
 _shell_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ShellResult)
 _patch_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ApplyPatchResult | None)
@@ -54,7 +63,9 @@ def agent_tool(agent: str, description: str, *, name: str = "") -> FunctionTool:
     async def ask(text: str) -> str:
         return await ask_agent(agent, text)
 
-    tool = function_tool(ask, name_override=name or tool_name_for(agent, "ask"), description_override=description)
+    tool = function_tool(
+        ask, name_override=name or tool_name_for(agent, "ask"), description_override=description
+    )
     setattr(tool, _SUBTASK, True)
     return tool
 
@@ -70,11 +81,15 @@ def step_tool(tool: Tool, run: AgentRun) -> Tool:
     if isinstance(tool, ApplyPatchTool):
         return replace(tool, editor=_StepEditor(tool, run))
     if isinstance(tool, ComputerTool):
-        raise TaskFailed("a ComputerTool cannot be durable, because the next worker has another screen")
+        raise TaskFailed(
+            "a ComputerTool cannot be durable, because the next worker has another screen"
+        )
     return tool
 
 
-def with_invoker(tool: FunctionTool | CustomTool, invoke: Callable[[ToolContext[Any], str], Awaitable[Any]]) -> Tool:
+def with_invoker(
+    tool: FunctionTool | CustomTool, invoke: Callable[[ToolContext[Any], str], Awaitable[Any]]
+) -> Tool:
     """A copy. `replace` fails for a subclass with its own constructor."""
     own = copy.copy(tool)
     own.on_invoke_tool = invoke
@@ -103,19 +118,27 @@ def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
         is_stored = is_step or (is_agent and run.has_tool_result(call))
 
         async def function() -> Any:
-            result = await invoke_function_tool(function_tool=inner, context=context, arguments=arguments)
+            result = await invoke_function_tool(
+                function_tool=inner, context=context, arguments=arguments
+            )
             progress = current_progress.get()
             # None: the subagent asks
             is_final = not tool.tool_output_guardrails and not (is_agent and result is None)
             if progress.keeps_results and context.tool_call is not None and is_final:
-                await progress.keep_result(ItemHelpers.tool_call_output_item(context.tool_call, result))
+                await progress.keep_result(
+                    ItemHelpers.tool_call_output_item(context.tool_call, result)
+                )
             return _output_of(tool, result) if is_stored else result
 
         try:
             output = await run.call_tool(call, function, is_step=is_stored)
         except Refused:
             return REFUSAL
-        return restored(output["value"], output[_CLASS]) if isinstance(output, dict) and _CLASS in output else output
+        return (
+            restored(output["value"], output[_CLASS])
+            if isinstance(output, dict) and _CLASS in output
+            else output
+        )
 
     outer.on_invoke_tool, outer.timeout_seconds = invoke, None
     if callable(tool.needs_approval):
@@ -123,16 +146,22 @@ def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
     return outer
 
 
-async def _error_text(tool: FunctionTool, context: RunContextWrapper[Any], failure: Exception, *, is_step: bool) -> str:
+async def _error_text(
+    tool: FunctionTool, context: RunContextWrapper[Any], failure: Exception, *, is_step: bool
+) -> str:
     """The SDK would show each exception to the model, also one that is meant for the worker."""
     handler = resolve_function_tool_failure_error_function(tool, context)
-    is_for_worker = isinstance(failure, TaskFailed | RetryLater) or (isinstance(failure, Mq9Error) and not is_step)
+    is_for_worker = isinstance(failure, TaskFailed | RetryLater) or (
+        isinstance(failure, Mq9Error) and not is_step
+    )
     if handler is None or is_for_worker:
         raise failure
     return str(await awaited(handler(context, failure)))
 
 
-async def _needs_approval(tool: Any, context: RunContextWrapper[Any], arguments: dict[str, Any], call_id: str) -> bool:
+async def _needs_approval(
+    tool: Any, context: RunContextWrapper[Any], arguments: dict[str, Any], call_id: str
+) -> bool:
     """As in the SDK, a person decides if the validation changes an argument: the rule would not see the real one."""
     prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
     try:
@@ -174,7 +203,9 @@ def _is_json(value: Any) -> bool:
 # --- Other tools ------------------------------------------------------------------------------------------------------
 
 
-async def _stored(run: AgentRun, call: ToolCall, function: Callable[[], Any], results: TypeAdapter[Any]) -> Any:
+async def _stored(
+    run: AgentRun, call: ToolCall, function: Callable[[], Any], results: TypeAdapter[Any]
+) -> Any:
     async def step() -> Any:
         return results.dump_python(await awaited(function()), mode="json")
 
@@ -185,7 +216,9 @@ async def _stored(run: AgentRun, call: ToolCall, function: Callable[[], Any], re
         return REFUSAL
 
 
-async def _call_custom_tool(tool: CustomTool, run: AgentRun, context: ToolContext[Any], text: str) -> Any:
+async def _call_custom_tool(
+    tool: CustomTool, run: AgentRun, context: ToolContext[Any], text: str
+) -> Any:
     async def function() -> str:
         return str(await awaited(tool.on_invoke_tool(context, text)))
 
@@ -193,7 +226,12 @@ async def _call_custom_tool(tool: CustomTool, run: AgentRun, context: ToolContex
 
 
 async def _call_shell(tool: Any, run: AgentRun, request: Any) -> Any:
-    return await _stored(run, ToolCall(tool.name, request.data.call_id, ""), partial(tool.executor, request), _shell_results)
+    return await _stored(
+        run,
+        ToolCall(tool.name, request.data.call_id, ""),
+        partial(tool.executor, request),
+        _shell_results,
+    )
 
 
 class _StepEditor:
@@ -206,6 +244,11 @@ class _StepEditor:
         if await self._run.was_refused(asked):
             return REFUSAL
         call = asked._replace(arguments=f"{operation.type} {operation.path}")
-        return await _stored(self._run, call, partial(getattr(self._tool.editor, operation.type), operation), _patch_results)
+        return await _stored(
+            self._run,
+            call,
+            partial(getattr(self._tool.editor, operation.type), operation),
+            _patch_results,
+        )
 
     create_file = update_file = delete_file = _apply

@@ -11,6 +11,11 @@ from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.versions import importing
 
 with importing("pydantic-ai-slim"):
-    from mq9.integrations.pydantic_ai.runner import agent_hand_off, agent_tool, agent_worker, run_agent
+    from mq9.integrations.pydantic_ai.runner import (
+        agent_hand_off,
+        agent_tool,
+        agent_worker,
+        run_agent,
+    )
 
 __all__ = ["Budget", "agent_hand_off", "agent_tool", "agent_worker", "run_agent"]

@@ -24,19 +24,31 @@ class Controls:
         self._ctx.cancel()
 
     def _request(self, requested: RequestedCompaction) -> None:
-        fields: dict[str, Any] = {"reason": requested.reason, "focus": requested.focus, "fallback": requested.fallback}
+        fields: dict[str, Any] = {
+            "reason": requested.reason,
+            "focus": requested.focus,
+            "fallback": requested.fallback,
+        }
         for capability in requested.capabilities or ():  # a single request has at most one
             known = enumerate(self._ctx.capabilities.values())  # generated ids differ between runs
-            fields["capability"] = next((position for position, each in known if each is capability), None)
+            fields["capability"] = next(
+                (position for position, each in known if each is capability), None
+            )
             if fields["capability"] is None:
-                raise TaskFailed("`request_compaction` needs one of `ctx.capabilities`, or a tool with durable=False")
+                raise TaskFailed(
+                    "`request_compaction` needs one of `ctx.capabilities`, or a tool with durable=False"
+                )
         self.recorded.setdefault("compactions", []).append(fields)
 
 
 def apply_controls(ctx: RunContext[Any], outcome: dict[str, Any]) -> None:
     """After the step, in each run."""
     for fields in outcome.get("compactions", ()):
-        capability = list(ctx.capabilities.values())[fields["capability"]] if "capability" in fields else None
+        capability = (
+            list(ctx.capabilities.values())[fields["capability"]]
+            if "capability" in fields
+            else None
+        )
         ctx.request_compaction(**fields | {"capability": capability})
     if outcome.get("cancels"):
         ctx.cancel()

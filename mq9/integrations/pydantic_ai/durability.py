@@ -110,7 +110,10 @@ class Durability(BaseDurabilityCapability[Any]):
         return current_run() is not None
 
     def get_durable_operation_backend(self) -> _Backend:
-        return _Backend(agent_name=self.name, config=RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None))
+        return _Backend(
+            agent_name=self.name,
+            config=RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None),
+        )
 
     def get_default_run_id(self) -> str:
         return conversation_id_from_run_id(_run().key_of(ToolCall("", "run", "")))
@@ -131,13 +134,17 @@ class Durability(BaseDurabilityCapability[Any]):
 
     def _bind_capability_operations(self, agent: AbstractAgent[Any, Any]) -> None:
         """Also those of the run. The framework finds an operation by the id of its capability, so each gets one."""
-        whole: Any = SimpleNamespace(root_capability=CombinedCapability([agent.root_capability, *self._added]))
+        whole: Any = SimpleNamespace(
+            root_capability=CombinedCapability([agent.root_capability, *self._added])
+        )
         self.declared = []
         whole.root_capability.apply(self.declared.append)
         for leaf in self.declared:
             if leaf.id is None and collect_capability_operations(leaf):
                 ids = (f"{type(leaf).__name__}_{number}" for number in count(1))
-                leaf.id = next(each for each in ids if all(each != other.id for other in self.declared))
+                leaf.id = next(
+                    each for each in ids if all(each != other.id for other in self.declared)
+                )
         super()._bind_capability_operations(whole)
 
     def _find_model_id(self, model: Model) -> str:
@@ -154,15 +161,21 @@ class Durability(BaseDurabilityCapability[Any]):
     def get_wrapper_model(self, model: Model) -> Model:
         return with_steps(model, _run(), agent_output.get())
 
-    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any) -> Any:
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
+    ) -> Any:
         """Hooks can call this model themselves, for example to compact the history."""
         request_context.model = StepModel(request_context.model, _run(), None)
         return await handler(request_context)
 
-    async def before_model_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> ModelRequestContext:
+    async def before_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
         return request_context
 
-    async def prepare_model_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> ModelRequestContext:
+    async def prepare_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
         if isinstance(request_context.model, StepModel):
             request_context.model = request_context.model.wrapped
         return request_context
@@ -172,7 +185,13 @@ class Durability(BaseDurabilityCapability[Any]):
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         return StepToolset(toolset, self)
 
-    async def run_unit(self, ctx: RunContext[Any], owner: str | None, body: Body, step: Callable[[Any], Awaitable[Any]]) -> Any:
+    async def run_unit(
+        self,
+        ctx: RunContext[Any],
+        owner: str | None,
+        body: Body,
+        step: Callable[[Any], Awaitable[Any]],
+    ) -> Any:
         """Run `body` in `step`. A replay also restores what it has queued, emitted, used and written."""
         with unit_bodies_run_here() as run_here:
             outcome = await _keeping_state(ctx, owner, partial(self._outcome_of, ctx, body), step)
@@ -190,7 +209,11 @@ class Durability(BaseDurabilityCapability[Any]):
             own.usage = copy.deepcopy(before)
             controls = Controls(ctx, own)
             outcome = outcome_of(await record_tool_call_result(body(own))) | controls.recorded
-        return outcome if own.usage == before else outcome | {"usage": JSON_CODEC.dump(RunUsage, own.usage - before)}
+        return (
+            outcome
+            if own.usage == before
+            else outcome | {"usage": JSON_CODEC.dump(RunUsage, own.usage - before)}
+        )
 
 
 @lru_cache(maxsize=1)
@@ -202,22 +225,35 @@ def _results(_version: int) -> TypeAdapter[Any]:
 def outcome_of(recorded: Any) -> Outcome:
     """A `CallToolResult` as JSON. Raises TaskFailed, because another attempt would only repeat the tool."""
     try:
-        outcome = dict(json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0])
+        outcome = dict(
+            json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0]
+        )
     except PydanticSerializationError as failure:
         raise TaskFailed(f"the result of a tool cannot be stored: {failure}") from None
     # Hooks get the object. The framework restores its own classes.
-    name = class_in(recorded.result, outcome["result"], ignored_package="pydantic_ai") if "result" in outcome else ""
+    name = (
+        class_in(recorded.result, outcome["result"], ignored_package="pydantic_ai")
+        if "result" in outcome
+        else ""
+    )
     return outcome | {"class": name} if name else outcome
 
 
 def recorded_in(outcome: Outcome) -> Any:
     """The inverse of `outcome_of`."""
     recorded = _results(event_registry_version()).validate_json(json.dumps([outcome]))[0]
-    return replace(recorded, result=restored(outcome["result"], outcome["class"])) if "class" in outcome else recorded
+    return (
+        replace(recorded, result=restored(outcome["result"], outcome["class"]))
+        if "class" in outcome
+        else recorded
+    )
 
 
 async def _keeping_state(
-    ctx: RunContext[Any], owner: str | None, function: Callable[[], Awaitable[Any]], step: Callable[[Any], Awaitable[Any]]
+    ctx: RunContext[Any],
+    owner: str | None,
+    function: Callable[[], Awaitable[Any]],
+    step: Callable[[Any], Awaitable[Any]],
 ) -> Outcome:
     """The step also keeps what it writes into the capability with the id `owner`, such as a plan."""
     state = _state_of(ctx, owner)
@@ -245,7 +281,11 @@ def _state_of(ctx: RunContext[Any], owner: str | None) -> dict[str, Any]:
     if id(capability) in shared:
         return {}
     objects = {"": capability, **vars(capability)}
-    return {name: vars(each) for name, each in objects.items() if id(each) not in shared and hasattr(each, "__dict__")}
+    return {
+        name: vars(each)
+        for name, each in objects.items()
+        if id(each) not in shared and hasattr(each, "__dict__")
+    }
 
 
 @dataclass
@@ -254,32 +294,46 @@ class StepToolset(WrapperToolset[Any]):
 
     durability: Durability
 
-    def visit_and_replace(self, visitor: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]) -> AbstractToolset[Any]:
+    def visit_and_replace(
+        self, visitor: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
+    ) -> AbstractToolset[Any]:
         return self if visitor is with_tool_steps else super().visit_and_replace(visitor)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         return {
-            name: replace(tool, args_validator_func=partial(self._validate, tool)) if tool.args_validator_func else tool
+            name: replace(tool, args_validator_func=partial(self._validate, tool))
+            if tool.args_validator_func
+            else tool
             for name, tool in (await super().get_tools(ctx)).items()
         }
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **args: Any) -> None:
         key = f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
-        await self.durability.run_unit(ctx, tool.tool_def.capability_id, partial(run_args_validator, tool, args), step)
+        await self.durability.run_unit(
+            ctx, tool.tool_def.capability_id, partial(run_args_validator, tool, args), step
+        )
 
-    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]) -> Any:
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
         run, current, definition = _run(), execution.get(), tool.tool_def
         if current.is_blocked:
             raise exceptions.SkipToolExecution(None)
         current.has_arrived = True
-        current.is_step = not (run.has_steps(name) or definition.durable is False or SUBTASK in (definition.metadata or {}))
+        current.is_step = not (
+            run.has_steps(name)
+            or definition.durable is False
+            or SUBTASK in (definition.metadata or {})
+        )
 
         async def body(own: RunContext[Any]) -> Any:
             return await self.wrapped.call_tool(name, tool_args, own, tool)
 
         async def step(function: Any) -> Any:
-            current.outcome = await run.call_tool(current.call, function, variant=APPROVED if ctx.tool_call_approved else "")
+            current.outcome = await run.call_tool(
+                current.call, function, variant=APPROVED if ctx.tool_call_approved else ""
+            )
             return current.outcome
 
         try:
@@ -299,7 +353,13 @@ class _Backend(JournalCallableOperationBackend[None]):
     """It gets the methods with `@durable_operation`, and the calls of workspaces."""
 
     async def execute(
-        self, *, operation_id: DurableOperationId, name: str, body: Any, cache_key: tuple[object, ...], config: None
+        self,
+        *,
+        operation_id: DurableOperationId,
+        name: str,
+        body: Any,
+        cache_key: tuple[object, ...],
+        config: None,
     ) -> object:
         assert isinstance(operation_id, CapabilityOperationId)
         name, ctx = f"{operation_id.capability_id}.{operation_id.operation}", cache_key[-1]
@@ -334,5 +394,7 @@ def _result_of_release_6(outcome: Outcome) -> Any:
         raise exceptions.ApprovalRequired(outcome["needs_approval"])
     if "deferred" in outcome:
         raise exceptions.CallDeferred(outcome["deferred"], kind=outcome["kind"])
-    result: ToolReturn[Any] = recorded_in({"kind": "tool_return", "result": outcome | {"kind": "tool-return"}}).result
+    result: ToolReturn[Any] = recorded_in(
+        {"kind": "tool_return", "result": outcome | {"kind": "tool-return"}}
+    ).result
     return result.return_value if outcome.keys() == {"return_value"} else result

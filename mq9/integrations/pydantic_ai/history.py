@@ -10,7 +10,13 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRequest, ModelRequestPart, ToolReturnPart
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelMessagesTypeAdapter,
+    ModelRequest,
+    ModelRequestPart,
+    ToolReturnPart,
+)
 
 from mq9.integrations.durable.turns import NO_RESULT, paired
 
@@ -19,7 +25,9 @@ Item = dict[str, Any]
 
 def json_of(messages: Sequence[ModelMessage]) -> list[Item]:
     """Without the many empty fields."""
-    values = [_compact(each) for each in json.loads(ModelMessagesTypeAdapter.dump_json(list(messages)))]
+    values = [
+        _compact(each) for each in json.loads(ModelMessagesTypeAdapter.dump_json(list(messages)))
+    ]
     for value in values:
         value["parts"] = [_compact(part) for part in value["parts"]]
         if "usage" in value:
@@ -84,11 +92,19 @@ def upgrade(history: Any) -> tuple[list[Item], None]:
 
 def _calls_in(item: Item) -> dict[str, str]:
     """The name of the tool for each id."""
-    return {part["tool_call_id"]: part["tool_name"] for part in item.get("parts", ()) if part["part_kind"] == "tool-call"}
+    return {
+        part["tool_call_id"]: part["tool_name"]
+        for part in item.get("parts", ())
+        if part["part_kind"] == "tool-call"
+    }
 
 
 def _results_in(item: Item) -> list[str]:
-    return [item["tool_call_id"]] if item.get("part_kind") in ("tool-return", "retry-prompt") and "tool_name" in item else []
+    return (
+        [item["tool_call_id"]]
+        if item.get("part_kind") in ("tool-return", "retry-prompt") and "tool_name" in item
+        else []
+    )
 
 
 def _placeholder(item: Item, call_id: str) -> Item:

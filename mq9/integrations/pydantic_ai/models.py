@@ -22,7 +22,13 @@ from pydantic_ai.messages import (
     ThinkingPart,
     ThinkingPartDelta,
 )
-from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestContext, ModelRequestParameters, StreamedResponse
+from pydantic_ai.models import (
+    CompletedStreamedResponse,
+    Model,
+    ModelRequestContext,
+    ModelRequestParameters,
+    StreamedResponse,
+)
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
@@ -68,10 +74,15 @@ class StepModel(WrapperModel):
         self._run, self._output = run, output
 
     async def request(
-        self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
         request = self._read_stream if self._run.streams and self._output else self.wrapped.request
-        return await self._step(partial(request, messages, model_settings, model_request_parameters), messages)
+        return await self._step(
+            partial(request, messages, model_settings, model_request_parameters), messages
+        )
 
     @asynccontextmanager
     async def request_stream(
@@ -82,24 +93,42 @@ class StepModel(WrapperModel):
         run_context: RunContext[Any] | None = None,
     ) -> AsyncGenerator[StreamedResponse]:
         request = self._read_stream if self._run.streams else self.wrapped.request
-        response = await self._step(partial(request, messages, model_settings, model_request_parameters), messages)
+        response = await self._step(
+            partial(request, messages, model_settings, model_request_parameters), messages
+        )
         _, prepared = self.wrapped.prepare_request(model_settings, model_request_parameters)
-        yield CompletedStreamedResponse(response, model_request_parameters=prepared, replay_events=True)
+        yield CompletedStreamedResponse(
+            response, model_request_parameters=prepared, replay_events=True
+        )
 
-    async def compact_messages(self, request_context: ModelRequestContext, *, instructions: str | None = None) -> ModelResponse:
+    async def compact_messages(
+        self, request_context: ModelRequestContext, *, instructions: str | None = None
+    ) -> ModelResponse:
         request = partial(self.wrapped.compact_messages, request_context, instructions=instructions)
         return await self._step(request, request_context.messages)
 
-    async def _step(self, request: Callable[[], Awaitable[ModelResponse]], messages: list[ModelMessage]) -> ModelResponse:
+    async def _step(
+        self, request: Callable[[], Awaitable[ModelResponse]], messages: list[ModelMessage]
+    ) -> ModelResponse:
         async def reply() -> ModelReply:
             new = await request()
-            return ModelReply(json_of([new]), new.model_name or "", new.usage.input_tokens, new.usage.output_tokens)
+            return ModelReply(
+                json_of([new]),
+                new.model_name or "",
+                new.usage.input_tokens,
+                new.usage.output_tokens,
+            )
 
         # The calls of hooks have their own numbers, so that they never get a response of the agent.
         scope = "" if self._output else self._run.key_of(_SIDE_CALL)
         prompt = "" if self._output else _prompt_of(self.model_name, messages)
-        model, replays_errors = ModelName(self.model_name, self.system), handles_errors.get() or self._output is None
-        stored = await self._run.call_model(model, reply, scope=scope, prompt=prompt, replays_errors=replays_errors)
+        model, replays_errors = (
+            ModelName(self.model_name, self.system),
+            handles_errors.get() or self._output is None,
+        )
+        stored = await self._run.call_model(
+            model, reply, scope=scope, prompt=prompt, replays_errors=replays_errors
+        )
         (response,) = messages_in(stored)
         assert isinstance(response, ModelResponse)
         return response
@@ -115,7 +144,9 @@ class StepModel(WrapperModel):
                 self._run.on_billed(stream.usage.input_tokens, stream.usage.output_tokens)
         response = stream.get()
         if _is_truncated(stream, response):  # fallbacks and retries know this class
-            raise ModelConnectionError(model_name=self.model_name, message=str(Truncated()), phase="read")
+            raise ModelConnectionError(
+                model_name=self.model_name, message=str(Truncated()), phase="read"
+            )
         return response
 
     async def _read_stream(self, *request: Any) -> ModelResponse:
@@ -127,7 +158,9 @@ class StepModel(WrapperModel):
 def _prompt_of(model_name: str, messages: list[ModelMessage]) -> str:
     """What tells the parallel calls of a hook apart."""
     contents = [getattr(part, "content", None) for message in messages for part in message.parts]
-    return repr([model_name, *(getattr(each, "instructions", None) for each in messages[-1:]), *contents])
+    return repr(
+        [model_name, *(getattr(each, "instructions", None) for each in messages[-1:]), *contents]
+    )
 
 
 def _is_truncated(stream: StreamedResponse, response: ModelResponse) -> bool:
@@ -137,7 +170,13 @@ def _is_truncated(stream: StreamedResponse, response: ModelResponse) -> bool:
 
 def _show(event: object, output: AgentOutput) -> None:
     match event:
-        case PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+        case (
+            PartStartEvent(part=TextPart(content=text))
+            | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
+        ):
             output.text(text)
-        case PartStartEvent(part=ThinkingPart(content=text)) | PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))):
+        case (
+            PartStartEvent(part=ThinkingPart(content=text))
+            | PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text)))
+        ):
             output.reasoning(text)

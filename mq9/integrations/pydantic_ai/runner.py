@@ -35,7 +35,12 @@ from mq9.integrations.durable.conversation import Conversation
 from mq9.integrations.pydantic_ai.durability import SUBTASK, Durability, agent_output
 from mq9.integrations.pydantic_ai.history import history_in, item_of, items_of, upgrade
 from mq9.integrations.pydantic_ai.models import CountedModels, with_steps
-from mq9.integrations.pydantic_ai.supervisor import OUTPUT_HOOKS, Supervisor, has_hooks, has_validators
+from mq9.integrations.pydantic_ai.supervisor import (
+    OUTPUT_HOOKS,
+    Supervisor,
+    has_hooks,
+    has_validators,
+)
 
 _FINAL: Final = (
     exceptions.RunCancelled,
@@ -52,7 +57,10 @@ _TEXT_HOOKS: Final = (*OUTPUT_HOOKS, "after_model_request", "wrap_model_request"
 def agent_worker(agent: AbstractAgent[Any, Any], **options: Any) -> Callable[[Any], Awaitable[Any]]:
     """A function for `work`. The payload is the prompt, and the output is the result. The options are those of `run_agent`."""
     if not isinstance(agent, AbstractAgent):
-        raise error("INVALID_REQUEST", reason=f"this `agent_worker` needs an Agent of Pydantic AI, and not {type(agent)}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"this `agent_worker` needs an Agent of Pydantic AI, and not {type(agent)}",
+        )
     split_options(options)
     given = WorkerContext(options.get("deps"), "deps")
 
@@ -64,20 +72,30 @@ def agent_worker(agent: AbstractAgent[Any, Any], **options: Any) -> Callable[[An
     return work
 
 
-async def run_agent(agent: AbstractAgent[Any, Any], prompt: Any, **options: Any) -> AgentRunResult[Any]:
+async def run_agent(
+    agent: AbstractAgent[Any, Any], prompt: Any, **options: Any
+) -> AgentRunResult[Any]:
     """`agent.run` inside the function of a worker. It gets all options that are not in `AgentOptions`, such as `deps`."""
     own, others = split_options(options)
     # Pydantic AI has an option with this name
     if not isinstance(own.get("conversation", True), bool):
-        others["conversation"], own["conversation"] = own["conversation"], own["conversation"] is None
+        others["conversation"], own["conversation"] = (
+            own["conversation"],
+            own["conversation"] is None,
+        )
     _include_nested_calls()
     others.setdefault("infer_name", False)  # each agent would get the name of the variable below
-    async with open_run(_FRAMEWORK, agent.name or "", prompt, own, description=_description_of(agent)) as run:
+    async with open_run(
+        _FRAMEWORK, agent.name or "", prompt, own, description=_description_of(agent)
+    ) as run:
         if run.conversation.is_open:
             prompt = await _begin_turn(run.conversation, prompt, others)
         output = (agent_output.get() or AgentOutput(run.task)).within(agent.name or "agent")
         holds_text = own.get("hold_text", _can_refuse_text(agent, others))
-        with Hold("text", "reasoning") if holds_text else nullcontext(), _durable(agent, run, output, others):
+        with (
+            Hold("text", "reasoning") if holds_text else nullcontext(),
+            _durable(agent, run, output, others),
+        ):
             result: AgentRunResult[Any] = await agent.run(prompt, **others)
         if holds_text and run.streams and isinstance(result.output, str):
             output.response().text(result.output)
@@ -93,7 +111,12 @@ def agent_tool(agent: str, description: str, *, name: str = "") -> Tool[Any]:
     async def ask(text: str) -> str:
         return await ask_agent(agent, text)
 
-    return Tool(ask, name=name or tool_name_for(agent, "ask"), description=description, metadata={SUBTASK: True})
+    return Tool(
+        ask,
+        name=name or tool_name_for(agent, "ask"),
+        description=description,
+        metadata={SUBTASK: True},
+    )
 
 
 def agent_hand_off(agent: str, description: str, *, name: str = "") -> ToolOutput[str]:
@@ -102,19 +125,30 @@ def agent_hand_off(agent: str, description: str, *, name: str = "") -> ToolOutpu
     async def hand_off(text: str) -> str:
         return await ask_agent(agent, text, is_hand_off=True, output=agent_output.get())
 
-    return ToolOutput(hand_off, name=name or tool_name_for(agent, "transfer_to"), description=description)
+    return ToolOutput(
+        hand_off, name=name or tool_name_for(agent, "transfer_to"), description=description
+    )
 
 
 def _description_of(agent: Any) -> str:
     """Its fixed instructions, and the name of its output."""
-    instructions = [getattr(each, "instruction", each) for each in getattr(agent, "_instructions", ())]
-    texts = [each for each in (*instructions, *getattr(agent, "_system_prompts", ())) if isinstance(each, str)]
+    instructions = [
+        getattr(each, "instruction", each) for each in getattr(agent, "_instructions", ())
+    ]
+    texts = [
+        each
+        for each in (*instructions, *getattr(agent, "_system_prompts", ()))
+        if isinstance(each, str)
+    ]
     return repr([texts, getattr(agent.output_type, "__name__", "")])
 
 
 @contextmanager
 def _durable(
-    agent: AbstractAgent[Any, Any], run: AgentRun, output: AgentOutput | None, options: dict[str, Any]
+    agent: AbstractAgent[Any, Any],
+    run: AgentRun,
+    output: AgentOutput | None,
+    options: dict[str, Any],
 ) -> Iterator[None]:
     """Adds the capabilities to the options."""
     run.track(options.get("deps"))
@@ -130,15 +164,23 @@ def _durable(
 
 def _can_refuse_text(agent: AbstractAgent[Any, Any], options: dict[str, Any]) -> bool:
     """Whether code of the program stands between the text of the model and the output."""
-    added = [each for each in options.get("capabilities") or () if isinstance(each, AbstractCapability)]
+    added = [
+        each for each in options.get("capabilities") or () if isinstance(each, AbstractCapability)
+    ]
     capabilities = [*agent.root_capability.capabilities, *added]
-    fallbacks = [getattr(each, "_predicates", None) for each in (options.get("model") or agent.model, *capabilities)]
+    fallbacks = [
+        getattr(each, "_predicates", None)
+        for each in (options.get("model") or agent.model, *capabilities)
+    ]
     outputs = options.get("output_type") or agent.output_type
     return (
         has_validators(agent)
         or any(has_hooks(each, *_TEXT_HOOKS) for each in capabilities)
         or any(getattr(each, "response_handlers", None) for each in fallbacks)
-        or any(isinstance(each, TextOutput) for each in (outputs if isinstance(outputs, list | tuple) else [outputs]))
+        or any(
+            isinstance(each, TextOutput)
+            for each in (outputs if isinstance(outputs, list | tuple) else [outputs])
+        )
     )
 
 
@@ -149,24 +191,40 @@ async def _begin_turn(conversation: Conversation, prompt: Any, options: dict[str
     """Adds the history to the options, and returns the prompt."""
     history, given = history_in(conversation.items), list(options.get("message_history") or ())
     if history and given and _contents(history)[: len(_contents(given))] != _contents(given):
-        raise TaskFailed("`message_history` differs from the conversation of the session: omit it, or pass conversation=False")
+        raise TaskFailed(
+            "`message_history` differs from the conversation of the session: omit it, or pass conversation=False"
+        )
     if conversation.quotation and not given:
         prompt = [conversation.quotation, *([prompt] if isinstance(prompt, str) else prompt or ())]
     first_items = [] if history else items_of(given)
-    await conversation.begin(first_items if prompt is None else [*first_items, item_of(UserPromptPart(prompt))])
+    await conversation.begin(
+        first_items if prompt is None else [*first_items, item_of(UserPromptPart(prompt))]
+    )
     if conversation.preface:
         history = [ModelRequest([UserPromptPart(conversation.preface)]), *(history or given)]
     options["message_history"] = history or given
     if history and not _has_system_prompt(history) and conversation.state != _NO_SYSTEM_PROMPT:
         # Pydantic AI keeps it in the first turn, which was stopped or trimmed.
-        options["capabilities"] = [*(options.get("capabilities") or ()), ReinjectSystemPrompt(id="mq9_system_prompt")]
+        options["capabilities"] = [
+            *(options.get("capabilities") or ()),
+            ReinjectSystemPrompt(id="mq9_system_prompt"),
+        ]
     return prompt
 
 
 def _contents(messages: list[ModelMessage]) -> list[Any]:
     """What the messages say, without their times and ids."""
-    parts = [part for item in items_of(messages) for part in item.get("parts", [item]) if "part_kind" in part]
-    return [(part.get("content"), part.get("args")) for part in parts if part["part_kind"] != "system-prompt"]
+    parts = [
+        part
+        for item in items_of(messages)
+        for part in item.get("parts", [item])
+        if "part_kind" in part
+    ]
+    return [
+        (part.get("content"), part.get("args"))
+        for part in parts
+        if part["part_kind"] != "system-prompt"
+    ]
 
 
 def _has_system_prompt(messages: list[ModelMessage]) -> bool:
@@ -176,7 +234,12 @@ def _has_system_prompt(messages: list[ModelMessage]) -> bool:
 def _without(messages: list[Any], preface: str) -> list[ModelMessage]:
     if not preface:
         return messages
-    kept = [replace(each, parts=[part for part in each.parts if getattr(part, "content", "") != preface]) for each in messages]
+    kept = [
+        replace(
+            each, parts=[part for part in each.parts if getattr(part, "content", "") != preface]
+        )
+        for each in messages
+    ]
     return [each for each in kept if each.parts]
 
 
@@ -191,7 +254,9 @@ def _include_nested_calls() -> None:
     @wraps(iterate)
     def iterate_nested(agent: Any, user_prompt: Any = None, **options: Any) -> Any:
         run = _enclosing_run()
-        if run is None or any(isinstance(each, Supervisor) for each in options.get("capabilities") or ()):
+        if run is None or any(
+            isinstance(each, Supervisor) for each in options.get("capabilities") or ()
+        ):
             return iterate(agent, user_prompt, **options)
         if run.steps.can_store:
             return _run_of_hook(iterate, agent, user_prompt, options)
@@ -212,9 +277,15 @@ def _enclosing_run() -> AgentRun | None:
 
 
 @asynccontextmanager
-async def _run_of_hook(iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]) -> AsyncIterator[Any]:
+async def _run_of_hook(
+    iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]
+) -> AsyncIterator[Any]:
     async with open_run(
-        _FRAMEWORK, agent.name or "", prompt, {"name": "nested agent"}, description=_description_of(agent)
+        _FRAMEWORK,
+        agent.name or "",
+        prompt,
+        {"name": "nested agent"},
+        description=_description_of(agent),
     ) as run:
         with _durable(agent, run, None, options):
             async with iterate(agent, prompt, **options) as nodes:

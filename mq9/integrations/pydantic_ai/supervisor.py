@@ -14,10 +14,22 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 from pydantic_ai import CallToolsNode, ModelRequestNode, exceptions
-from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, HandleDeferredToolCalls, Hooks, WrapperCapability
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    CapabilityOrdering,
+    HandleDeferredToolCalls,
+    Hooks,
+    WrapperCapability,
+)
 from pydantic_ai.durable_exec import JSON_CODEC
 from pydantic_ai.durable_exec._toolset import unwrap_tool_call_result, wrap_tool_call_result
-from pydantic_ai.messages import CustomEvent, RetryPromptPart, ToolCallPart, ToolReturn, ToolReturnPart
+from pydantic_ai.messages import (
+    CustomEvent,
+    RetryPromptPart,
+    ToolCallPart,
+    ToolReturn,
+    ToolReturnPart,
+)
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied
 from pydantic_ai.toolsets import AbstractToolset
 from pydantic_core import to_jsonable_python
@@ -38,7 +50,12 @@ from mq9.integrations.pydantic_ai.history import item_of, items_of
 from mq9.integrations.pydantic_ai.models import handles_errors
 
 OUTPUT_HOOKS: Final = ("before_output_process", "after_output_process", "wrap_output_process")
-_TOOL_HOOKS: Final = ("before_tool_execute", "after_tool_execute", "wrap_tool_execute", "on_tool_execute_error")
+_TOOL_HOOKS: Final = (
+    "before_tool_execute",
+    "after_tool_execute",
+    "wrap_tool_execute",
+    "on_tool_execute_error",
+)
 # their capabilities judge nothing, unless they call the program
 _OWN_MODULES: Final = ("mq9.", "pydantic_ai.")
 
@@ -63,7 +80,11 @@ def _has_hook(leaf: AbstractCapability[Any], name: str) -> bool:
 
 def has_validators(agent: Any) -> bool:
     """Whether the agent has an `output_validator`."""
-    return has_validators(agent.wrapped) if hasattr(agent, "wrapped") else bool(getattr(agent, "_output_validators", ()))
+    return (
+        has_validators(agent.wrapped)
+        if hasattr(agent, "wrapped")
+        else bool(getattr(agent, "_output_validators", ()))
+    )
 
 
 @dataclass
@@ -95,15 +116,31 @@ class Supervisor(AbstractCapability[Any]):
     # --- Pages and the conversation ---------------------------------------------------------------------------
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        if isinstance(node, CallToolsNode) and self.output is not None and ctx.tool_manager is not None:
-            outputs = {name for name, tool in (ctx.tool_manager.tools or {}).items() if tool.tool_def.kind == "output"}
-            calls = [each for each in node.model_response.tool_calls if each.tool_name not in outputs]
+        if (
+            isinstance(node, CallToolsNode)
+            and self.output is not None
+            and ctx.tool_manager is not None
+        ):
+            outputs = {
+                name
+                for name, tool in (ctx.tool_manager.tools or {}).items()
+                if tool.tool_def.kind == "output"
+            }
+            calls = [
+                each for each in node.model_response.tool_calls if each.tool_name not in outputs
+            ]
             self._open_calls = {each.tool_call_id for each in calls}
             self._has_calls |= bool(calls)
             for call in calls if self.run.streams else ():
                 self.output.tool_call(call.tool_call_id, call.tool_name, call.args_as_json_str())
-            if calls and self.run.conversation.is_open and not any(self._has_result(tool_call(each)) for each in calls):
-                await self.run.conversation.add(items_of([node.model_response]), key=f"model {ctx.run_step}")
+            if (
+                calls
+                and self.run.conversation.is_open
+                and not any(self._has_result(tool_call(each)) for each in calls)
+            ):
+                await self.run.conversation.add(
+                    items_of([node.model_response]), key=f"model {ctx.run_step}"
+                )
         return node
 
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
@@ -128,7 +165,9 @@ class Supervisor(AbstractCapability[Any]):
                 await self.run.conversation.withdraw_refused()
             raise
 
-    async def _on_result(self, ctx: RunContext[Any], part: ToolReturnPart | RetryPromptPart) -> None:
+    async def _on_result(
+        self, ctx: RunContext[Any], part: ToolReturnPart | RetryPromptPart
+    ) -> None:
         call_id, name = part.tool_call_id, part.tool_name or ""
         if self.output is None or call_id not in self._open_calls:
             return
@@ -138,7 +177,9 @@ class Supervisor(AbstractCapability[Any]):
         if not self.run.streams:
             return
         if isinstance(part, ToolReturnPart) and part.outcome == "success":
-            self.output.tool_result(call_id, name, part.model_response_str() if part.files else part.content)
+            self.output.tool_result(
+                call_id, name, part.model_response_str() if part.files else part.content
+            )
         elif isinstance(part, ToolReturnPart) and part.outcome == "denied":
             self.output.tool_denied(call_id, name)
         else:
@@ -147,24 +188,35 @@ class Supervisor(AbstractCapability[Any]):
     def _prepare_event_dispatch(self, ctx: RunContext[Any], event: Any) -> None:
         """`on_event` would turn the run into a streamed one, which has other rules for fallbacks."""
         if isinstance(event, CustomEvent) and event.ui and self.output is not None:
-            value = {"name": event.name, "data": to_jsonable_python(event.to_payload(), fallback=str, bytes_mode="base64")}
+            value = {
+                "name": event.name,
+                "data": to_jsonable_python(event.to_payload(), fallback=str, bytes_mode="base64"),
+            }
             # the framework repeats the events of a stored tool
             self._outside_steps.copy().run(self.output.custom, value)
 
     # --- Verdicts ---------------------------------------------------------------------------------------------
 
-    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
-        token = handles_errors.set(has_hooks(ctx.root_capability, "on_model_request_error", "wrap_model_request"))
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: Any, handler: Any
+    ) -> Any:
+        token = handles_errors.set(
+            has_hooks(ctx.root_capability, "on_model_request_error", "wrap_model_request")
+        )
         try:
             return await handler(request_context)
         finally:
             handles_errors.reset(token)
 
-    async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any) -> Any:
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
+    ) -> Any:
         token = execution.set(current := Execution(tool_call(call)))
         try:
             is_judged = has_hooks(ctx.root_capability, *_TOOL_HOOKS)
-            result = await (self._judged(ctx, current, args, handler) if is_judged else handler(args))
+            result = await (
+                self._judged(ctx, current, args, handler) if is_judged else handler(args)
+            )
         except exceptions.SkipToolExecution as skip:
             await self._on_return(ctx, call, skip.result)
             raise
@@ -174,10 +226,22 @@ class Supervisor(AbstractCapability[Any]):
         return result
 
     async def _on_return(self, ctx: RunContext[Any], call: ToolCallPart, result: Any) -> None:
-        content, metadata = (result.return_value, result.metadata) if isinstance(result, ToolReturn) else (result, None)
-        await self._on_result(ctx, ToolReturnPart(call.tool_name, content, call.tool_call_id, metadata=metadata))
+        content, metadata = (
+            (result.return_value, result.metadata)
+            if isinstance(result, ToolReturn)
+            else (result, None)
+        )
+        await self._on_result(
+            ctx, ToolReturnPart(call.tool_name, content, call.tool_call_id, metadata=metadata)
+        )
 
-    async def _judged(self, ctx: RunContext[Any], current: Execution, args: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
+    async def _judged(
+        self,
+        ctx: RunContext[Any],
+        current: Execution,
+        args: Any,
+        handler: Callable[[Any], Awaitable[Any]],
+    ) -> Any:
         """The verdict is the outcome of the hooks, or None if it is that of the tool. Its key says if the tool must not run."""
         run, variant = self.run, APPROVED if ctx.tool_call_approved else ""
         name, key = f"hooks {current.call.name}", run.key_of(current.call) + variant
@@ -193,34 +257,55 @@ class Supervisor(AbstractCapability[Any]):
             if current.has_arrived or not has_result:
                 raise
         if has_result and not current.has_arrived:
-            recorded, is_skipped = await wrap_tool_call_result(_call_without_hooks(ctx, current, args)), True
+            recorded, is_skipped = (
+                await wrap_tool_call_result(_call_without_hooks(ctx, current, args)),
+                True,
+            )
         outcome = outcome_of(recorded)
         is_unchanged = outcome.items() <= (current.outcome or {}).items()
         is_blocked = current.is_step and current.outcome is None
-        verdict = await self._stored(name, key + " blocked" if is_blocked else key, None if is_unchanged else outcome)
+        verdict = await self._stored(
+            name, key + " blocked" if is_blocked else key, None if is_unchanged else outcome
+        )
         stored = verdict or current.outcome
         is_same = stored is None or outcome.items() <= stored.items()
-        result = unwrap_tool_call_result(recorded_in(stored) if stored and not is_same else recorded)
+        result = unwrap_tool_call_result(
+            recorded_in(stored) if stored and not is_same else recorded
+        )
         if is_skipped:  # the framework counts the call
             raise exceptions.SkipToolExecution(result)
         return result
 
-    async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
-        if not (output_context.has_function or has_validators(ctx.agent) or has_hooks(ctx.root_capability, *OUTPUT_HOOKS)):
+    async def wrap_output_process(
+        self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any
+    ) -> Any:
+        if not (
+            output_context.has_function
+            or has_validators(ctx.agent)
+            or has_hooks(ctx.root_capability, *OUTPUT_HOOKS)
+        ):
             return await handler(output)
         result, refusal = None, None
         try:
             result = await handler(output)
-            verdict = {"text": result} if type(result) is str and result != output else {"is_unchanged": result is output}
+            verdict = (
+                {"text": result}
+                if type(result) is str and result != output
+                else {"is_unchanged": result is output}
+            )
         except (exceptions.ModelRetry, ValidationError) as failure:
             refusal, verdict = failure, {"retry": str(failure)}
         stored = await self._stored("output", f"{ctx.run_step} {ctx.tool_call_id}", verdict)
         if "retry" in stored:
-            raise refusal if refusal and stored == verdict else exceptions.ModelRetry(stored["retry"])
+            raise (
+                refusal if refusal and stored == verdict else exceptions.ModelRetry(stored["retry"])
+            )
         if stored.get("is_unchanged"):
             return output
         if refusal is not None and "text" not in stored:
-            raise TaskFailed(f"an output function or validator has accepted this output, and its replay says: {refusal}")
+            raise TaskFailed(
+                f"an output function or validator has accepted this output, and its replay says: {refusal}"
+            )
         return stored.get("text", result)
 
     # --- Approvals --------------------------------------------------------------------------------------------
@@ -231,27 +316,45 @@ class Supervisor(AbstractCapability[Any]):
         if self._is_consulting or self.output is None:
             return None
         # The client reads this variable: a long run that holds nothing waits in memory, and needs no replay.
-        _passive_packages = () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
+        _passive_packages = (
+            () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
+        )
         results = await self._decisions_of_program(ctx, requests)
         rest = requests.remaining(results) or DeferredToolRequests()
         for part in rest.approvals:
-            results.approvals[part.tool_call_id] = await self.run.approve(tool_call(part)) or ToolDenied(REFUSAL)
+            results.approvals[part.tool_call_id] = await self.run.approve(
+                tool_call(part)
+            ) or ToolDenied(REFUSAL)
         for part in rest.calls:
             metadata = requests.metadata.get(part.tool_call_id)
             more = {"metadata": metadata} if metadata else {}
-            results.calls[part.tool_call_id] = await self.run.ask_for_result(tool_call(part), **more)
+            results.calls[part.tool_call_id] = await self.run.ask_for_result(
+                tool_call(part), **more
+            )
         return results
 
-    async def _decisions_of_program(self, ctx: RunContext[Any], requests: DeferredToolRequests) -> DeferredToolResults:
-        if ctx.root_capability is None or not has_hooks(ctx.root_capability, "handle_deferred_tool_calls"):
+    async def _decisions_of_program(
+        self, ctx: RunContext[Any], requests: DeferredToolRequests
+    ) -> DeferredToolResults:
+        if ctx.root_capability is None or not has_hooks(
+            ctx.root_capability, "handle_deferred_tool_calls"
+        ):
             return DeferredToolResults()
         self._is_consulting = True
         try:
-            results = await ctx.root_capability.handle_deferred_tool_calls(ctx, requests=requests) or DeferredToolResults()
+            results = (
+                await ctx.root_capability.handle_deferred_tool_calls(ctx, requests=requests)
+                or DeferredToolResults()
+            )
         finally:
             self._is_consulting = False
         verdict = JSON_CODEC.dump(DeferredToolResults, results)
-        key = " ".join([str(ctx.run_step), *(each.tool_call_id for each in (*requests.approvals, *requests.calls))])
+        key = " ".join(
+            [
+                str(ctx.run_step),
+                *(each.tool_call_id for each in (*requests.approvals, *requests.calls)),
+            ]
+        )
         stored = await self._stored("deferred calls", key, verdict)
         return results if stored == verdict else JSON_CODEC.load(DeferredToolResults, stored)
 
@@ -262,7 +365,9 @@ def _holds_resources(ctx: RunContext[Any]) -> bool:
     if ctx.tool_manager is not None:
         ctx.tool_manager.toolset.apply(leaves.append)
     has_connection = any(type(each).__aenter__ is not AbstractToolset.__aenter__ for each in leaves)
-    is_limited = ctx.deadline is not None or getattr(ctx.agent, "_concurrency_limiter", None) is not None
+    is_limited = (
+        ctx.deadline is not None or getattr(ctx.agent, "_concurrency_limiter", None) is not None
+    )
     return has_connection or is_limited or ctx.workspace.attached
 
 

@@ -95,7 +95,9 @@ class Run:
 
     def _print(self, kind: str, path: str, value: Any) -> None:
         if not self._has_ended:
-            sys.stdout.write(json.dumps([self._program["seed"], self._number, kind, path, value]) + "\n")
+            sys.stdout.write(
+                json.dumps([self._program["seed"], self._number, kind, path, value]) + "\n"
+            )
 
     def _observe(self, kind: str, path: str, value: Any) -> None:
         if self._crash.is_set() or self._has_ended:
@@ -126,7 +128,11 @@ class Run:
         except FAILURES as failure:
             self._observe("other", node["path"], [type(failure).__name__, str(failure)])
             raise
-        self._observe({"sleep": "other", "signal": "signal", "poll": "signal"}.get(node["kind"], "own"), node["path"], value)
+        self._observe(
+            {"sleep": "other", "signal": "signal", "poll": "signal"}.get(node["kind"], "own"),
+            node["path"],
+            value,
+        )
 
     def _begin(self, node: Node) -> Any:
         task, name, path = self._task, node["name"], node["path"]
@@ -178,7 +184,9 @@ class Run:
                 await asyncio.gather(*(self._spawn(self._run(child)) for child in children))
             case "semaphore":
                 semaphore = asyncio.Semaphore(2)
-                await asyncio.gather(*(self._spawn(self._limited(child, semaphore)) for child in children))
+                await asyncio.gather(
+                    *(self._spawn(self._limited(child, semaphore)) for child in children)
+                )
             case "queue":
                 await self._queue(children)
             case "except":

@@ -38,7 +38,11 @@ def faults(runs: Runs, *, is_deterministic: bool) -> Iterator[str]:
             yield f"{path} got the outcome of {value[0]}"
         if (expected := first.setdefault((path, kind == "key"), value)) != value:
             yield f"{path} got {expected}, and then {value}"
-        if kind in ("key", "signal") and value is not None and owners.setdefault(value, path) != path:
+        if (
+            kind in ("key", "signal")
+            and value is not None
+            and owners.setdefault(value, path) != path
+        ):
             yield f"{path} and {owners[value]} got the same {kind}"
     if is_deterministic:
         yield from _changed_orders(runs)

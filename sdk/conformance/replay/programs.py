@@ -49,19 +49,35 @@ def generate(seed: int) -> Node:
         root = _pipelines(rng) if has_io and not is_racy else _node(rng, "r", has_io=has_io)
         if sum(node["kind"] in CALLS for node in nodes(root)) <= CALLS_MAX:
             # `stride` is the number of new outcomes before a crash. With more than one, live outcomes also compete.
-            return {"seed": seed, "has_io": has_io, "is_racy": is_racy, "stride": rng.choice((1, 1, 1, 4)), "root": root}
+            return {
+                "seed": seed,
+                "has_io": has_io,
+                "is_racy": is_racy,
+                "stride": rng.choice((1, 1, 1, 4)),
+                "root": root,
+            }
 
 
 def _pipelines(rng: random.Random) -> Node:
     """Independent branches with I/O after each call. In `overtake`, a gated step ends only after it has lost its race."""
 
     def block(kind: str, path: str, kinds: list[str]) -> Node:
-        calls = [{"kind": each, "path": f"{path}{index}", "name": "a", "then_io": True} for index, each in enumerate(kinds)]
+        calls = [
+            {"kind": each, "path": f"{path}{index}", "name": "a", "then_io": True}
+            for index, each in enumerate(kinds)
+        ]
         return {"kind": kind, "path": path, "children": calls}
 
     starts = rng.choices(("step", "closure", "sleep", "subtask"), k=rng.randint(2, 3))
-    branches = [block("sequence", f"r{index}", [start] + ["closure"] * rng.randint(1, 2)) for index, start in enumerate(starts)]
-    return {"kind": "gather", "path": "r", "children": [*branches, block("overtake", "r9", ["step", "gated"])]}
+    branches = [
+        block("sequence", f"r{index}", [start] + ["closure"] * rng.randint(1, 2))
+        for index, start in enumerate(starts)
+    ]
+    return {
+        "kind": "gather",
+        "path": "r",
+        "children": [*branches, block("overtake", "r9", ["step", "gated"])],
+    }
 
 
 def _node(rng: random.Random, path: str, *, has_io: bool) -> Node:
@@ -70,9 +86,18 @@ def _node(rng: random.Random, path: str, *, has_io: bool) -> Node:
     weights = CALLS if is_call else BLOCKS
     [kind] = rng.choices(list(weights), list(weights.values()))
     if is_call:
-        return {"kind": kind, "path": path, "name": rng.choice(NAMES), "then_io": has_io and rng.random() < 0.3}
+        return {
+            "kind": kind,
+            "path": path,
+            "name": rng.choice(NAMES),
+            "then_io": has_io and rng.random() < 0.3,
+        }
     count = {"except": 2, "finally": 2, "semaphore": 3, "queue": 3}.get(kind) or rng.randint(2, 3)
-    return {"kind": kind, "path": path, "children": [_node(rng, f"{path}{index}", has_io=has_io) for index in range(count)]}
+    return {
+        "kind": kind,
+        "path": path,
+        "children": [_node(rng, f"{path}{index}", has_io=has_io) for index in range(count)],
+    }
 
 
 def nodes(node: Node) -> Iterator[Node]:

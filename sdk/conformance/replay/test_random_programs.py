@@ -22,10 +22,17 @@ def interpreter(request: pytest.FixtureRequest) -> list[str]:
     return ["node", str(Path(driver_command("js")[-1]).with_name("interpreter.js"))]
 
 
-@pytest.mark.parametrize("count", [pytest.param(24, marks=pytest.mark.slow), pytest.param(10_000, marks=pytest.mark.long)])
-async def test_replay_is_faithful(interpreter: list[str], start_server: MakeServer, tmp_path: Path, count: int) -> None:
+@pytest.mark.parametrize(
+    "count",
+    [pytest.param(24, marks=pytest.mark.slow), pytest.param(10_000, marks=pytest.mark.long)],
+)
+async def test_replay_is_faithful(
+    interpreter: list[str], start_server: MakeServer, tmp_path: Path, count: int
+) -> None:
     """The seed fixes the program. Its timing and its results differ each time."""
-    verdicts = await run_trials(start_server(storage="memory").url, interpreter, range(count), tmp_path / "runs.jsonl")
+    verdicts = await run_trials(
+        start_server(storage="memory").url, interpreter, range(count), tmp_path / "runs.jsonl"
+    )
     counts = Counter(each.name for each in verdicts)
     assert not [each for each in verdicts if each.name in ("wrong", "stuck")], counts
     assert sum(each.runs for each in verdicts) > 3 * count, "the interpreter forces no replays"

@@ -37,12 +37,17 @@ class Verdict(NamedTuple):
     runs: int
 
 
-async def run_trials(url: str, interpreter: Sequence[str], seeds: Sequence[int], log: Path) -> list[Verdict]:
+async def run_trials(
+    url: str, interpreter: Sequence[str], seeds: Sequence[int], log: Path
+) -> list[Verdict]:
     """`log` gets the output of the interpreter."""
     ends: dict[int, Ending] = {}
     async with mq9.connect(url, timeout_s=DEADLINE_S) as client:
         # With a time limit, workers do not fetch ahead. So one that stops returns its message at once.
-        echo, *boxes = [await client.mailbox_create(retry_delay_s=[0], attempt_timeout_s=DEADLINE_S) for _ in range(LANES + 1)]
+        echo, *boxes = [
+            await client.mailbox_create(retry_delay_s=[0], attempt_timeout_s=DEADLINE_S)
+            for _ in range(LANES + 1)
+        ]
         with log.open("w") as output:
             process = await asyncio.create_subprocess_exec(
                 *interpreter, url, echo, *boxes, stdin=asyncio.subprocess.PIPE, stdout=output
@@ -77,14 +82,20 @@ async def _echo(path: str) -> Any:
     return [path, random.random()]
 
 
-async def _feed(client: mq9.Client, box: str, seeds: Iterator[int], ends: dict[int, Ending]) -> None:
+async def _feed(
+    client: mq9.Client, box: str, seeds: Iterator[int], ends: dict[int, Ending]
+) -> None:
     for seed in seeds:
         program = generate(seed)
         task = await client.submit(box, program)
         async with asyncio.TaskGroup() as group:
             group.create_task(_signal(task, program))
             end = await _end(task, group.create_task(_answer(task)))
-            ends[seed] = Ending(end, end.startswith("paused") or any(each.kind == "warning" for each in await task.steps()))
+            ends[seed] = Ending(
+                end,
+                end.startswith("paused")
+                or any(each.kind == "warning" for each in await task.steps()),
+            )
             with suppress(mq9.TaskEnded):
                 await task.cancel()
 

@@ -19,7 +19,9 @@ async def main(url: str, token: str, action: str) -> None:
         for name in (f"ballast.{number}" for number in range(MAILBOXES)):
             if action == "add":
                 await client.mailbox_create(name)
-                await asyncio.gather(*(client.send(name, os.urandom(PAYLOAD_BYTES)) for _ in range(MESSAGES)))
+                await asyncio.gather(
+                    *(client.send(name, os.urandom(PAYLOAD_BYTES)) for _ in range(MESSAGES))
+                )
             else:
                 await client.mailbox_remove(name)
     sys.stdout.write("null")

@@ -77,8 +77,16 @@ def read_mqtt(server: Server, count: int) -> list[int]:
 
 
 def kafka_options(server: Server) -> dict[str, str]:
-    login = {"sasl_mechanism": "PLAIN", "sasl_plain_username": "token", "sasl_plain_password": server.token}
-    return {"bootstrap_servers": f"{server.host}:9092", "security_protocol": "SASL_PLAINTEXT", **login}
+    login = {
+        "sasl_mechanism": "PLAIN",
+        "sasl_plain_username": "token",
+        "sasl_plain_password": server.token,
+    }
+    return {
+        "bootstrap_servers": f"{server.host}:9092",
+        "security_protocol": "SASL_PLAINTEXT",
+        **login,
+    }
 
 
 def send_kafka(server: Server, numbers: range) -> None:
@@ -88,7 +96,11 @@ def send_kafka(server: Server, numbers: range) -> None:
 
 
 def read_kafka(server: Server, count: int) -> list[int]:
-    group = {"group_id": "readers", "auto_offset_reset": "earliest", "consumer_timeout_ms": WAIT_S * 1000}
+    group = {
+        "group_id": "readers",
+        "auto_offset_reset": "earliest",
+        "consumer_timeout_ms": WAIT_S * 1000,
+    }
     with closing(kafka.KafkaConsumer(*MAILBOXES, **group, **kafka_options(server))) as consumer:
         return [int(record.value) for record in itertools.islice(consumer, count)]
 
@@ -114,7 +126,9 @@ def read_amqp(server: Server, count: int) -> list[int]:
     with connect_amqp(server) as connection:
         for name in MAILBOXES:
             channel = connection.channel()
-            for method, _, body in itertools.islice(channel.consume(name, inactivity_timeout=WAIT_S), count // len(MAILBOXES)):
+            for method, _, body in itertools.islice(
+                channel.consume(name, inactivity_timeout=WAIT_S), count // len(MAILBOXES)
+            ):
                 payloads.append(int(body))
                 channel.basic_ack(method.delivery_tag)
     return payloads
@@ -126,7 +140,12 @@ def read_amqp(server: Server, count: int) -> list[int]:
 def post(server: Server, path: str, body: object) -> Any:
     """Each request has its own connection, so the Service selects another broker."""
     with closing(HTTPConnection(server.host, 8081, timeout=WAIT_S)) as connection:
-        connection.request("POST", f"/v1/mailboxes/{path}", json.dumps(body), {"Authorization": f"Bearer {server.token}"})
+        connection.request(
+            "POST",
+            f"/v1/mailboxes/{path}",
+            json.dumps(body),
+            {"Authorization": f"Bearer {server.token}"},
+        )
         reply = connection.getresponse()
         assert reply.status < HTTPStatus.MULTIPLE_CHOICES, reply.read()
         return json.load(reply)
@@ -139,7 +158,11 @@ def send_http(server: Server, numbers: range) -> None:
 
 def read_http(server: Server, count: int) -> list[int]:
     request = {"group_name": "http", "num_msgs": count // len(MAILBOXES)}
-    return [int(message["payload"]) for name in MAILBOXES for message in post(server, f"{name}/fetch", request)["messages"]]
+    return [
+        int(message["payload"])
+        for name in MAILBOXES
+        for message in post(server, f"{name}/fetch", request)["messages"]
+    ]
 
 
 SENDERS: Final = (send_mqtt, send_kafka, send_amqp, send_http)

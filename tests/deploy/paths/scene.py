@@ -40,7 +40,9 @@ class Scene:
     async def start_balancer(self, stack: AsyncExitStack) -> None:
         kind = "nginx" if self.path == "nginx" else "haproxy"
         brokers = [(name, CLIENT_PORT, MONITOR_PORT) for name in NAMES]
-        port, self._balancer = stack.enter_context(balancing(kind, brokers, self.cluster.directory, edit=self._configure))
+        port, self._balancer = stack.enter_context(
+            balancing(kind, brokers, self.cluster.directory, edit=self._configure)
+        )
         self.url = f"tls://localhost:{port}" if self.path == "tls" else f"nats://127.0.0.1:{port}"
         if self.path == "tunnel":
             self._tunnel = await stack.enter_async_context(Proxy(port))
@@ -76,7 +78,11 @@ class Scene:
             case "new_address":
                 self.cluster.kill(VICTIM)
                 host = self.network.renumber(VICTIM)
-                self.cluster.brokers[VICTIM].values |= {"host": host, "peer_host": host, "monitor_host": host}
+                self.cluster.brokers[VICTIM].values |= {
+                    "host": host,
+                    "peer_host": host,
+                    "monitor_host": host,
+                }
                 self.spread()
                 await asyncio.to_thread(self.cluster.start, VICTIM)
             case "balancer_restarted":
@@ -102,7 +108,9 @@ class Scene:
 async def running_scene(path: str, directory: Path) -> AsyncIterator[Scene]:
     async with AsyncExitStack() as stack:
         network = stack.enter_context(Network(["n0", *NAMES.values()]))
-        cluster = Cluster(directory, metas=1, brokers=0, network=network, tls_terminated=path == "tls")
+        cluster = Cluster(
+            directory, metas=1, brokers=0, network=network, tls_terminated=path == "tls"
+        )
         for name in NAMES.values():
             cluster.add(name, server_name=name)
             network.count_packets(name, CLIENT_PORT)

@@ -85,7 +85,9 @@ class Sender:
 
 async def stock_client(command: list[str], scene: Scene, stack: AsyncExitStack) -> Send:
     environment = os.environ | {"SSL_CERT_FILE": str(scene.authority.cert)}
-    process = await asyncio.create_subprocess_exec(*command, scene.path, scene.url, BOX, stdin=PIPE, stdout=PIPE, env=environment)
+    process = await asyncio.create_subprocess_exec(
+        *command, scene.path, scene.url, BOX, stdin=PIPE, stdout=PIPE, env=environment
+    )
     requests, answers = process.stdin, process.stdout
     assert requests is not None
     assert answers is not None
@@ -103,7 +105,9 @@ async def stock_client(command: list[str], scene: Scene, stack: AsyncExitStack) 
 
 
 async def own_client(language: str, scene: Scene, stack: AsyncExitStack) -> Any:
-    driver = stack.enter_context(closing(await trusting_driver(language, scene.authority.cert, scene.cluster.directory)))
+    driver = stack.enter_context(
+        closing(await trusting_driver(language, scene.authority.cert, scene.cluster.directory))
+    )
     driver.deadline_s = 3 * PATIENCE_S  # the call of a step lasts for the whole test
     stack.push_async_callback(driver.close_clients)
     return await driver.connect(scene.url, timeout_s=PATIENCE_S)
@@ -147,21 +151,31 @@ def stock_commands() -> dict[str, list[str]]:
     """Builds all programs, before a cluster needs the processors."""
     for language in LANGUAGES:
         driver_command(language)
-    return {"nats-py": [sys.executable, str(HERE / "stock" / "sender.py")], "nats.go": prepare(NATS_GO)}
+    return {
+        "nats-py": [sys.executable, str(HERE / "stock" / "sender.py")],
+        "nats.go": prepare(NATS_GO),
+    }
 
 
 @pytest.mark.skipif(bool(unavailable()), reason="needs namespaces")
 @pytest.mark.real_cluster
 @pytest.mark.timeout(300, func_only=True)
 @pytest.mark.parametrize(("path", "fault"), CELLS)
-async def test_path_during_fault(stock_commands: dict[str, list[str]], tmp_path: Path, path: str, fault: str) -> None:
+async def test_path_during_fault(
+    stock_commands: dict[str, list[str]], tmp_path: Path, path: str, fault: str
+) -> None:
     """Each message is stored once and in order, a waiting rival gets no running task, and no packet bypasses the path."""
     async with running_scene(path, tmp_path) as scene, AsyncExitStack() as stack:
         async with await client_of(VICTIM, scene, stack) as first:
             await first.mailbox_create(BOX)
         clients = {language: await own_client(language, scene, stack) for language in LANGUAGES}
-        senders = [Sender(language, partial(client.send, BOX)) for language, client in clients.items()]
-        senders += [Sender(name, await stock_client(command, scene, stack)) for name, command in stock_commands.items()]
+        senders = [
+            Sender(language, partial(client.send, BOX)) for language, client in clients.items()
+        ]
+        senders += [
+            Sender(name, await stock_client(command, scene, stack))
+            for name, command in stock_commands.items()
+        ]
         await asyncio.gather(*(each.send_one() for each in senders))
         steps = [await running_step(language, client) for language, client in clients.items()]
 
@@ -173,7 +187,10 @@ async def test_path_during_fault(stock_commands: dict[str, list[str]], tmp_path:
         async with asyncio.TaskGroup() as group:
             begun = group.create_task(scene.begin(fault))
             gaps = {each.name: group.create_task(each.run(begun)) for each in senders}
-        report(f"longest gaps, {path}, {fault}", *(f"{name} {gap.result():.1f} s" for name, gap in gaps.items()))
+        report(
+            f"longest gaps, {path}, {fault}",
+            *(f"{name} {gap.result():.1f} s" for name, gap in gaps.items()),
+        )
 
         for finish in steps:
             await finish()

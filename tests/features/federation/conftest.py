@@ -14,7 +14,9 @@ MakeSite = Callable[..., Site]
 
 
 @pytest.fixture(params=[False, True], ids=["single", "cluster"])
-def make_site(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[MakeSite]:
+def make_site(
+    request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> Iterator[MakeSite]:
     sites: list[Site] = []
 
     def make(name: str, peers: str, **settings: Any) -> Site:
@@ -24,7 +26,11 @@ def make_site(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) 
     yield make
     for site in sites:
         site.close()
-    assert not [record.message for record in caplog.get_records("call") if record.levelno >= logging.ERROR and record.exc_info]
+    assert not [
+        record.message
+        for record in caplog.get_records("call")
+        if record.levelno >= logging.ERROR and record.exc_info
+    ]
 
 
 @pytest.fixture

@@ -32,4 +32,8 @@ def _outbox(scene: Scene) -> Running:
     return Running(acts, lambda: scene.host.client().command("PEER.STATUS"))
 
 
-SITUATIONS = [Situation(BATCHES, _outbox, ("send $peers.eu.box",), settings={"cluster_name": "us", "peers": "eu"})]
+SITUATIONS = [
+    Situation(
+        BATCHES, _outbox, ("send $peers.eu.box",), settings={"cluster_name": "us", "peers": "eu"}
+    )
+]

@@ -12,7 +12,13 @@ from sdk.conformance.driver import Driver
 from sdk.conformance.sdks import LANGUAGES, driver_command
 from tests.broker.test_console import _text_has, chromium  # noqa: F401  # a fixture
 from tests.conftest import MakeServer
-from tests.features.federation.test_processes import TOKEN, eu_settings, next_message, status_when, us_settings
+from tests.features.federation.test_processes import (
+    TOKEN,
+    eu_settings,
+    next_message,
+    status_when,
+    us_settings,
+)
 from tests.support.browser import Browser
 from tests.support.server import ServerProcess
 
@@ -28,7 +34,9 @@ def servers(start_server: MakeServer, tmp_path: Path) -> tuple[ServerProcess, Se
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("language", LANGUAGES)
-async def test_client_finds_and_uses_an_agent(language: str, servers: tuple[ServerProcess, ServerProcess]) -> None:
+async def test_client_finds_and_uses_an_agent(
+    language: str, servers: tuple[ServerProcess, ServerProcess]
+) -> None:
     us, eu = servers
 
     async def shout(text: str) -> str:
@@ -39,7 +47,9 @@ async def test_client_finds_and_uses_an_agent(language: str, servers: tuple[Serv
         async with mq9.connect(eu.url, token=TOKEN) as there:
             await status_when(there, lambda status: status["connected"])
             await there.mailbox_create("orders.in")
-            await there.agent_register({"name": "translator", "mailbox": "translator", "description": "translates texts"})
+            await there.agent_register(
+                {"name": "translator", "mailbox": "translator", "description": "translates texts"}
+            )
             client = await sdk.connect(us.url)
             await client.send("orders.in@eu", b"hello")
             assert (await next_message(there, "orders.in")).payload == b"hello"
@@ -50,7 +60,10 @@ async def test_client_finds_and_uses_an_agent(language: str, servers: tuple[Serv
         await sdk.close_clients()
 
 
-def test_console_shows_a_peer_that_is_away(servers: tuple[ServerProcess, ServerProcess], chromium: Browser) -> None:  # noqa: F811
+def test_console_shows_a_peer_that_is_away(
+    servers: tuple[ServerProcess, ServerProcess],
+    chromium: Browser,  # noqa: F811
+) -> None:
     us, eu = servers
     eu.stop()
     us.raw().call(b"$mq9.AI.MSG.SEND.orders.in@eu", {})

@@ -17,6 +17,13 @@ def test_delayed_task_is_moved_and_canceled(us: Site, eu: Site, wire: Wire) -> N
 
 
 def test_what_needs_a_mailbox_of_this_cluster(us: Site, wire: Wire) -> None:
-    assert wire.command(us.operator, "MSG.SEND.orders.in@eu", b"x", header_block(delay=60)) == {"error": "", "msg_id": -1}
-    for command in ("MSG.CANCEL.orders.in@eu.1", "MSG.MOVE.orders.in@eu.1", "TASKGROUP.CREATE.orders.in@eu"):
+    assert wire.command(us.operator, "MSG.SEND.orders.in@eu", b"x", header_block(delay=60)) == {
+        "error": "",
+        "msg_id": -1,
+    }
+    for command in (
+        "MSG.CANCEL.orders.in@eu.1",
+        "MSG.MOVE.orders.in@eu.1",
+        "TASKGROUP.CREATE.orders.in@eu",
+    ):
         assert wire.command(us.operator, command)["code"] == "INVALID_ADDRESS"

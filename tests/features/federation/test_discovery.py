@@ -18,13 +18,20 @@ def test_hidden_agents_of_a_peer_are_not_counted() -> None:
     with closing(Site("us", "eu")) as us, closing(Site("eu", "us")) as eu:
         for name in ("shop.a", "shop.b", "shop.secret", "shop.closed", "hr.a"):
             register(eu.nodes[0], eu.operator, name=name, verified=True)
-        eu.load("us may receive $agents", "us never receive $agents.*.secret", "us may send >", "us never send shop.closed")
+        eu.load(
+            "us may receive $agents",
+            "us never receive $agents.*.secret",
+            "us may send >",
+            "us never send shop.closed",
+        )
         wire = Wire(us, eu)
         wire.run(2)
 
         def found(*grants: str, **body: Any) -> tuple[list[str], int]:
             us.load(*(f"ann may {grant}" for grant in grants))
-            reply = wire.command(us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "limit": 1, **body})
+            reply = wire.command(
+                us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "limit": 1, **body}
+            )
             assert "partial" not in reply
             return [agent["mailbox"] for agent in reply["agents"]], reply["total"]
 
@@ -50,5 +57,7 @@ def test_card_of_a_peer_is_verified_with_our_lines() -> None:
         wire.run(2)
         for line, expected in ((TRUST, []), (f"{TRUST} from=peer:eu", [("pay.eu@eu", "acme")])):
             us.load("ann may receive $agents", "ann may send $peers.>", line)
-            reply = wire.command(us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "verified": True})
+            reply = wire.command(
+                us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "verified": True}
+            )
             assert [(each["mailbox"], each["signer"]) for each in reply["agents"]] == expected

@@ -21,11 +21,15 @@ def test_no_reference_crosses_the_link(us: Site, eu: Site, wire: Wire) -> None:
 
     submit(wire, us.operator)
     [job] = eu.operator.command("MSG.FETCH.orders.in", FETCH)["messages"]
-    assert "another cluster" in File("orders.in").put(eu.operator).complete(eu.operator, job)["error"]
+    assert (
+        "another cluster" in File("orders.in").put(eu.operator).complete(eu.operator, job)["error"]
+    )
 
     task = us.operator.send("box", b"job", task="new", session="orders.in@eu")["task"]
     assert local.send(us.operator, task=task)["error"] == ""
-    store(wire, b"orders.in", Letter(1, "eve", header_block(object=local.header, to="box"), b"{}", 0))
+    store(
+        wire, b"orders.in", Letter(1, "eve", header_block(object=local.header, to="box"), b"{}", 0)
+    )
     wire.run(2)
     assert [each for each in eu.messages("orders.in") if "mq9-object" in json.dumps(each)] == []
     us.operator.command("MAILBOX.REMOVE.box")

@@ -12,11 +12,16 @@ def test_caller_reads_parts_across_the_link(us: Site, eu: Site, wire: Wire) -> N
     wire.run()
     [message] = eu.operator.command("MSG.FETCH.orders.in", FETCH)["messages"]
     parts = {"fence": message["fence"], "number": 1, "parts": ["Hello"]}
-    assert wire.command(us.operator, f"TASK.EMIT.orders.in@eu.{task}", parts)["code"] == "INVALID_ADDRESS"
+    assert (
+        wire.command(us.operator, f"TASK.EMIT.orders.in@eu.{task}", parts)["code"]
+        == "INVALID_ADDRESS"
+    )
     eu.operator.command(f"TASK.EMIT.orders.in.{task}", parts)
     wire.run()
     first = us.operator.decode(waiting)
     assert ([each["value"] for each in first["parts"]], first["ended"]) == (["Hello"], False)
-    eu.operator.command(f"TASK.UPDATE.orders.in.{task}", {"fence": message["fence"], "state": "completed"})
+    eu.operator.command(
+        f"TASK.UPDATE.orders.in.{task}", {"fence": message["fence"], "state": "completed"}
+    )
     last = wire.command(us.operator, f"TASK.STREAM.orders.in@eu.{task}", {"after": first["next"]})
     assert (last["parts"], last["ended"]) == ([], True)

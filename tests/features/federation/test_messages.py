@@ -26,9 +26,18 @@ def pass_time(site: Site, seconds: float) -> None:
 
 
 def ack_with_sends(client: InProcessClient, address: str, *sends: dict[str, Any]) -> dict[str, Any]:
-    fetch = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1, "fence": True, "max_wait_ms": 0}}
+    fetch = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {"num_msgs": 1, "fence": True, "max_wait_ms": 0},
+    }
     [message] = client.command(f"MSG.FETCH.{address}", fetch)["messages"]
-    body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "sends": sends}
+    body = {
+        "group_name": "g",
+        "msg_id": message["msg_id"],
+        "fence": message["fence"],
+        "sends": sends,
+    }
     return client.command(f"MSG.ACK.{address}", body)
 
 
@@ -41,11 +50,17 @@ def test_message_arrives_with_its_options_and_its_sender(us: Site, eu: Site, wir
     planner = us.user("planner")
     assert planner.send("orders.in@eu", b"old", key="k") == {"error": "", "msg_id": -1}
     for expected in ({}, {"duplicate": True}):
-        reply = planner.send("orders.in@eu", b"new", key="k", priority="urgent", tags="a,b", msg_id="1")
+        reply = planner.send(
+            "orders.in@eu", b"new", key="k", priority="urgent", tags="a,b", msg_id="1"
+        )
         assert reply == {"error": "", "msg_id": -1, **expected}
     wire.run()
     [message] = eu.messages("orders.in")
-    assert (message["payload"], message["priority"], message["tags"]) == ("new", "urgent", ["a", "b"])
+    assert (message["payload"], message["priority"], message["tags"]) == (
+        "new",
+        "urgent",
+        ["a", "b"],
+    )
     assert message["headers"]["mq9-from"] == "planner@us"
     wire.run(2)
     assert (us.status().sent, us.status().waiting_bytes, eu.status().received) == (2, 0, 2)
@@ -53,7 +68,10 @@ def test_message_arrives_with_its_options_and_its_sender(us: Site, eu: Site, wir
 
 def test_bursts_keep_their_order(us: Site, eu: Site, wire: Wire) -> None:
     us.create("here")
-    messages = [(("orders.in@eu", "here@us", "here")[number % 3], b"", b"%d" % number) for number in range(900)]
+    messages = [
+        (("orders.in@eu", "here@us", "here")[number % 3], b"", b"%d" % number)
+        for number in range(900)
+    ]
     assert not [reply for reply in us.operator.send_mixed(messages) if reply["error"]]
     wire.run()
     assert eu.payloads("orders.in") == [str(number) for number in range(0, 900, 3)]
@@ -64,10 +82,18 @@ def test_acknowledgement_and_its_message_are_one_commit(us: Site, eu: Site, wire
     us.create("work", "log")
     us.operator.send("work", b"1")
     us.operator.send("work", b"2")
-    assert not ack_with_sends(us.operator, "work", {"to": "orders.in@eu", "payload": "1"}, {"to": "log@us", "payload": "1"})[
-        "error"
-    ]
-    reply = ack_with_sends(us.operator, "work", {"to": "orders.in@eu", "payload": "2"}, {"to": "log@asia", "payload": "2"})
+    assert not ack_with_sends(
+        us.operator,
+        "work",
+        {"to": "orders.in@eu", "payload": "1"},
+        {"to": "log@us", "payload": "1"},
+    )["error"]
+    reply = ack_with_sends(
+        us.operator,
+        "work",
+        {"to": "orders.in@eu", "payload": "2"},
+        {"to": "log@asia", "payload": "2"},
+    )
     assert reply["code"] == "MAILBOX_NOT_FOUND"
     wire.run()
     assert eu.payloads("orders.in") == us.payloads("log") == ["1"]
@@ -81,7 +107,12 @@ def test_messages_wait_a_week_and_their_times_continue(us: Site, eu: Site) -> No
     us.loop.advance(1)
     pass_time(us, 7 * DAY_S)
     status = us.status()
-    assert (status.connected, status.waiting_messages, status.expired, status.oldest_s // DAY_S) == (False, 3, 1, 7)
+    assert (
+        status.connected,
+        status.waiting_messages,
+        status.expired,
+        status.oldest_s // DAY_S,
+    ) == (False, 3, 1, 7)
     Wire(us, eu).run(2)
     assert eu.payloads("orders.in") == ["plain", "short"]
     pass_time(eu, 120)
@@ -97,7 +128,9 @@ def test_peer_that_never_answers(us: Site, eu: Site) -> None:
     us.operator.send("orders.in@eu", b"second")
     us.loop.advance(1)
     pass_time(us, PEER_KEEP_S)
-    first, second = [message["headers"]["mq9-dead-letter-error"] for message in us.messages("refused.eu")]
+    first, second = [
+        message["headers"]["mq9-dead-letter-error"] for message in us.messages("refused.eu")
+    ]
     assert first.endswith("it may have arrived")
     assert second.endswith("--peer-keep-s")
     assert not rows(us, Kind.QUEUE)
@@ -108,8 +141,12 @@ def test_refusals_survive_a_lost_receipt(us: Site, make_site: MakeSite) -> None:
     eu.load("us may send orders.>", "us never send orders.> priority=critical")
     eu.create("orders.in", "secret")
     for address, payload, priority in (
-        ("orders.in", b"critical", "critical"), ("orders.in", b"x" * 1001, "normal"), ("orders.in", b"good", "normal"),
-        ("orders.new", b"early", "normal"), ("secret", b"secret", "normal"), ("nothing", b"nothing", "normal"),
+        ("orders.in", b"critical", "critical"),
+        ("orders.in", b"x" * 1001, "normal"),
+        ("orders.in", b"good", "normal"),
+        ("orders.new", b"early", "normal"),
+        ("secret", b"secret", "normal"),
+        ("nothing", b"nothing", "normal"),
     ):
         us.operator.send(f"{address}@eu", payload, priority=priority)
     wire = Wire(us, eu)
@@ -119,10 +156,19 @@ def test_refusals_survive_a_lost_receipt(us: Site, make_site: MakeSite) -> None:
     wire.cut()
     eu.create("orders.new")
     Wire(us, eu).run(5)
-    assert (eu.payloads("orders.in"), eu.payloads("orders.new"), eu.payloads("secret")) == (["good"], [], [])
+    assert (eu.payloads("orders.in"), eu.payloads("orders.new"), eu.payloads("secret")) == (
+        ["good"],
+        [],
+        [],
+    )
     letters = {each["payload"][:8]: each["headers"] for each in us.messages("refused.eu")}
-    assert {name: each["mq9-dead-letter-error"].partition(":")[0] for name, each in letters.items()} == {
-        "critical": "FORBIDDEN", "xxxxxxxx": "PAYLOAD_TOO_LARGE", "early": "MAILBOX_NOT_FOUND", "secret": "FORBIDDEN",
+    assert {
+        name: each["mq9-dead-letter-error"].partition(":")[0] for name, each in letters.items()
+    } == {
+        "critical": "FORBIDDEN",
+        "xxxxxxxx": "PAYLOAD_TOO_LARGE",
+        "early": "MAILBOX_NOT_FOUND",
+        "secret": "FORBIDDEN",
         "nothing": "FORBIDDEN",
     }
     assert letters["early"]["mq9-dead-letter-from"] == "orders.new@eu"
@@ -131,7 +177,9 @@ def test_refusals_survive_a_lost_receipt(us: Site, make_site: MakeSite) -> None:
 def test_full_mailbox_and_rate_delay_only_their_messages(us: Site, make_site: MakeSite) -> None:
     eu = make_site("eu", "us", max_mailbox_messages=5)
     eu.load("us may send full", "us may send slow rate=2/s", "us may send free")
-    assert not eu.operator.command("MAILBOX.CREATE", {"name": "full", "retention": "forever"})["error"]
+    assert not eu.operator.command("MAILBOX.CREATE", {"name": "full", "retention": "forever"})[
+        "error"
+    ]
     eu.create("slow", "free")
     for address, count in (("full", 6), ("slow", 5), ("free", 5)):
         for number in range(count):
@@ -166,7 +214,9 @@ def test_one_user_cannot_fill_the_outbox(make_site: MakeSite, eu: Site) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.QUEUE, Kind.WAITING])
-def test_damaged_row_does_not_block_the_others(us: Site, eu: Site, make_site: MakeSite, kind: Kind) -> None:
+def test_damaged_row_does_not_block_the_others(
+    us: Site, eu: Site, make_site: MakeSite, kind: Kind
+) -> None:
     for payload in (b"1", b"2", b"3"):
         us.operator.send("orders.in@eu", payload)
     store, batch = copy_of(us.store), Batch()
@@ -195,16 +245,24 @@ class FailingStore(MemoryStore):
         super().commit(batch)
 
 
-@pytest.mark.parametrize(("sender_fails", "receiver_fails"), [((1,), ()), ((2,), (1,)), ((3, 4), (2,)), ((), (2, 3, 5))])
-def test_failed_commits_lose_and_double_nothing(sender_fails: tuple[int, ...], receiver_fails: tuple[int, ...]) -> None:
+@pytest.mark.parametrize(
+    ("sender_fails", "receiver_fails"), [((1,), ()), ((2,), (1,)), ((3, 4), (2,)), ((), (2, 3, 5))]
+)
+def test_failed_commits_lose_and_double_nothing(
+    sender_fails: tuple[int, ...], receiver_fails: tuple[int, ...]
+) -> None:
     """The batches are so large that the receiver needs several commits."""
     stores = FailingStore(*sender_fails), FailingStore(*receiver_fails)
     us, eu = Site("us", "eu", store=stores[0]), Site("eu", "us", store=stores[1])
     eu.create("box")
     wire, accepted = Wire(us, eu), []
     for start in (0, 300):
-        replies = us.operator.send_run("box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)])
-        accepted += [str(number) for number, reply in enumerate(replies, start) if not reply["error"]]
+        replies = us.operator.send_run(
+            "box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)]
+        )
+        accepted += [
+            str(number) for number, reply in enumerate(replies, start) if not reply["error"]
+        ]
         us.loop.advance(1)
     wire.run(20)
     assert eu.payloads("box") == accepted != []
@@ -214,7 +272,9 @@ def test_failed_commits_lose_and_double_nothing(sender_fails: tuple[int, ...], r
 
 
 def test_mailbox_in_memory_refuses(us: Site, eu: Site, wire: Wire) -> None:
-    assert not eu.operator.command("MAILBOX.CREATE", {"name": "orders.fast", "storage": "memory"})["error"]
+    assert not eu.operator.command("MAILBOX.CREATE", {"name": "orders.fast", "storage": "memory"})[
+        "error"
+    ]
     us.operator.send("orders.fast@eu", b"x")
     wire.run()
     assert "in memory" in us.messages("refused.eu")[0]["headers"]["mq9-dead-letter-error"]
@@ -257,7 +317,9 @@ def test_messages_for_a_former_peer_are_shown(us: Site, make_site: MakeSite) -> 
         ("MSG.SEND.orders.in@eu", {"task": "new"}, "UNAVAILABLE"),
     ],
 )
-def test_what_is_not_possible_has_an_error(us: Site, command: str, headers: dict[str, Any], code: str) -> None:
+def test_what_is_not_possible_has_an_error(
+    us: Site, command: str, headers: dict[str, Any], code: str
+) -> None:
     us.create("here")
     header = "".join(f"mq9-{name}: {value}\r\n" for name, value in headers.items())
     assert us.operator.command(command, b"{}", f"NATS/1.0\r\n{header}\r\n".encode())["code"] == code
@@ -266,7 +328,11 @@ def test_what_is_not_possible_has_an_error(us: Site, command: str, headers: dict
 
 def test_names_of_clusters_are_no_names_of_mailboxes(us: Site) -> None:
     for name, is_valid in (("a@eu", False), ("a@us", False), ("a@example.com", True)):
-        reply = us.nodes[0].client("mq9-python").command("MAILBOX.CREATE", {"ttl": 60, "public": True, "name": name})
+        reply = (
+            us.nodes[0]
+            .client("mq9-python")
+            .command("MAILBOX.CREATE", {"ttl": 60, "public": True, "name": name})
+        )
         assert bool(reply.get("error")) != is_valid, reply
 
 
@@ -284,13 +350,19 @@ def test_slots_of_a_shard_have_their_own_queues_for_one_address(us: Site, eu: Si
     assert us.cluster is not None
     boxes = ("one", "two", "three")
     us.create(*boxes)
-    for number, shards in enumerate(({range(SLOTS): "a"}, {range(3): "b", range(3, SLOTS): "a"}, {range(SLOTS): "b"})):
+    for number, shards in enumerate(
+        ({range(SLOTS): "a"}, {range(3): "b", range(3, SLOTS): "a"}, {range(SLOTS): "b"})
+    ):
         us.cluster.reshape(shards)
         for box in boxes * 2:
             us.operator.send(box, b"x")
-            assert not ack_with_sends(us.operator, box, {"to": "orders.in@eu", "payload": f"{box} {number}"})["error"]
+            assert not ack_with_sends(
+                us.operator, box, {"to": "orders.in@eu", "payload": f"{box} {number}"}
+            )["error"]
     slots = {int.from_bytes(key[:2]) for key in us.store.keys(Table.PEER, b"", b"\xff" * 9, 99)}
     assert slots == set(map(us.cluster.slot, boxes))
     Wire(us, eu).run(20)
     for box in boxes:
-        assert [each[-1] for each in eu.payloads("orders.in") if each.startswith(box)] == list("001122")
+        assert [each[-1] for each in eu.payloads("orders.in") if each.startswith(box)] == list(
+            "001122"
+        )

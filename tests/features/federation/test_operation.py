@@ -20,13 +20,32 @@ from mq9.settings import resolve
 from tests.client.proxy import Proxy
 from tests.conftest import MakeServer
 from tests.deploy.composition import ROOT, Composition, program_path
-from tests.deploy.rendering import CHECK, RejectedError, builds_tools, environment, of_kind, rendered, run
-from tests.features.federation.test_processes import TOKEN, eu_settings, next_message, status_when, us_settings
+from tests.deploy.rendering import (
+    CHECK,
+    RejectedError,
+    builds_tools,
+    environment,
+    of_kind,
+    rendered,
+    run,
+)
+from tests.features.federation.test_processes import (
+    TOKEN,
+    eu_settings,
+    next_message,
+    status_when,
+    us_settings,
+)
 from tests.support.ports import free_ports
 from tests.support.process import Process
 
 COMPOSE = ROOT / "deploy" / "compose-federation.yml"
-QUICK = {"MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0", "MQ9_LAME_DUCK_GRACE_S": "0.05", "MQ9_LAME_DUCK_CLOSE_S": "0.05"}
+QUICK = {
+    "MQ9_EMBEDDING": "none",
+    "MQ9_DISK_RESERVE": "0",
+    "MQ9_LAME_DUCK_GRACE_S": "0.05",
+    "MQ9_LAME_DUCK_CLOSE_S": "0.05",
+}
 WAIT_S = 180
 
 pytestmark = pytest.mark.timeout(600)
@@ -37,7 +56,13 @@ class Terminal:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.env = {"PATH": program_path(), "PYTHONPATH": str(ROOT), "HOME": str(directory), "NO_COLOR": "1", **QUICK}
+        self.env = {
+            "PATH": program_path(),
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(directory),
+            "NO_COLOR": "1",
+            **QUICK,
+        }
         self.servers: list[Process] = []
 
     def run(self, line: str) -> str:
@@ -47,13 +72,24 @@ class Terminal:
             return ""
         if line.startswith("mq9 server"):
             command = ["sh", "-c", f"cd {shlex.quote(str(self.directory))} && exec {line}"]
-            self.servers.append(server := Process(command, self.directory / f"{len(self.servers)}.log", dict(self.env)))
+            self.servers.append(
+                server := Process(
+                    command, self.directory / f"{len(self.servers)}.log", dict(self.env)
+                )
+            )
             server.spawn()
             while " ready nats://" not in server.read_line(WAIT_S):
                 pass
             server.drain_output()
             return ""
-        done = subprocess.run(["sh", "-c", line], cwd=self.directory, env=self.env, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            ["sh", "-c", line],
+            cwd=self.directory,
+            env=self.env,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout
 
@@ -70,9 +106,15 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 @pytest.mark.slow
 def test_setup_of_the_manual(terminal: Terminal) -> None:
-    block = re.findall(r"```console\n(.*?)```", (ROOT / "docs" / "run" / "federation.md").read_text(), re.DOTALL)[0]
+    block = re.findall(
+        r"```console\n(.*?)```", (ROOT / "docs" / "run" / "federation.md").read_text(), re.DOTALL
+    )[0]
     ports = dict(zip(("4222", "4223", "8222", "8223"), map(str, free_ports(4)), strict=True))
-    terminal.env |= {"MQ9_PORT": ports["4222"], "MQ9_MONITOR_PORT": ports["8222"], "MQ9_URL": f"nats://127.0.0.1:{ports['4222']}"}
+    terminal.env |= {
+        "MQ9_PORT": ports["4222"],
+        "MQ9_MONITOR_PORT": ports["8222"],
+        "MQ9_URL": f"nats://127.0.0.1:{ports['4222']}",
+    }
     lines = re.sub(r"\b[48]22[23]\b", lambda found: ports[found[0]], block).splitlines()
     assert len(lines) <= 10
     *_, fetched, peers = [terminal.run(line) for line in lines]
@@ -89,23 +131,32 @@ def test_setup_of_the_manual(terminal: Terminal) -> None:
     assert terminal.run("mq9 fetch other --wait 60s --raw") == "again\n"
 
     def page(path: str) -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{ports['8223']}/{path}", timeout=WAIT_S) as reply:
+        with urllib.request.urlopen(
+            f"http://127.0.0.1:{ports['8223']}/{path}", timeout=WAIT_S
+        ) as reply:
             return str(reply.read().decode())
 
     assert 'mq9_peer_connected{peer="eu"} 1.0' in page("metrics")
     assert 'mq9_peer_refused_messages_total{peer="eu"} 1.0' in page("metrics")
-    assert [(each["name"], each["connected"]) for each in json.loads(page("backlogz"))["other_clusters"]] == [("eu", True)]
+    assert [
+        (each["name"], each["connected"]) for each in json.loads(page("backlogz"))["other_clusters"]
+    ] == [("eu", True)]
 
 
 @pytest.mark.long
 @pytest.mark.anyio
-async def test_outbox_and_marks_after_backup_and_conversion(start_server: MakeServer, terminal: Terminal, tmp_path: Path) -> None:
+async def test_outbox_and_marks_after_backup_and_conversion(
+    start_server: MakeServer, terminal: Terminal, tmp_path: Path
+) -> None:
     """`eu` has the first messages, and `us` has no receipt. Then `us` is restored from a backup, and both change to workers."""
     boxes = [f"box{number}" for number in range(8)]
     eu = start_server(**eu_settings(tmp_path), port=free_ports(1)[0])
     async with Proxy(eu.port) as proxy:
         us = start_server(**us_settings(proxy.url))
-        async with mq9.connect(us.url, token=TOKEN) as here, mq9.connect(eu.url, token=TOKEN) as there:
+        async with (
+            mq9.connect(us.url, token=TOKEN) as here,
+            mq9.connect(eu.url, token=TOKEN) as there,
+        ):
             await status_when(here, lambda status: status["connected"])
             proxy.lose_replies = True
             for box in boxes:
@@ -117,21 +168,38 @@ async def test_outbox_and_marks_after_backup_and_conversion(start_server: MakeSe
                 await here.send(f"{box}@eu", b"second")
         await asyncio.to_thread(us.kill)
     eu.stop()
-    terminal.env |= {"MQ9_TOKEN": TOKEN, "MQ9_MONITOR_PORT": "-1", "MQ9_PEER_KEY": us.values["peer_key"]}
-    terminal.run(f"mq9 verify {eu.data_dir} && mq9 backup {us.data_dir} copy && mq9 restore copy us && mq9 verify us")
+    terminal.env |= {
+        "MQ9_TOKEN": TOKEN,
+        "MQ9_MONITOR_PORT": "-1",
+        "MQ9_PEER_KEY": us.values["peer_key"],
+    }
+    terminal.run(
+        f"mq9 verify {eu.data_dir} && mq9 backup {us.data_dir} copy && mq9 restore copy us && mq9 verify us"
+    )
     port = free_ports(1)[0]
-    terminal.run(f"mq9 server --workers 2 --data-dir us --port {port} --cluster-name us --peers eu={eu.url}")
+    terminal.run(
+        f"mq9 server --workers 2 --data-dir us --port {port} --cluster-name us --peers eu={eu.url}"
+    )
     async with mq9.connect(f"nats://127.0.0.1:{port}", token=TOKEN) as here:
         await status_when(here, lambda status: status["waiting_messages"] == 2 * len(boxes))
-        while "no link to other clusters: eu" not in (status := terminal.run("mq9 cluster status --data-dir us")):
+        while "no link to other clusters: eu" not in (
+            status := terminal.run("mq9 cluster status --data-dir us")
+        ):
             pass
         assert re.search(r"^eu\tno link", status, re.MULTILINE), status
         access = f"--access-file {tmp_path / 'access'}"
-        terminal.run(f"mq9 server --workers 2 --data-dir {eu.data_dir} --port {eu.port} --cluster-name eu --peers us {access}")
-        await status_when(here, lambda status: status["connected"] and not status["waiting_messages"])
+        terminal.run(
+            f"mq9 server --workers 2 --data-dir {eu.data_dir} --port {eu.port} --cluster-name eu --peers us {access}"
+        )
+        await status_when(
+            here, lambda status: status["connected"] and not status["waiting_messages"]
+        )
     async with mq9.connect(eu.url, token=TOKEN) as there:
         for box in boxes:
-            assert sorted(message.payload for message in await there.query(box)) == [b"second", b'{"first":1}']
+            assert sorted(message.payload for message in await there.query(box)) == [
+                b"second",
+                b'{"first":1}',
+            ]
 
 
 @pytest.mark.long
@@ -139,7 +207,9 @@ async def test_outbox_and_marks_after_backup_and_conversion(start_server: MakeSe
 async def test_servers_of_the_compose_example_reach_each_other(tmp_path: Path) -> None:
     composition = Composition(tmp_path, COMPOSE, MQ9_TOKEN=TOKEN)
     variables = composition.services["us"]["environment"]
-    variables["MQ9_PEERS"] = variables["MQ9_PEERS"].replace("//eu:", f"//{composition.addresses['eu']}:")
+    variables["MQ9_PEERS"] = variables["MQ9_PEERS"].replace(
+        "//eu:", f"//{composition.addresses['eu']}:"
+    )
     composition.make_keys()
     try:
         for name in ("us", "eu"):
@@ -157,19 +227,35 @@ async def test_servers_of_the_compose_example_reach_each_other(tmp_path: Path) -
 
 @builds_tools
 def test_compose_accepts_the_example() -> None:
-    assert json.loads(run(CHECK, "compose", str(COMPOSE)))["services"].keys() == {"keys", "us", "eu"}
+    assert json.loads(run(CHECK, "compose", str(COMPOSE)))["services"].keys() == {
+        "keys",
+        "us",
+        "eu",
+    }
 
 
 @builds_tools
 def test_chart_has_values_for_peers() -> None:
-    federation = {"name": "us", "peers": {"eu": "tls://eu.example.com:443", "asia": ""}, "existingSecret": "s", "privateCa": True}
+    federation = {
+        "name": "us",
+        "peers": {"eu": "tls://eu.example.com:443", "asia": ""},
+        "existingSecret": "s",
+        "privateCa": True,
+    }
     manifests = rendered({"federation": federation})
     spec = of_kind(manifests, "StatefulSet", "broker")[0]["spec"]["template"]["spec"]
     settings = resolve({}, environment(spec["containers"][0], "mq9-broker-0"))
     peers = parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
-    assert peers == {"asia": ((), ""), "eu": ((Endpoint("eu.example.com", 443, needs_tls=True),), "a secret")}
-    assert str(Path(settings.peer_ca).parent) in [mount["mountPath"] for mount in spec["containers"][0]["volumeMounts"]]
-    assert {"ports": [{"port": 443}]} in of_kind(manifests, "NetworkPolicy", "broker")[0]["spec"]["egress"]
+    assert peers == {
+        "asia": ((), ""),
+        "eu": ((Endpoint("eu.example.com", 443, needs_tls=True),), "a secret"),
+    }
+    assert str(Path(settings.peer_ca).parent) in [
+        mount["mountPath"] for mount in spec["containers"][0]["volumeMounts"]
+    ]
+    assert {"ports": [{"port": 443}]} in of_kind(manifests, "NetworkPolicy", "broker")[0]["spec"][
+        "egress"
+    ]
     for missing in ("name", "existingSecret"):
         with pytest.raises(RejectedError, match=f"federation.{missing}"):
             rendered({"federation": federation | {missing: ""}})
@@ -183,9 +269,18 @@ def test_chart_has_values_for_peers() -> None:
         ({"cluster_name": "us", "peers": "us"}, "which is this cluster"),
         ({"cluster_name": "us", "peers": "tls://eu.example.com"}, "write NAME=tls://HOST:PORT"),
         ({"cluster_name": "us", "peers": "eu=eu.example.com:4222"}, "write eu=tls://HOST:PORT"),
-        ({"cluster_name": "us", "peers": "eu=tls://s3cret@eu.example.com"}, "put the key into MQ9_PEER_KEY"),
-        ({"cluster_name": "us", "peers": "eu=tls://a,asia=tls://b", "peer_key": "s3cret"}, "a key of its own"),
-        ({"cluster_name": "us", "peers": "eu=tls://a", "peer_key": "asia=s3cret"}, "has no address in --peers"),
+        (
+            {"cluster_name": "us", "peers": "eu=tls://s3cret@eu.example.com"},
+            "put the key into MQ9_PEER_KEY",
+        ),
+        (
+            {"cluster_name": "us", "peers": "eu=tls://a,asia=tls://b", "peer_key": "s3cret"},
+            "a key of its own",
+        ),
+        (
+            {"cluster_name": "us", "peers": "eu=tls://a", "peer_key": "asia=s3cret"},
+            "has no address in --peers",
+        ),
     ],
 )
 def test_wrong_setting_names_its_correction(values: dict[str, Any], text: str) -> None:

@@ -43,14 +43,28 @@ pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600)]
 def eu_settings(directory: Path, document: str = DOCUMENT) -> dict[str, Any]:
     """Of a single server that does not dial."""
     (directory / "access").write_text(document)
-    return {"cluster_name": "eu", "peers": "us", "token": TOKEN, "access_file": str(directory / "access"), "embedding": "none"}
+    return {
+        "cluster_name": "eu",
+        "peers": "us",
+        "token": TOKEN,
+        "access_file": str(directory / "access"),
+        "embedding": "none",
+    }
 
 
 def us_settings(url: str) -> dict[str, Any]:
-    return {"cluster_name": "us", "peers": f"eu={url}", "peer_key": KEY, "token": TOKEN, "embedding": "none"}
+    return {
+        "cluster_name": "us",
+        "peers": f"eu={url}",
+        "peer_key": KEY,
+        "token": TOKEN,
+        "embedding": "none",
+    }
 
 
-async def status_when(client: mq9.Client, is_reached: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+async def status_when(
+    client: mq9.Client, is_reached: Callable[[dict[str, Any]], object]
+) -> dict[str, Any]:
     async def probe() -> dict[str, Any] | None:
         status: dict[str, Any] = (await client.command("PEER.STATUS", fields={}))["peers"][0]
         return status if is_reached(status) else None
@@ -60,7 +74,10 @@ async def status_when(client: mq9.Client, is_reached: Callable[[dict[str, Any]],
 
 async def next_message(client: mq9.Client, address: str) -> mq9.Message:
     async def probe() -> mq9.Message | None:
-        return next(iter(await client.fetch(address, group_name="test", deliver="earliest", num_msgs=1)), None)
+        return next(
+            iter(await client.fetch(address, group_name="test", deliver="earliest", num_msgs=1)),
+            None,
+        )
 
     return await until(f"a message in {address}", probe, PATIENCE_S)
 
@@ -69,8 +86,13 @@ async def next_message(client: mq9.Client, address: str) -> mq9.Message:
 async def test_link_through_tls_termination(start_server: MakeServer, tmp_path: Path) -> None:
     pair, eu = Authority(tmp_path / "ca").issue("balancer"), start_server(**eu_settings(tmp_path))
     async with Proxy(eu.port, tls=pair.server_context()) as balancer:
-        us = start_server(**us_settings(balancer.url.replace("nats:", "tls:")), peer_ca=str(pair.ca))
-        async with mq9.connect(us.url, token=TOKEN) as here, mq9.connect(eu.url, token=TOKEN) as there:
+        us = start_server(
+            **us_settings(balancer.url.replace("nats:", "tls:")), peer_ca=str(pair.ca)
+        )
+        async with (
+            mq9.connect(us.url, token=TOKEN) as here,
+            mq9.connect(eu.url, token=TOKEN) as there,
+        ):
             await there.mailbox_create("orders")
             await here.send("orders@eu", "a lamp")
             assert (await next_message(there, "orders")).text == "a lamp"
@@ -78,11 +100,17 @@ async def test_link_through_tls_termination(start_server: MakeServer, tmp_path: 
 
 
 @pytest.mark.slow
-async def test_one_side_dials_with_tls_and_both_use_everything(start_server: MakeServer, tmp_path: Path) -> None:
+async def test_one_side_dials_with_tls_and_both_use_everything(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     pair = Authority(tmp_path / "ca").issue("eu")
     document = f"user us nkey={NKEY}\nus may send orders.>\nus may send translator\nus may receive $agents\n"
-    eu = start_server(**eu_settings(tmp_path, document), tls_cert=str(pair.cert), tls_key=str(pair.key))
-    us = start_server(**us_settings(f"tls://127.0.0.1:{eu.port}") | {"peer_key": SEED, "peer_ca": str(pair.ca)})
+    eu = start_server(
+        **eu_settings(tmp_path, document), tls_cert=str(pair.cert), tls_key=str(pair.key)
+    )
+    us = start_server(
+        **us_settings(f"tls://127.0.0.1:{eu.port}") | {"peer_key": SEED, "peer_ca": str(pair.ca)}
+    )
     async with (
         mq9.connect(us.url, token=TOKEN) as here,
         mq9.connect(eu.url, token=TOKEN, tls_ca=str(pair.ca)) as there,
@@ -92,10 +120,16 @@ async def test_one_side_dials_with_tls_and_both_use_everything(start_server: Mak
         largest = random.randbytes(1024 * 1024 - 100)
         assert await here.send("orders.in@eu", largest) == -1
         await there.send("planner@us", largest)
-        assert (await next_message(there, "orders.in")).payload == (await next_message(here, "planner")).payload == largest
+        assert (
+            (await next_message(there, "orders.in")).payload
+            == (await next_message(here, "planner")).payload
+            == largest
+        )
 
         for client, name in ((there, "translator"), (there, "hidden"), (here, "local")):
-            await client.agent_register({"name": name, "mailbox": name, "description": "translates texts"})
+            await client.agent_register(
+                {"name": name, "mailbox": name, "description": "translates texts"}
+            )
         assert [each["mailbox"] for each in await here.agent_discover("translates")] == ["local"]
         found = await here.agent_discover("translates", clusters=True)
         assert sorted(each["mailbox"] for each in found) == ["local", "translator@eu"]
@@ -112,15 +146,23 @@ async def test_one_side_dials_with_tls_and_both_use_everything(start_server: Mak
 
 
 @pytest.mark.long
-async def test_certificate_proves_the_name_of_a_peer(start_server: MakeServer, tmp_path: Path) -> None:
+async def test_certificate_proves_the_name_of_a_peer(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     authority = Authority(tmp_path / "ca")
     pair, own = authority.issue("eu"), authority.issue("us", hosts=["us.example.com"])
     (tmp_path / "us.pem").write_bytes(own.cert.read_bytes() + own.key.read_bytes())
-    eu = start_server(**eu_settings(tmp_path, "user us certificate=us.example.com\n"), **pair.settings(), tls_verify=True)
+    eu = start_server(
+        **eu_settings(tmp_path, "user us certificate=us.example.com\n"),
+        **pair.settings(),
+        tls_verify=True,
+    )
     certificates = {"peer_key": "", "peer_ca": str(pair.ca), "peer_cert": str(tmp_path / "us.pem")}
     us = start_server(**us_settings(f"tls://127.0.0.1:{eu.port}") | certificates)
     async with mq9.connect(us.url, token=TOKEN) as client:
-        assert (await status_when(client, lambda status: status["connected"]))["release"] == mq9.__version__
+        assert (await status_when(client, lambda status: status["connected"]))[
+            "release"
+        ] == mq9.__version__
 
 
 @pytest.fixture
@@ -130,7 +172,9 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Path, previous: Path) -> None:
+async def test_status_names_each_mistake(
+    start_server: MakeServer, tmp_path: Path, previous: Path
+) -> None:
     """One cluster has several peers, and each address has another mistake."""
     other_key, other_line = new_api_key("planner")
     pair = Authority(tmp_path / "ca").issue("eu")
@@ -139,7 +183,9 @@ async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Pat
     no_peers = start_server(embedding="none")
     unknown_ca = start_server(embedding="none", tls_cert=str(pair.cert), tls_key=str(pair.key))
     older = ServerProcess(
-        tmp_path / "older", command=["sh", "-c", 'cd "$0" && exec "$@"', str(previous), *COMMAND], embedding="none"
+        tmp_path / "older",
+        command=["sh", "-c", 'cd "$0" && exec "$@"', str(previous), *COMMAND],
+        embedding="none",
     )
     (tmp_path / "older").mkdir()
     older.start()
@@ -154,13 +200,18 @@ async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Pat
             "unknown": (f"tls://127.0.0.1:{unknown_ca.port}", KEY, "certificate verify failed"),
             "older": (older.url, KEY, "messages wait until it is upgraded"),
         }
-        peers, keys = (",".join(f"{name}={case[index]}" for name, case in cases.items()) for index in (0, 1))
+        peers, keys = (
+            ",".join(f"{name}={case[index]}" for name, case in cases.items()) for index in (0, 1)
+        )
         us = start_server(**us_settings("") | {"peers": peers, "peer_key": keys})
         async with mq9.connect(us.url, token=TOKEN) as client:
             await client.send("orders.in@older", b"waits")
 
             async def are_named() -> bool:
-                problems = {each["name"]: each["problem"] for each in (await client.command("PEER.STATUS", fields={}))["peers"]}
+                problems = {
+                    each["name"]: each["problem"]
+                    for each in (await client.command("PEER.STATUS", fields={}))["peers"]
+                }
                 return all(case[2] in problems[name] for name, case in cases.items())
 
             await until("all mistakes", are_named, PATIENCE_S)
@@ -169,7 +220,9 @@ async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Pat
             older.command = COMMAND
             older.restart(**eu_settings(tmp_path) | {"cluster_name": "older", "port": older.port})
             async with mq9.connect(older.url, token=TOKEN) as upgraded:
-                assert (await next_message(upgraded, "orders.in")).headers["mq9-from"] == "anonymous@us"
+                assert (await next_message(upgraded, "orders.in")).headers[
+                    "mq9-from"
+                ] == "anonymous@us"
     finally:
         older.stop()
     for key in (other_key, TOKEN):  # neither another user nor the operator can be the peer
@@ -222,16 +275,26 @@ class RoundTrip:
                 worker.cancel()
         found = Counter[bytes]()
         for lane in range(LANES):
-            while messages := await self.us.fetch(f"out{lane}", group_name="g", deliver="earliest", num_msgs=1000, max_wait_s=0):
+            while messages := await self.us.fetch(
+                f"out{lane}", group_name="g", deliver="earliest", num_msgs=1000, max_wait_s=0
+            ):
                 found.update(message.payload for message in messages)
                 await self.us.ack(f"out{lane}", "g", [message.msg_id for message in messages])
-        expected = Counter(b"%d.%d" % (lane, number) for lane in range(LANES) for number in range(self.sent[lane]))
+        expected = Counter(
+            b"%d.%d" % (lane, number) for lane in range(LANES) for number in range(self.sent[lane])
+        )
         lost, repeated = (expected - found).total(), (found - expected).total()
-        report("federation", f"inputs {expected.total():,}, outputs {found.total():,}, lost {lost}, repeated {repeated}")
+        report(
+            "federation",
+            f"inputs {expected.total():,}, outputs {found.total():,}, lost {lost}, repeated {repeated}",
+        )
         return lost, repeated
 
     async def outputs(self) -> int:
-        infos = [await patiently(partial(self.us.command, "MAILBOX.INFO", f"out{n}", fields={})) for n in range(LANES)]
+        infos = [
+            await patiently(partial(self.us.command, "MAILBOX.INFO", f"out{n}", fields={}))
+            for n in range(LANES)
+        ]
         return sum(info["messages"] for info in infos)
 
     async def reach(self, count: int) -> None:
@@ -252,19 +315,34 @@ class RoundTrip:
 
 
 async def _work(client: mq9.Client, source: str, target: str) -> None:
-    options: dict[str, Any] = {"group_name": "g", "deliver": "earliest", "num_msgs": 50, "fence": True, "ack_wait_s": 3}
+    options: dict[str, Any] = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "num_msgs": 50,
+        "fence": True,
+        "ack_wait_s": 3,
+    }
     while True:
         messages = await patiently(lambda: client.fetch(source, **options))
         if messages:
             sends = [send_item(target, message.payload, {}) for message in messages]
             with suppress(DeliveryLost, UnavailableError):
-                await client.ack(source, "g", [message.msg_id for message in messages], fence=messages[0].fence, sends=sends)
+                await client.ack(
+                    source,
+                    "g",
+                    [message.msg_id for message in messages],
+                    fence=messages[0].fence,
+                    sends=sends,
+                )
 
 
 @asynccontextmanager
 async def round_trip(us: list[ServerProcess], eu: list[ServerProcess]) -> AsyncIterator[RoundTrip]:
     here, there = (",".join(server.url for server in servers) for servers in (us, eu))
-    async with mq9.connect(here, token=TOKEN) as us_client, mq9.connect(there, token=TOKEN) as eu_client:
+    async with (
+        mq9.connect(here, token=TOKEN) as us_client,
+        mq9.connect(there, token=TOKEN) as eu_client,
+    ):
         yield RoundTrip(us_client, eu_client)
 
 
@@ -304,11 +382,15 @@ async def test_each_input_causes_one_output(start_server: MakeServer, tmp_path: 
 async def test_each_input_causes_one_output_between_clusters(tmp_path: Path) -> None:
     """All links go to one broker of `eu`, so the others send through it."""
     async with AsyncExitStack() as stack:
-        eu = await stack.enter_async_context(Cluster(tmp_path / "eu", metas=1, cluster_name="eu", peers="us", token=TOKEN))
+        eu = await stack.enter_async_context(
+            Cluster(tmp_path / "eu", metas=1, cluster_name="eu", peers="us", token=TOKEN)
+        )
         async with mq9.connect(eu.brokers["b0"].url, token=TOKEN) as operator:
             await operator.access_set(DOCUMENT, "")
         proxy = await stack.enter_async_context(Proxy(eu.brokers["b0"].port))
-        us = await stack.enter_async_context(Cluster(tmp_path / "us", metas=1, **us_settings(proxy.url)))
+        us = await stack.enter_async_context(
+            Cluster(tmp_path / "us", metas=1, **us_settings(proxy.url))
+        )
         trip = await stack.enter_async_context(round_trip(us.running, eu.running))
 
         async def cause_faults() -> None:

@@ -17,7 +17,13 @@ from tests.features.federation.world import Site, Wire, copy_of
 
 BOXES: Final = ("one", "two", "three")
 MISSING: Final = "missing"  # the receiver refuses these messages
-CASES: Final = ("cuts", "restore", "restore with a slow clock", "restore with a fast clock", "copy beside")
+CASES: Final = (
+    "cuts",
+    "restore",
+    "restore with a slow clock",
+    "restore with a fast clock",
+    "copy beside",
+)
 SKEW_S: Final = {"restore with a slow clock": -3600, "restore with a fast clock": 86_400}
 STEPS: Final = 40
 
@@ -58,7 +64,9 @@ class Schedule:
                 # otherwise, the messages in its outbox since the backup are lost with its disk
                 self.finish(us)
             now_ms = us.clock.wall_ms() + 1000 * SKEW_S.get(self.case, 60)
-            self.lives.append(Site("us", "eu", is_cluster=us.cluster is not None, store=backup, now_ms=now_ms))
+            self.lives.append(
+                Site("us", "eu", is_cluster=us.cluster is not None, store=backup, now_ms=now_ms)
+            )
             for step in range(STEPS):
                 self.step(self.lives[1], f"b {step:02}")
                 if self.case == "copy beside":
@@ -126,12 +134,23 @@ class Schedule:
         found = Counter(payload for box in boxes for payload in box)
         # two lives can have the same one
         letters = [Counter(site.payloads("refused.eu")) for site in self.lives]
-        lost = (self.expected - found).total() + len(self.refused.keys() - {name for each in letters for name in each})
-        doubled = (found - self.expected).total() + sum((each - self.refused).total() for each in letters)
-        orders = [[payload for payload in box if payload[0] == life] for box in boxes for life in "abc"]
+        lost = (self.expected - found).total() + len(
+            self.refused.keys() - {name for each in letters for name in each}
+        )
+        doubled = (found - self.expected).total() + sum(
+            (each - self.refused).total() for each in letters
+        )
+        orders = [
+            [payload for payload in box if payload[0] == life] for box in boxes for life in "abc"
+        ]
         for site in (self.eu, *self.lives):
             site.close()
-        return Result((self.expected + self.refused).total(), lost, doubled, sum(each != sorted(each) for each in orders))
+        return Result(
+            (self.expected + self.refused).total(),
+            lost,
+            doubled,
+            sum(each != sorted(each) for each in orders),
+        )
 
 
 def number_by_clock(site: Site) -> None:
@@ -144,12 +163,21 @@ def number_by_clock(site: Site) -> None:
 def run(seeds: range, *, numbers_by_clock: bool = False) -> Result:
     results = [Schedule(seed, numbers_by_clock=numbers_by_clock).run() for seed in seeds]
     total = Result(*map(sum, zip(*results, strict=True)))
-    report("federation", f"{len(seeds)} schedules", f"numbers by the clock: {numbers_by_clock}", str(total))
+    report(
+        "federation",
+        f"{len(seeds)} schedules",
+        f"numbers by the clock: {numbers_by_clock}",
+        str(total),
+    )
     return total
 
 
 @pytest.mark.parametrize(
-    "count", [pytest.param(20, marks=pytest.mark.slow), pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
+    "count",
+    [
+        pytest.param(20, marks=pytest.mark.slow),
+        pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
+    ],
 )
 def test_no_message_is_lost_or_doubled(count: int) -> None:
     assert run(range(count))[1:] == (0, 0, 0)

@@ -8,11 +8,17 @@ from typing import Any
 from mq9.testing.broker import InProcessClient, header_block
 from tests.features.federation.world import Site, Wire
 
-FETCH = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1, "fence": True, "max_wait_ms": 0}}
+FETCH = {
+    "group_name": "g",
+    "deliver": "earliest",
+    "config": {"num_msgs": 1, "fence": True, "max_wait_ms": 0},
+}
 
 
 def submit(wire: Wire, client: InProcessClient, **headers: Any) -> dict[str, Any]:
-    return wire.command(client, "MSG.SEND.orders.in@eu", b"work", header_block(task="new", **headers))
+    return wire.command(
+        client, "MSG.SEND.orders.in@eu", b"work", header_block(task="new", **headers)
+    )
 
 
 def complete(eu: Site, task: str) -> None:
@@ -24,7 +30,9 @@ def complete(eu: Site, task: str) -> None:
 def test_caller_follows_its_task(us: Site, eu: Site, wire: Wire) -> None:
     task = submit(wire, us.operator)["task"]
     assert eu.messages("orders.in")[0]["headers"]["mq9-from"] == "anonymous@us"
-    waiting = us.operator.publish(f"TASK.GET.orders.in@eu.{task}", {"after": 1 << 53, "max_wait_ms": 30_000})
+    waiting = us.operator.publish(
+        f"TASK.GET.orders.in@eu.{task}", {"after": 1 << 53, "max_wait_ms": 30_000}
+    )
     wire.run(20)
     assert us.operator.decode(waiting) == {}
     complete(eu, task)
@@ -34,7 +42,9 @@ def test_caller_follows_its_task(us: Site, eu: Site, wire: Wire) -> None:
     assert (reply["code"], reply["error"].endswith("(in the cluster eu)")) == ("TASK_ENDED", True)
     assert wire.command(us.operator, "TASK.LIST.orders.in@eu")["code"] == "FORBIDDEN"
     eu.load("us may send, receive, manage orders.in")
-    assert [each["task"] for each in wire.command(us.operator, "TASK.LIST.orders.in@eu")["tasks"]] == [task]
+    assert [
+        each["task"] for each in wire.command(us.operator, "TASK.LIST.orders.in@eu")["tasks"]
+    ] == [task]
     assert not wire.command(us.operator, f"TASK.DELETE.orders.in@eu.{task}")["error"]
     assert wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}")["code"] == "TASK_NOT_FOUND"
 
@@ -53,14 +63,19 @@ def test_lost_answer_opens_no_second_task(us: Site, eu: Site, wire: Wire) -> Non
     wire.run(2)
     again, other = submit(wire, ann, msg_id="1"), submit(wire, bob, msg_id="1")
     assert (again["duplicate"], "duplicate" in other) == (True, False)
-    assert [each["headers"]["mq9-task"] for each in eu.messages("orders.in")] == [again["task"], other["task"]]
+    assert [each["headers"]["mq9-task"] for each in eu.messages("orders.in")] == [
+        again["task"],
+        other["task"],
+    ]
 
 
 def test_task_moves_within_the_other_cluster(us: Site, eu: Site, wire: Wire) -> None:
     eu.create("orders.spare")
     task = submit(wire, us.operator, alternatives="orders.spare@eu", start_within=1)["task"]
     wire.run(3)
-    assert wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}")["moved_to"] == "orders.spare@eu"
+    assert (
+        wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}")["moved_to"] == "orders.spare@eu"
+    )
     assert wire.command(us.operator, f"TASK.GET.orders.spare@eu.{task}")["state"] == "submitted"
 
 
@@ -90,13 +105,23 @@ def test_conversation_between_clusters(us: Site, eu: Site, wire: Wire) -> None:
     assert copies == [("question", "orders.in@eu"), ("answer", "planner@us")]
 
 
-def test_task_of_a_peer_sleeps_and_accepts_no_signal_from_there(us: Site, eu: Site, wire: Wire) -> None:
+def test_task_of_a_peer_sleeps_and_accepts_no_signal_from_there(
+    us: Site, eu: Site, wire: Wire
+) -> None:
     task = submit(wire, us.operator)["task"]
     [message] = eu.operator.command("MSG.FETCH.orders.in", FETCH)["messages"]
     wait = {"until_ms": eu.clock.wall_ms() + 5000, "signals": ["paid"]}
-    assert not eu.operator.command(f"TASK.UPDATE.orders.in.{task}", {"fence": message["fence"], "wait": wait})["error"]
-    assert wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}", {"why": True})["waiting"]["code"] == "signal"
-    refusals = [wire.command(us.operator, f"TASK.{verb}.orders.in@eu.{task}", {"name": "paid"}) for verb in ("SIGNAL", "ANSWER")]
+    assert not eu.operator.command(
+        f"TASK.UPDATE.orders.in.{task}", {"fence": message["fence"], "wait": wait}
+    )["error"]
+    assert (
+        wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}", {"why": True})["waiting"]["code"]
+        == "signal"
+    )
+    refusals = [
+        wire.command(us.operator, f"TASK.{verb}.orders.in@eu.{task}", {"name": "paid"})
+        for verb in ("SIGNAL", "ANSWER")
+    ]
     assert refusals[0]["code"] == refusals[1]["code"] == "INVALID_ADDRESS"
     wire.run(6)
     complete(eu, task)

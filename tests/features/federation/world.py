@@ -38,7 +38,14 @@ class Site:
     """A cluster of two brokers, or a single broker."""
 
     def __init__(
-        self, name: str, peers: str, *, is_cluster: bool = False, store: MemoryStore | None = None, now_ms: int = 0, **more: Any
+        self,
+        name: str,
+        peers: str,
+        *,
+        is_cluster: bool = False,
+        store: MemoryStore | None = None,
+        now_ms: int = 0,
+        **more: Any,
     ) -> None:
         self.name = name
         self.store = store or MemoryStore()
@@ -71,7 +78,9 @@ class Site:
     def user(self, name: str) -> InProcessClient:
         client = self.nodes[-1].client(name)
         client.account = Principal(name)
-        client.access = self.brokers[-1].access.access_of(Identity(client.account, "key", ""), "192.0.2.1")
+        client.access = self.brokers[-1].access.access_of(
+            Identity(client.account, "key", ""), "192.0.2.1"
+        )
         return client
 
     def create(self, *names: str) -> None:
@@ -126,7 +135,10 @@ class Wire:
 
     def __init__(self, first: Site, second: Site, brokers: tuple[int, int] = (0, 0)) -> None:
         self.sites = first, second
-        self.ends = End(first.federation(brokers[0]), second.name), End(second.federation(brokers[1]), first.name)
+        self.ends = (
+            End(first.federation(brokers[0]), second.name),
+            End(second.federation(brokers[1]), first.name),
+        )
 
     def move(self, side: int) -> None:
         """What this side has written arrives."""
@@ -152,7 +164,9 @@ class Wire:
                     self.move(side)
                     self.sites[1 - side].loop.run()
 
-    def command(self, client: InProcessClient, command: str, body: Any = b"", header: bytes = b"") -> dict[str, Any]:
+    def command(
+        self, client: InProcessClient, command: str, body: Any = b"", header: bytes = b""
+    ) -> dict[str, Any]:
         """The reply to a command that needs the other site."""
         reply = client.publish(command, body, header)
         self.run()

@@ -10,7 +10,12 @@ from tests.support.later import Running, Scene, Situation
 def _schedule(scene: Scene, address: str = "box", storage: str = "disk") -> Running:
     boss = scene.client("boss")
     good(boss.command("MAILBOX.CREATE", {"name": address}))
-    good(scene.client().command(f"SCHEDULE.SET.{address}", {"every": 1, "message": {"headers": {"mq9-storage": storage}}}))
+    good(
+        scene.client().command(
+            f"SCHEDULE.SET.{address}",
+            {"every": 1, "message": {"headers": {"mq9-storage": storage}}},
+        )
+    )
 
     def acts() -> bool:
         before = boss.command("MAILBOX.INFO.box")["messages"]

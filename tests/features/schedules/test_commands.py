@@ -37,7 +37,9 @@ class Site:
 
     def __init__(self, directory: Path | None = None, **settings: Any) -> None:
         self.store = FailingStore()
-        self.broker = InProcessBroker(directory, store=None if directory else self.store, embedding="none", **settings)
+        self.broker = InProcessBroker(
+            directory, store=None if directory else self.store, embedding="none", **settings
+        )
         self.client = self.broker.client()
         self.client.command("MAILBOX.CREATE", {"name": "box"})
 
@@ -84,9 +86,24 @@ def site() -> Iterator[Site]:
 
 
 def test_run_has_the_message_and_its_options(site: Site) -> None:
-    headers = {"mq9-priority": "urgent", "mq9-tags": "a", "mq9-msg-id": "same", "mq9-task": "new", "mq9-to": "forged", "x": "y"}
-    reply = site.set(name="Größe: 1", every=1.5, message={"payload": "aGk=", "encoding": "base64", "headers": headers})
-    assert (reply["is_new"], reply["schedule"]["every"], reply["schedule"]["next_ms"]) == (True, 1.5, START_S * 1000 + 1500)
+    headers = {
+        "mq9-priority": "urgent",
+        "mq9-tags": "a",
+        "mq9-msg-id": "same",
+        "mq9-task": "new",
+        "mq9-to": "forged",
+        "x": "y",
+    }
+    reply = site.set(
+        name="Größe: 1",
+        every=1.5,
+        message={"payload": "aGk=", "encoding": "base64", "headers": headers},
+    )
+    assert (reply["is_new"], reply["schedule"]["every"], reply["schedule"]["next_ms"]) == (
+        True,
+        1.5,
+        START_S * 1000 + 1500,
+    )
     site.broker.advance(1.499)
     assert site.due() == []
     site.broker.advance(1.51)
@@ -95,7 +112,9 @@ def test_run_has_the_message_and_its_options(site: Site) -> None:
         assert (message["payload"], message["priority"], message["tags"]) == ("hi", "urgent", ["a"])
         assert (message["headers"]["x"], message["headers"]["mq9-schedule"]) == ("y", "Größe: 1")
         assert "mq9-to" not in message["headers"]
-    assert {each["task"] for each in site.client.command("TASK.LIST.box")["tasks"]} == {each["task"] for each in site.messages()}
+    assert {each["task"] for each in site.client.command("TASK.LIST.box")["tasks"]} == {
+        each["task"] for each in site.messages()
+    }
     assert (site.schedule()["runs"], site.schedule()["last_ms"]) == (2, START_S * 1000 + 3000)
 
 
@@ -135,17 +154,33 @@ def test_at_runs_once_also_if_a_program_sets_it_again(site: Site) -> None:
 def test_changes_in_one_commit_see_each_other(site: Site) -> None:
     site.set(every=1)
     site.broker.clock.advance(1)
-    commands = [("SET", {"every": 5}), ("REMOVE", {}), ("REMOVE", {}), ("SET", {"every": 2}), ("SET", {"every": 2})]
+    commands = [
+        ("SET", {"every": 5}),
+        ("REMOVE", {}),
+        ("REMOVE", {}),
+        ("SET", {"every": 2}),
+        ("SET", {"every": 2}),
+    ]
     subjects = [site.client.publish(f"SCHEDULE.{verb}.box", body) for verb, body in commands]
     site.broker.advance(4.1)
     replies = [site.client.decode(subject) for subject in subjects]
-    assert [each.get("is_new", each.get("code")) for each in replies] == [False, None, "SCHEDULE_NOT_FOUND", True, False]
+    assert [each.get("is_new", each.get("code")) for each in replies] == [
+        False,
+        None,
+        "SCHEDULE_NOT_FOUND",
+        True,
+        False,
+    ]
     assert site.due() == [3, 5]
 
 
 @pytest.mark.parametrize(
     ("missed", "expected"),
-    [("once", [86_400]), ("skip", [86_400]), ("all", [*range(1, SCHEDULE_CATCH_UP_MAX + 1), 86_400])],
+    [
+        ("once", [86_400]),
+        ("skip", [86_400]),
+        ("all", [*range(1, SCHEDULE_CATCH_UP_MAX + 1), 86_400]),
+    ],
     ids=["once", "skip", "all"],
 )
 def test_day_without_a_broker_is_bounded(site: Site, missed: str, expected: list[int]) -> None:
@@ -206,7 +241,10 @@ def test_stop_at_each_step_of_a_round(tmp_path: Path, caplog: pytest.LogCaptureF
             site.broker.loop.turn()
         site.broker.restart()
     site.client = site.broker.client()
-    runs = [(each["headers"]["mq9-schedule"], due) for each, due in zip(site.messages(), site.due(), strict=True)]
+    runs = [
+        (each["headers"]["mq9-schedule"], due)
+        for each, due in zip(site.messages(), site.due(), strict=True)
+    ]
     assert sorted(runs) == sorted((name, due) for name in names for due in range(10, 90, 10))
     assert not [record for record in caplog.records if record.levelname != "INFO"]
     site.broker.close()
@@ -240,9 +278,15 @@ def test_failed_commit_neither_loses_nor_repeats_a_run(site: Site) -> None:
 
 def test_rows_and_bytes_end_with_schedule_or_mailbox(site: Site) -> None:
     site.set(cron="@yearly", message={"payload": "x" * 600_000})
-    assert site.set(name="2", cron="@yearly", message={"payload": "x" * 600_000})["code"] == "MAILBOX_FULL"
+    assert (
+        site.set(name="2", cron="@yearly", message={"payload": "x" * 600_000})["code"]
+        == "MAILBOX_FULL"
+    )
     site.client.command("SCHEDULE.REMOVE.box")
-    assert (site.rows(), site.broker.broker.partition.mailboxes.find(b"box", None).size_bytes) == ([], 0)
+    assert (site.rows(), site.broker.broker.partition.mailboxes.find(b"box", None).size_bytes) == (
+        [],
+        0,
+    )
     site.client.command("MAILBOX.CREATE", {"name": "short", "ttl": 2})
     for address in ("box", "short"):
         site.set(address, cron="@yearly")
@@ -250,7 +294,11 @@ def test_rows_and_bytes_end_with_schedule_or_mailbox(site: Site) -> None:
     site.client.command("MAILBOX.REMOVE.box")
     site.client.command("MAILBOX.CREATE", {"name": "box"})
     site.broker.advance(4)
-    assert (site.rows(), site.due(), site.broker.broker.counters.of_extensions["schedule_runs"]) == ([], [], 1)
+    assert (
+        site.rows(),
+        site.due(),
+        site.broker.broker.counters.of_extensions["schedule_runs"],
+    ) == ([], [], 1)
 
 
 def test_mailbox_in_memory(site: Site) -> None:
@@ -268,8 +316,14 @@ def test_pages(site: Site) -> None:
         site.set(name=name, every=60)
     pages = [site.client.command("SCHEDULE.LIST.box", {"limit": 2})]
     while pages[-1]["next"]:
-        pages.append(site.client.command("SCHEDULE.LIST.box", {"limit": 2, "after": pages[-1]["next"]}))
-    assert [[each["name"] for each in page["schedules"]] for page in pages] == [names[:2], names[2:4], names[4:]]
+        pages.append(
+            site.client.command("SCHEDULE.LIST.box", {"limit": 2, "after": pages[-1]["next"]})
+        )
+    assert [[each["name"] for each in page["schedules"]] for page in pages] == [
+        names[:2],
+        names[2:4],
+        names[4:],
+    ]
 
 
 @pytest.mark.slow
@@ -288,15 +342,33 @@ def test_most_schedules_of_a_mailbox() -> None:
 
 def test_wrong_requests_name_the_cause(site: Site) -> None:
     causes: list[tuple[dict[str, Any], str]] = [
-        ({}, "exactly one"), ({"cron": "@daily", "every": 5}, "exactly one"), ({"every": 0.01}, "from 1 to"),
-        ({"every": -1}, "from 1 to"), ({"every": "5m"}, "$.every"), ({"at": 3600}, "not a duration"), ({"at": 9e11}, "future"),
-        ({"at": 1e300}, "out of range"), ({"every": 5, "missed": "never"}, "once, all or skip"),
-        ({"every": 5, "name": "a\r\nb: c"}, "control character"), ({"every": 5, "name": "ä" * 65}, "128 bytes"),
-        ({"cron": "@daily", "timezone": "CEST"}, "Europe/Berlin"), ({"cron": "0 0 */20 * 1L"}, "never runs"),
+        ({}, "exactly one"),
+        ({"cron": "@daily", "every": 5}, "exactly one"),
+        ({"every": 0.01}, "from 1 to"),
+        ({"every": -1}, "from 1 to"),
+        ({"every": "5m"}, "$.every"),
+        ({"at": 3600}, "not a duration"),
+        ({"at": 9e11}, "future"),
+        ({"at": 1e300}, "out of range"),
+        ({"every": 5, "missed": "never"}, "once, all or skip"),
+        ({"every": 5, "name": "a\r\nb: c"}, "control character"),
+        ({"every": 5, "name": "ä" * 65}, "128 bytes"),
+        ({"cron": "@daily", "timezone": "CEST"}, "Europe/Berlin"),
+        ({"cron": "0 0 */20 * 1L"}, "never runs"),
         ({"every": 5, "message": {"payload": "!", "encoding": "base64"}}, "base64"),
     ]
-    headers = {"MQ9-Delay": "5", "mq9-session": "s", "mq9-task": "abc", "mq9-due": "1", "mq9-storage": "memory", "mq9-ttl": "x"}
-    causes += [({"every": 5, "message": {"headers": {name: value}}}, name.lower()) for name, value in headers.items()]
+    headers = {
+        "MQ9-Delay": "5",
+        "mq9-session": "s",
+        "mq9-task": "abc",
+        "mq9-due": "1",
+        "mq9-storage": "memory",
+        "mq9-ttl": "x",
+    }
+    causes += [
+        ({"every": 5, "message": {"headers": {name: value}}}, name.lower())
+        for name, value in headers.items()
+    ]
     for body, cause in causes:
         assert cause in site.set(**body)["error"], body
     assert site.set("missing", every=5)["code"] == "MAILBOX_NOT_FOUND"
@@ -321,8 +393,14 @@ def test_damaged_message_is_a_problem_that_set_repairs(site: Site) -> None:
 
 
 def test_each_run_needs_the_grant_to_send(site: Site) -> None:
-    assert site.eve("eve may manage box").command("SCHEDULE.SET.box", {"every": 100})["code"] == "FORBIDDEN"
-    assert site.eve("eve may manage, send box").command("SCHEDULE.SET.box", {"every": 100})["error"] == ""
+    assert (
+        site.eve("eve may manage box").command("SCHEDULE.SET.box", {"every": 100})["code"]
+        == "FORBIDDEN"
+    )
+    assert (
+        site.eve("eve may manage, send box").command("SCHEDULE.SET.box", {"every": 100})["error"]
+        == ""
+    )
     site.jump(100)
     site.eve("eve may manage box")
     site.jump(100)
@@ -332,8 +410,16 @@ def test_each_run_needs_the_grant_to_send(site: Site) -> None:
     site.jump(30)
     assert site.due() == [100, 200]
     events = site.eve("eve may receive $audit").command("AUDIT.READ.0", {})["events"]
-    runs = [(each["result"], each["detail"], each.get("msg_ids")) for each in events if each["command"] == "SCHEDULE.RUN"]
-    assert runs == [("ok", "default", [[1, 1]]), ("FORBIDDEN", "default", None), ("ok", "default", [[2, 2]])]
+    runs = [
+        (each["result"], each["detail"], each.get("msg_ids"))
+        for each in events
+        if each["command"] == "SCHEDULE.RUN"
+    ]
+    assert runs == [
+        ("ok", "default", [[1, 1]]),
+        ("FORBIDDEN", "default", None),
+        ("ok", "default", [[2, 2]]),
+    ]
     assert {each["user"] for each in events if each["command"] == "SCHEDULE.RUN"} == {"eve"}
 
 
@@ -342,7 +428,10 @@ def test_owner_token_replaces_the_grant(site: Site) -> None:
     address = eve.command("MAILBOX.CREATE", {})["mail_address"]
     public = address.partition("~")[0]
     assert eve.command(f"SCHEDULE.SET.{public}", {"every": 100})["code"] == "FORBIDDEN"
-    assert eve.command(f"SCHEDULE.SET.{public}~{'a' * 26}", {"every": 100})["code"] == "MAILBOX_NOT_FOUND"
+    assert (
+        eve.command(f"SCHEDULE.SET.{public}~{'a' * 26}", {"every": 100})["code"]
+        == "MAILBOX_NOT_FOUND"
+    )
     assert eve.command(f"SCHEDULE.SET.{address}", {"every": 100})["error"] == ""
     site.jump(100)
     site.eve("eve never send >")
@@ -353,10 +442,17 @@ def test_owner_token_replaces_the_grant(site: Site) -> None:
 def test_content_policy_applies_to_set_and_to_each_run(site: Site) -> None:
     body = {"every": 100, "message": {"payload": CARD}}
     for action in ("card=reject", "card=quarantine into=review"):
-        reply = site.eve("eve may manage, send box", f"check box {action}").command("SCHEDULE.SET.box", body)
+        reply = site.eve("eve may manage, send box", f"check box {action}").command(
+            "SCHEDULE.SET.box", body
+        )
         assert reply["code"] == "POLICY_VIOLATION"
     site.eve("eve may manage, send box").command("SCHEDULE.SET.box", body)
-    for line in ("", "check box card=tag", "check box card=reject unless=eve", "check box card=reject"):
+    for line in (
+        "",
+        "check box card=tag",
+        "check box card=reject unless=eve",
+        "check box card=reject",
+    ):
         site.eve("eve may send box", line)
         site.jump(100)
     assert [each.get("tags") for each in site.messages()] == [None, ["policy:card"], None]
@@ -379,7 +475,9 @@ def test_forms_that_older_brokers_cannot_read_need_level_4() -> None:
 
     def codes() -> list[str | None]:
         texts = ("0 0 22-2 * * ? *", "0 0 9 ? * FRIL", "0 0 9 15W * ?", "0 0 9 * * ? 2030")
-        return [client.command(f"SCHEDULE.SET.{address}", {"cron": text}).get("code") for text in texts]
+        return [
+            client.command(f"SCHEDULE.SET.{address}", {"cron": text}).get("code") for text in texts
+        ]
 
     client.command("MAILBOX.CREATE", {"name": address})
     assert codes() == [None] * 4
@@ -415,7 +513,14 @@ def test_passed_on_run_keeps_its_headers_without_the_proof(site: Site) -> None:
     site.set(name="nightly", every=1, message={"headers": {"MQ9-Scheduled": "forged"}})
     site.broker.advance(1)
     [run] = site.messages()
-    site.client.send("box", b"", schedule="nightly", due=run["headers"]["mq9-due"], scheduled="true", default="own")
+    site.client.send(
+        "box",
+        b"",
+        schedule="nightly",
+        due=run["headers"]["mq9-due"],
+        scheduled="true",
+        default="own",
+    )
     names = ("mq9-schedule", "mq9-due", "mq9-scheduled", "mq9-default", "MQ9-Scheduled")
     assert [[each["headers"].get(name) for name in names] for each in site.messages()] == [
         ["nightly", f"{START_S + 1}000", "true", None, None],

@@ -43,7 +43,9 @@ async def check_after_next_runs(url: str, first_ms: dict[str, int]) -> None:
         await until("the next runs", has_run, WAIT_S)
         for box, earlier in zip(BOXES, before, strict=True):
             due_ms = [int(each.headers["mq9-due"]) for each in await client.query(box, limit=1000)]
-            assert due_ms == [first_ms[box] + 1000 * number for number in range(max(len(due_ms), earlier + 1))]
+            assert due_ms == [
+                first_ms[box] + 1000 * number for number in range(max(len(due_ms), earlier + 1))
+            ]
 
 
 @pytest.mark.slow

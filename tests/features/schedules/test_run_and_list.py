@@ -8,10 +8,17 @@ from tests.mailbox.scenes import Office, good, on_both
 @on_both
 def test_run_has_the_rights_of_its_caller(is_cluster: bool) -> None:
     with Office(is_cluster) as office:
-        good(office.boss.command("SCHEDULE.SET.box", {"every": 3600, "message": {"headers": {"mq9-task": "new"}}}))
+        good(
+            office.boss.command(
+                "SCHEDULE.SET.box", {"every": 3600, "message": {"headers": {"mq9-task": "new"}}}
+            )
+        )
         paused = office.boss.command("SCHEDULE.PAUSE.box", {})["schedule"]
         task = good(office.eve.command("SCHEDULE.RUN.box", {}))["task"]
-        assert office.eve.command("SCHEDULE.RUN.box", {"name": "other"})["code"] == "SCHEDULE_NOT_FOUND"
+        assert (
+            office.eve.command("SCHEDULE.RUN.box", {"name": "other"})["code"]
+            == "SCHEDULE_NOT_FOUND"
+        )
         office.restart()
         assert office.eve.command(f"TASK.GET.box.{task}", {})["state"] == "submitted"
         assert office.eve.command("SCHEDULE.LIST.box", {})["schedules"] == [paused]
@@ -29,7 +36,10 @@ def test_list_has_the_mailboxes_that_one_manages(is_cluster: bool) -> None:
             for number in range(count):
                 good(boss.command(f"SCHEDULE.SET.{box}", {"name": f"{number:02}", "every": 3600}))
         good(boss.command("SCHEDULE.REMOVE.removed", {"name": "00"}))
-        assert office.eve.command("MAILBOX.LS", {"all": True, "having": "schedules"})["code"] == "FORBIDDEN"
+        assert (
+            office.eve.command("MAILBOX.LS", {"all": True, "having": "schedules"})["code"]
+            == "FORBIDDEN"
+        )
         office.restart()
         pages = office.having("schedules", "eve never manage hidden")
         found = {box: (len(page["schedules"]), page["next"]) for box, page in pages.items()}

@@ -31,20 +31,27 @@ def test_share_of_the_broker(is_cluster: bool) -> None:
         good(office.eve.command("SCHEDULE.SET.box", {"name": "0", "every": 61}))
         good(office.boss.command("SCHEDULE.SET.box", {"name": "0", "every": 61}))
         good(office.boss.command("SCHEDULE.REMOVE.box", {"name": "1"}))
-        assert [sum(each.schedules.of(user) for each in places) for user in ("eve", "boss")] == [7, 1]
+        assert [sum(each.schedules.of(user) for each in places) for user in ("eve", "boss")] == [
+            7,
+            1,
+        ]
         good(office.boss.command("MAILBOX.REMOVE.box"))
         office.host.advance(2)
         assert not any(each.schedules.used or each.timers.used for each in places)
 
 
-@pytest.mark.parametrize("is_cluster", [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "is_cluster",
+    [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.slow)],
+)
 def test_share_of_a_mailbox(is_cluster: bool) -> None:
     with Office(is_cluster) as office:
         fill(office, 9999, every=60)
         office.restart()
-        assert [office.eve.command("SCHEDULE.SET.box", {"name": name, "every": 60}).get("code") for name in "aba"] == [
-            None, "LIMIT_EXCEEDED", None
-        ]
+        assert [
+            office.eve.command("SCHEDULE.SET.box", {"name": name, "every": 60}).get("code")
+            for name in "aba"
+        ] == [None, "LIMIT_EXCEEDED", None]
         good(office.boss.command("SCHEDULE.SET.box", {"every": 60}))
 
 
@@ -53,7 +60,11 @@ def test_share_of_a_mailbox(is_cluster: bool) -> None:
 def test_run_overtakes_those_of_another_user(is_cluster: bool) -> None:
     with Office(is_cluster) as office:
         fill(office, 500, every=10)
-        good(office.boss.command("SCHEDULE.SET.box", {"every": 11, "message": {"headers": {"mq9-tags": "boss"}}}))
+        good(
+            office.boss.command(
+                "SCHEDULE.SET.box", {"every": 11, "message": {"headers": {"mq9-tags": "boss"}}}
+            )
+        )
         office.host.clock.advance(12)
         with office.short_turns():
             office.host.advance(1)
@@ -99,7 +110,9 @@ def test_pauses_stay_long_and_end_with_the_grant() -> None:
 
 @on_both
 @pytest.mark.parametrize(("payload", "name"), [("tick", "0"), ("changed", None)])
-def test_dead_letter_returns_as_the_same_run(is_cluster: bool, payload: str, name: str | None) -> None:
+def test_dead_letter_returns_as_the_same_run(
+    is_cluster: bool, payload: str, name: str | None
+) -> None:
     with Office(is_cluster) as office:
         good(office.boss.command("MAILBOX.UPDATE.box", {"dead_letter": "dead"}))
         fill(office, 1, every=1, message={"payload": "tick"})
@@ -110,10 +123,23 @@ def test_dead_letter_returns_as_the_same_run(is_cluster: bool, payload: str, nam
             {
                 "to": "box",
                 "payload": payload,
-                "headers": {"mq9-schedule": "forged", "mq9-due": "1", "mq9-scheduled": "true", "a": "b"},
+                "headers": {
+                    "mq9-schedule": "forged",
+                    "mq9-due": "1",
+                    "mq9-scheduled": "true",
+                    "a": "b",
+                },
             }
         ]
-        good(office.boss.command("MSG.ACK.dead", {**ack, "fence": take(office, "dead")[0]["fence"], "sends": sends}))
+        good(
+            office.boss.command(
+                "MSG.ACK.dead", {**ack, "fence": take(office, "dead")[0]["fence"], "sends": sends}
+            )
+        )
         headers = take(office)[0]["headers"]
         expected = (name, run["headers"]["mq9-due"], "true") if name else ("forged", "1", None)
-        assert (headers["mq9-schedule"], headers["mq9-due"], headers.get("mq9-scheduled")) == expected
+        assert (
+            headers["mq9-schedule"],
+            headers["mq9-due"],
+            headers.get("mq9-scheduled"),
+        ) == expected

@@ -47,7 +47,9 @@ def test_schedule_continues_after_a_clock_far_ahead(
 
 @pytest.mark.parametrize("case", ["new", "paused", "failed", "all"])
 def test_each_state_of_a_schedule_is_corrected(site: Site, case: str) -> None:
-    body: dict[str, Any] = {"cron": "0 9 1 * *", "missed": "all"} if case == "all" else {"cron": "0 9 * * *"}
+    body: dict[str, Any] = (
+        {"cron": "0 9 1 * *", "missed": "all"} if case == "all" else {"cron": "0 9 * * *"}
+    )
     first = site.set(**body)["schedule"]["next_ms"]
     site.store.is_full = case == "failed"
     shift(site, 400)
@@ -66,7 +68,10 @@ def test_single_time_runs_once(site: Site, missed: str, runs_before: int) -> Non
     site.set(at=START_S + 30 * DAY_S, missed=missed)
     shift(site, 400)
     shift(site, 0, restarts=True)
-    assert (len(site.due()), "set back" in site.schedule()["problem"]) == (runs_before, bool(runs_before))
+    assert (len(site.due()), "set back" in site.schedule()["problem"]) == (
+        runs_before,
+        bool(runs_before),
+    )
     site.jump(30 * DAY_S)
     assert site.due() == [30 * DAY_S]
 
@@ -76,7 +81,10 @@ def test_small_correction_repeats_nothing_and_is_reported(site: Site) -> None:
     shift(site, 2)
     shift(site, 0)
     site.jump(120)
-    assert (site.due(), "the clock was set back" in site.schedule()["problem"]) == ([2 * DAY_S], True)
+    assert (site.due(), "the clock was set back" in site.schedule()["problem"]) == (
+        [2 * DAY_S],
+        True,
+    )
 
 
 def test_nothing_runs_twice_after_a_clock_far_behind(site: Site) -> None:

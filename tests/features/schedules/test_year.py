@@ -17,7 +17,13 @@ from tests.cluster.random_shards import reshape_at_random
 
 DAY_S: Final = 86_400
 POLICIES: Final = ("once", "all", "skip")
-EXPRESSIONS: Final = ("30 2 * * *", "0 15 2 * * sun", "0 0 * * 7", "45 1,23 * * sat-sun", "0 0 L * *")
+EXPRESSIONS: Final = (
+    "30 2 * * *",
+    "0 15 2 * * sun",
+    "0 0 * * 7",
+    "45 1,23 * * sat-sun",
+    "0 0 L * *",
+)
 FREQUENT: Final = ("@hourly", "*/15 0-2,23 * * sat,sun")
 
 
@@ -49,7 +55,11 @@ class Model:
 
     @property
     def next_s(self) -> int:
-        return 0 if self.is_paused or self.position == len(self.times_s) else self.times_s[self.position]
+        return (
+            0
+            if self.is_paused or self.position == len(self.times_s)
+            else self.times_s[self.position]
+        )
 
 
 class Year:
@@ -60,16 +70,25 @@ class Year:
         self.cluster = InProcessCluster("ab")
         self.cluster.clock.move(START_S - self.cluster.clock.wall_ms() / 1000)
         self.client = self.cluster["a"].client()
-        self.addresses = {zone: self.cluster.address_at("ab"[number % 2], f"z{number}.") for number, zone in enumerate(ZONES)}
+        self.addresses = {
+            zone: self.cluster.address_at("ab"[number % 2], f"z{number}.")
+            for number, zone in enumerate(ZONES)
+        }
         self.slots = sorted({self.cluster.slot(address) for address in self.addresses.values()})
         self.models: list[Model] = []
         self.events: Counter[str] = Counter()
         for number, (zone, address) in enumerate(self.addresses.items(), seed):
             self.command("MAILBOX.CREATE", {"name": address})
             at_s = self.random.randrange(START_S + 1, END_S)
-            kinds = [({"cron": text, "timezone": zone}, times_s(text, zone)) for text in expressions] + [({"at": at_s}, [at_s])]
+            kinds = [
+                ({"cron": text, "timezone": zone}, times_s(text, zone)) for text in expressions
+            ] + [({"at": at_s}, [at_s])]
             for position, (when, times) in enumerate(kinds):
-                model = Model(address, {"name": f"s{position}", "missed": POLICIES[(number + position) % 3], **when}, times)
+                model = Model(
+                    address,
+                    {"name": f"s{position}", "missed": POLICIES[(number + position) % 3], **when},
+                    times,
+                )
                 self.models.append(model)
                 self.command(f"SCHEDULE.SET.{address}", model.body)
 
@@ -90,7 +109,9 @@ class Year:
     def run_until(self, end_s: int) -> None:
         """The clock jumps from one time to the next, because the ticks of a year would take too long."""
         while self.now_s < end_s:
-            step_s = min([end_s, *(model.next_s for model in self.models if model.next_s)]) - self.now_s
+            step_s = (
+                min([end_s, *(model.next_s for model in self.models if model.next_s)]) - self.now_s
+            )
             self.cluster.clock.advance(step_s)
             if self.random.random() < 0.1:
                 self.change_leader_during_runs()
@@ -112,7 +133,11 @@ class Year:
             self.cluster.remove_leader(slot)
         next_s = min(model.next_s for model in self.models if model.next_s) - self.now_s
         limit_s = next_s + SCHEDULE_LATE_S
-        self.cluster.clock.advance(self.random.choice((limit_s, limit_s + 1, next_s + DAY_S, self.random.randrange(9 * DAY_S))))
+        self.cluster.clock.advance(
+            self.random.choice(
+                (limit_s, limit_s + 1, next_s + DAY_S, self.random.randrange(9 * DAY_S))
+            )
+        )
         for slot in slots:
             self.cluster.elect(slot, self.random.choice("ab"))
 
@@ -124,7 +149,10 @@ class Year:
         model = self.random.choice([each for each in self.models if each.is_paused] or self.models)
         model.is_paused = not model.is_paused
         model.position = max(model.position, bisect_right(model.times_s, self.now_s))
-        self.command(f"SCHEDULE.PAUSE.{model.address}", {"name": model.body["name"], "paused": model.is_paused})
+        self.command(
+            f"SCHEDULE.PAUSE.{model.address}",
+            {"name": model.body["name"], "paused": model.is_paused},
+        )
 
     def set_again(self) -> None:
         model = self.random.choice(self.models)
@@ -134,10 +162,16 @@ class Year:
     def live(self) -> None:
         """Something happens about once a week, and on the day before each change of the clocks."""
         moments = [self.random.randrange(START_S, END_S) for _ in range(50)]
-        moments += [change_s - self.random.randrange(DAY_S) for zone in ZONES for change_s in changes_s(zone)]
+        moments += [
+            change_s - self.random.randrange(DAY_S)
+            for zone in ZONES
+            for change_s in changes_s(zone)
+        ]
         for moment_s in sorted(moments):
             self.run_until(moment_s)
-            event = self.random.choice((self.downtime, self.correct_clock, self.pause_or_resume, self.set_again))
+            event = self.random.choice(
+                (self.downtime, self.correct_clock, self.pause_or_resume, self.set_again)
+            )
             self.events[event.__name__] += 1
             event()
             self.look()
@@ -150,7 +184,9 @@ class Year:
         while messages := self.command(f"MSG.FETCH.{address}", body)["messages"]:
             body["from_id"] = messages[-1]["msg_id"] + 1
             for headers in (each["headers"] for each in messages):
-                found.setdefault(headers["mq9-schedule"], []).append(int(headers["mq9-due"]) // 1000)
+                found.setdefault(headers["mq9-schedule"], []).append(
+                    int(headers["mq9-due"]) // 1000
+                )
         return found
 
 
@@ -158,7 +194,10 @@ class Year:
     ("seed", "expressions"),
     [
         pytest.param(0, EXPRESSIONS[1:2], id="weekly"),
-        *(pytest.param(seed, EXPRESSIONS, id=str(seed), marks=pytest.mark.slow) for seed in (0, 1, 2)),
+        *(
+            pytest.param(seed, EXPRESSIONS, id=str(seed), marks=pytest.mark.slow)
+            for seed in (0, 1, 2)
+        ),
         pytest.param(3, EXPRESSIONS + FREQUENT, id="3", marks=pytest.mark.long),
     ],
 )
@@ -168,8 +207,12 @@ def test_year_is_as_in_the_model(seed: int, expressions: tuple[str, ...]) -> Non
     assert len(year.events) == 5
     for address in year.addresses.values():
         models = {model.body["name"]: model for model in year.models if model.address == address}
-        assert year.stored(address) == {name: model.runs_s for name, model in models.items() if model.runs_s}
+        assert year.stored(address) == {
+            name: model.runs_s for name, model in models.items() if model.runs_s
+        }
         listed = year.command(f"SCHEDULE.LIST.{address}", {})["schedules"]
-        expected = {name: (1000 * model.next_s, len(model.runs_s)) for name, model in models.items()}
+        expected = {
+            name: (1000 * model.next_s, len(model.runs_s)) for name, model in models.items()
+        }
         assert {each["name"]: (each["next_ms"], each["runs"]) for each in listed} == expected
     year.cluster.close()

@@ -55,10 +55,20 @@ class RecordingSender:
         return seen
 
 
-def fetch(client: InProcessClient, address: str = "box", group: str = "g", **config: Any) -> list[dict[str, Any]]:
-    body = {"group_name": group, "deliver": "earliest", "config": {"num_msgs": 1, "max_wait_ms": 0, "hold": True, **config}}
+def fetch(
+    client: InProcessClient, address: str = "box", group: str = "g", **config: Any
+) -> list[dict[str, Any]]:
+    body = {
+        "group_name": group,
+        "deliver": "earliest",
+        "config": {"num_msgs": 1, "max_wait_ms": 0, "hold": True, **config},
+    }
     return list(client.command(f"MSG.FETCH.{address}", body).get("messages", ()))
 
 
-def ack(client: InProcessClient, msg_id: int, address: str = "box", group: str = "g", **fields: Any) -> dict[str, Any]:
-    return client.command(f"MSG.ACK.{address}", {"group_name": group, "msg_ids": [msg_id], "mode": "single", **fields})
+def ack(
+    client: InProcessClient, msg_id: int, address: str = "box", group: str = "g", **fields: Any
+) -> dict[str, Any]:
+    return client.command(
+        f"MSG.ACK.{address}", {"group_name": group, "msg_ids": [msg_id], "mode": "single", **fields}
+    )

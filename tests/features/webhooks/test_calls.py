@@ -31,7 +31,9 @@ class Site:
 
     def __init__(self, directory: Path, url: str) -> None:
         self.url = url
-        self.broker = InProcessBroker(directory, embedding="none", sync=False, webhook_networks=NETWORKS)
+        self.broker = InProcessBroker(
+            directory, embedding="none", sync=False, webhook_networks=NETWORKS
+        )
         self.sender = RecordingSender([self.broker])
         self.client = self.broker.client()
         self.add("box")
@@ -77,17 +79,26 @@ def test_many_messages_cause_one_call(site: Site) -> None:
 
 
 @pytest.mark.parametrize(
-    "outcome", [pytest.param(Outcome("", 204), marks=pytest.mark.slow), FAILED], ids=["nobody comes", "fails"]
+    "outcome",
+    [pytest.param(Outcome("", 204), marks=pytest.mark.slow), FAILED],
+    ids=["nobody comes", "fails"],
 )
 def test_pauses_grow(site: Site, outcome: Outcome) -> None:
     site.sender.outcome = outcome
     site.client.send("box", b"work")
     calls = site.calls_in(1020)
     pauses = [later.time_s - earlier.time_s for earlier, later in pairwise(calls)]
-    assert all(0.999 <= pause / due <= 1.101 for pause, due in zip(pauses, (5, 10, 20, 40, 80, 160, 300, 300), strict=True))
+    assert all(
+        0.999 <= pause / due <= 1.101
+        for pause, due in zip(pauses, (5, 10, 20, 40, 80, 160, 300, 300), strict=True)
+    )
     assert len({seen.call_id for seen in calls}) == (1 if outcome.problem else 9)
     webhook = site.get()
-    assert (webhook["calls"], webhook["failures"], webhook["problem"]) == (9, 9 if outcome.problem else 0, outcome.problem)
+    assert (webhook["calls"], webhook["failures"], webhook["problem"]) == (
+        9,
+        9 if outcome.problem else 0,
+        outcome.problem,
+    )
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -150,7 +161,9 @@ def test_no_call_for_a_task_that_is_canceled_in_its_pause(site: Site) -> None:
 def test_a_frozen_worker_does_not_prevent_the_call(site: Site) -> None:
     frozen = site.broker.client()
     frozen.freeze()
-    frozen.publish("MSG.FETCH.box", {"group_name": "g", "config": {"window": 1, "ack_wait_ms": 5000}})
+    frozen.publish(
+        "MSG.FETCH.box", {"group_name": "g", "config": {"window": 1, "ack_wait_ms": 5000}}
+    )
     site.client.send("box", b"work")
     assert not site.calls_in(4.9)
     assert len(site.calls_in(1.2)) == 1
@@ -287,8 +300,14 @@ def test_nothing_remains(site: Site, end: str, storage: str) -> None:
     seen.call.done(FAILED)
     assert not site.calls_in(20)
     partition = site.broker.broker.partition
-    assert not any(each.store.keys(Table.WEBHOOK, b"", b"\xff", 1) for each in (partition.durable, partition.memory))
-    assert (site.broker.broker.parts[WebhookCalls].webhooks.used, partition.mailboxes.before_commit) == (0, None)
+    assert not any(
+        each.store.keys(Table.WEBHOOK, b"", b"\xff", 1)
+        for each in (partition.durable, partition.memory)
+    )
+    assert (
+        site.broker.broker.parts[WebhookCalls].webhooks.used,
+        partition.mailboxes.before_commit,
+    ) == (0, None)
     site.client.command("MAILBOX.CREATE", {"name": "other"})
     assert site.client.command("WEBHOOK.GET.other")["code"] == "WEBHOOK_NOT_FOUND"
 
@@ -309,10 +328,15 @@ def test_slow_receivers_delay_only_their_user(site: Site) -> None:
 
 
 def test_only_the_owner_and_no_token(site: Site) -> None:
-    address = site.client.command("MAILBOX.CREATE", {"name": "own", "private": True})["mail_address"]
+    address = site.client.command("MAILBOX.CREATE", {"name": "own", "private": True})[
+        "mail_address"
+    ]
     secret = site.set(address)["webhook"]["secret"]
     for command in ("SET", "GET", "REMOVE"):
-        assert site.client.command(f"WEBHOOK.{command}.own", {"url": site.url})["code"] == "MAILBOX_NOT_FOUND"
+        assert (
+            site.client.command(f"WEBHOOK.{command}.own", {"url": site.url})["code"]
+            == "MAILBOX_NOT_FOUND"
+        )
     site.client.send("own", b"work")
     [seen] = site.calls_in(1)
     assert seen.data["mail_address"] == "own"
@@ -365,7 +389,9 @@ def test_failed_commit_keeps_the_webhook(receiver: Receiver, command: str) -> No
     client.command("MAILBOX.CREATE", {"name": "box"})
     client.command("WEBHOOK.SET.box", {"url": receiver.url})
     store.is_full = True
-    assert client.command(f"{command}.box", {"url": receiver.url + "/new"})["code"] == "STORAGE_FULL"
+    assert (
+        client.command(f"{command}.box", {"url": receiver.url + "/new"})["code"] == "STORAGE_FULL"
+    )
     store.is_full = False
     broker.advance(1)
     client.send("box", b"work")

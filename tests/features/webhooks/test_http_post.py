@@ -27,13 +27,17 @@ async def test_no_connection_without_the_setting(host: str) -> None:
     """`post` does not examine the URL, so the name is refused because of the address that it resolves to."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
-        assert await post(f"http://{host}:{listener.getsockname()[1]}/", {}, b"", ()) == Outcome(NO_ADDRESS)
+        assert await post(f"http://{host}:{listener.getsockname()[1]}/", {}, b"", ()) == Outcome(
+            NO_ADDRESS
+        )
         with pytest.raises(BlockingIOError):
             listener.accept()
 
 
 async def test_name_with_an_allowed_address(receiver: Receiver) -> None:
-    assert await post(f"http://localhost:{receiver.port}/a", {"X-One": "1"}, b"{}", LOOPBACK) == Outcome("", 204)
+    assert await post(
+        f"http://localhost:{receiver.port}/a", {"X-One": "1"}, b"{}", LOOPBACK
+    ) == Outcome("", 204)
     received = receiver.next()
     assert (received.path, received.headers["x-one"], received.body) == ("/a", "1", b"{}")
 
@@ -41,18 +45,26 @@ async def test_name_with_an_allowed_address(receiver: Receiver) -> None:
 async def test_outcomes_contain_no_text_of_the_receiver(receiver: Receiver) -> None:
     receiver.statuses += [307, 503, 429]
     receiver.headers = {"Location": receiver.url, "Retry-After": "9" * 400}
-    assert await post(receiver.url, {}, b"", LOOPBACK) == Outcome("status 307; redirects are not followed", 307, 3600)
+    assert await post(receiver.url, {}, b"", LOOPBACK) == Outcome(
+        "status 307; redirects are not followed", 307, 3600
+    )
     assert receiver.received.qsize() == 1
     receiver.headers = {"Retry-After": "120"}
     assert await post(receiver.url, {}, b"", LOOPBACK) == Outcome("status 503", 503, 120)
     receiver.headers = {"Retry-After": "soon"}
     assert await post(receiver.url, {}, b"", LOOPBACK) == Outcome("status 429", 429)
-    assert await post(receiver.url.replace("http", "https"), {}, b"", LOOPBACK) == Outcome("the TLS handshake failed")
+    assert await post(receiver.url.replace("http", "https"), {}, b"", LOOPBACK) == Outcome(
+        "the TLS handshake failed"
+    )
     receiver.status = 0
-    assert await post(receiver.url, {}, b"", LOOPBACK, timeout_s=0.05) == Outcome("no response in 0.05 s")
+    assert await post(receiver.url, {}, b"", LOOPBACK, timeout_s=0.05) == Outcome(
+        "no response in 0.05 s"
+    )
 
 
-async def _call(response: bytes, target: str = "/", *, host: str = "127.0.0.1", closes: bool = False) -> tuple[Outcome, bytes]:
+async def _call(
+    response: bytes, target: str = "/", *, host: str = "127.0.0.1", closes: bool = False
+) -> tuple[Outcome, bytes]:
     """The outcome and the head of the request. Unless it `closes`, the receiver keeps the connection open."""
     calls: list[tuple[asyncio.StreamWriter, bytes]] = []
 
@@ -63,7 +75,9 @@ async def _call(response: bytes, target: str = "/", *, host: str = "127.0.0.1", 
             writer.close()
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-        outcome = await post(f"http://{host}:{server.sockets[0].getsockname()[1]}{target}", {}, b"", LOOPBACK)
+        outcome = await post(
+            f"http://{host}:{server.sockets[0].getsockname()[1]}{target}", {}, b"", LOOPBACK
+        )
         calls[0][0].transport.abort()
     return outcome, calls[0][1]
 
@@ -81,11 +95,17 @@ async def test_url_is_used_as_given() -> None:
 OK = b"HTTP/1.1 200 OK\r\n"
 INVALID = Outcome("no valid HTTP response")
 RESPONSES = {
-    "interim": (b"HTTP/1.1 100\r\n\r\nHTTP/1.1 199\r\nRetry-After: 9\r\n\r\nHTTP/1.1 500\r\n\r\n", Outcome("status 500", 500)),
+    "interim": (
+        b"HTTP/1.1 100\r\n\r\nHTTP/1.1 199\r\nRetry-After: 9\r\n\r\nHTTP/1.1 500\r\n\r\n",
+        Outcome("status 500", 500),
+    ),
     "other protocol follows": (b"HTTP/1.1 101 Switching\r\n\r\n", Outcome("status 101", 101)),
     "unknown success": (b"HTTP/1.2 299 \xfc\r\nRetry-After: 9\r\n\r\n", Outcome("", 299)),
     "no class": (b"HTTP/1.0 999 Denied\nRetry-After: 9\n\n", Outcome("status 999", 999, 9)),
-    "long field": (OK + b"Content-Security-Policy: " + b"a" * 40_000 + b"\r\n\r\n", Outcome("", 200)),
+    "long field": (
+        OK + b"Content-Security-Policy: " + b"a" * 40_000 + b"\r\n\r\n",
+        Outcome("", 200),
+    ),
     "many fields": (OK + b"Set-Cookie: a=\xfc\r\n" * 500 + b"\r\n", Outcome("", 200)),
     "repeated length": (OK + b"Content-Length: 2, 2\r\n\r\nok", Outcome("", 200)),
     "body after 204": (b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nok", Outcome("", 204)),
@@ -93,7 +113,10 @@ RESPONSES = {
     "endless body": (OK + b"Content-Length: 999999999999\r\n\r\nx", Outcome("", 200)),
     "endless line": (OK + b"A: " + b"a" * WEBHOOK_RESPONSE_BYTES_MAX, INVALID),
     "endless header": (OK + b"A: aaaaaa\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 10), INVALID),
-    "endless interim": (b"HTTP/1.1 102 Processing\r\n\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 20), INVALID),
+    "endless interim": (
+        b"HTTP/1.1 102 Processing\r\n\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 20),
+        INVALID,
+    ),
     "other protocol": (b"220 another protocol\r\n", INVALID),
 }
 
@@ -105,17 +128,34 @@ async def test_only_the_final_head_counts(name: str) -> None:
 
 
 async def test_incomplete_head_is_no_success() -> None:
-    assert [(await _call(response, closes=True))[0] for response in (b"", OK, b"HTTP/1.1 100\r\n\r\n")] == [INVALID] * 3
+    assert [
+        (await _call(response, closes=True))[0] for response in (b"", OK, b"HTTP/1.1 100\r\n\r\n")
+    ] == [INVALID] * 3
 
 
 async def test_forms_of_retry_after() -> None:
     async def pause_s(fields: str) -> float:
         return (await _call(f"HTTP/1.1 503 Busy\r\n{fields}\r\n\r\n".encode()))[0].retry_after_s
 
-    dates = ["Sun, 06 Nov 1994 08:49:37 GMT", "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"]
+    dates = [
+        "Sun, 06 Nov 1994 08:49:37 GMT",
+        "Sunday, 06-Nov-94 08:49:37 GMT",
+        "Sun Nov  6 08:49:37 1994",
+    ]
     for value in [*dates, "\t090 \t", "\r\n 90", "90.0", "90, 90", "5\r\nRETRY-AFTER: 90"]:
-        assert await pause_s(f"retry-after:{value}\r\nDate: Sun, 06 Nov 1994 08:48:07 GMT") == 90, value
-    for value in [dates[0], "", "-5", "1e3", "nan", "\u0665", "Sun, 31 Feb 2999 08:49:37 GMT", "0\r\nX-Retry-After: 5"]:
+        assert await pause_s(f"retry-after:{value}\r\nDate: Sun, 06 Nov 1994 08:48:07 GMT") == 90, (
+            value
+        )
+    for value in [
+        dates[0],
+        "",
+        "-5",
+        "1e3",
+        "nan",
+        "\u0665",
+        "Sun, 31 Feb 2999 08:49:37 GMT",
+        "0\r\nX-Retry-After: 5",
+    ]:
         assert await pause_s(f"Retry-After: {value}") == 0, value
     later = format_datetime(datetime.now(UTC) + timedelta(minutes=30), usegmt=True)
     assert 1500 < await pause_s(f"Date: unknown\r\nRetry-After: {later}") <= 1800
@@ -131,7 +171,9 @@ async def test_early_response_does_not_cut_the_body() -> None:
         writer.close()
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-        assert await post(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", {}, body, LOOPBACK) == Outcome("", 202)
+        assert await post(
+            f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", {}, body, LOOPBACK
+        ) == Outcome("", 202)
         assert await received.get() == len(body)
 
 
@@ -143,12 +185,18 @@ async def test_certificate_is_verified(tmp_path: Path) -> None:
     pair = Authority(tmp_path).issue("receiver")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.cert, pair.key)
-    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context) as server:
-        outcome = await post(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/", {}, b"", LOOPBACK)
+    async with await asyncio.start_server(
+        lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context
+    ) as server:
+        outcome = await post(
+            f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/", {}, b"", LOOPBACK
+        )
     assert outcome == Outcome("the certificate of the host is not valid")
 
 
-async def test_call_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+async def test_call_with_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     authority = Authority(tmp_path)
     pair = authority.issue("receiver")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -17,7 +17,9 @@ def test_what_a_process_holds_is_found(tmp_path: Path) -> None:
         server = ServerProcess(tmp_path, webhook_networks="localhost", embedding="none").start()
         client = server.raw()
         client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})
-        client.call(b"$mq9.AI.WEBHOOK.SET.box", {"url": f"http://{HOST}:{receiver.getsockname()[1]}/"})
+        client.call(
+            b"$mq9.AI.WEBHOOK.SET.box", {"url": f"http://{HOST}:{receiver.getsockname()[1]}/"}
+        )
         client.call(b"$mq9.AI.MSG.SEND.box", {})
         receiver.settimeout(LIMIT_S)
         with receiver.accept()[0], found("'WebhookCalls._running': 1"):

@@ -17,7 +17,9 @@ def is_waiting(box: Box) -> bool:
     return bool(find_work(partition, partition.mailboxes.find(b"box", None)).waiting)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 12)]])
+@pytest.mark.parametrize(
+    "seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 12)]]
+)
 def test_work_waits_when_a_fetch_gets_it(seed: int) -> None:
     chance, box = random.Random(seed), Box()
     box.update(key_limit=1 + seed % 2, rate_limit=(0, 0, 0.5)[seed % 3], ack_wait=3600)
@@ -26,11 +28,28 @@ def test_work_waits_when_a_fetch_gets_it(seed: int) -> None:
         event = chance.random()
         if event < 0.3:
             key = chance.choice("abc")
-            options: list[dict[str, Any]] = [{}, {"key": key}, {"key": key, "delay": 2}, {"priority": "low"}]
+            options: list[dict[str, Any]] = [
+                {},
+                {"key": key},
+                {"key": key, "delay": 2},
+                {"priority": "low"},
+            ]
             box.client.send("box", b"%d" % step, fair_key=key, **chance.choice(options))
         elif event < 0.55 and running:
-            outcomes: list[dict[str, Any]] = [{}, {}, {"outcome": "retry", "delay": chance.choice((0, 3))}]
-            assert report(box.client, running.pop(chance.randrange(len(running))), mode="single", **chance.choice(outcomes)) == ""
+            outcomes: list[dict[str, Any]] = [
+                {},
+                {},
+                {"outcome": "retry", "delay": chance.choice((0, 3))},
+            ]
+            assert (
+                report(
+                    box.client,
+                    running.pop(chance.randrange(len(running))),
+                    mode="single",
+                    **chance.choice(outcomes),
+                )
+                == ""
+            )
         elif event < 0.65:
             box.broker.advance(0.7)
         elif event < 0.68:

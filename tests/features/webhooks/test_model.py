@@ -50,7 +50,16 @@ class Run:
 
     def act(self) -> None:
         model, now_s = self.model, self.cluster.clock.monotonic_s()
-        weights = {"send": 3, "delay": 1, "fetch": 6, "ack": 5, "crash": 1, "move": 1, "receiver": 1, "nothing": 25}
+        weights = {
+            "send": 3,
+            "delay": 1,
+            "fetch": 6,
+            "ack": 5,
+            "crash": 1,
+            "move": 1,
+            "receiver": 1,
+            "nothing": 25,
+        }
         [action] = self.random.choices(list(weights), list(weights.values()))
         if action == "send":
             self.client.send("box", b"work", priority=self.random.choice(("urgent", "normal")))
@@ -59,11 +68,15 @@ class Run:
             self.client.send("box", b"work", delay=7)
             model.due_s.append(now_s + 7)
         elif action == "fetch":
-            taken = [each["msg_id"] for each in fetch(self.worker, num_msgs=self.random.choice((1, 10)))]
+            taken = [
+                each["msg_id"] for each in fetch(self.worker, num_msgs=self.random.choice((1, 10)))
+            ]
             model.leased += taken
             model.waiting -= len(taken)
         elif action == "ack" and model.leased:
-            assert not ack(self.worker, model.leased.pop(self.random.randrange(len(model.leased))))["error"]
+            assert not ack(self.worker, model.leased.pop(self.random.randrange(len(model.leased))))[
+                "error"
+            ]
         elif action == "crash":
             self.worker.close()
             self.worker = self.cluster["b"].client()
@@ -93,10 +106,15 @@ class Run:
             self.calls += 1
         if model.waiting:
             model.since_s = min(model.since_s, now_s)
-            assert now_s <= max(model.since_s, model.called_s + 1.1 * min(model.pause_s, 300)) + NOTICE_S, "work without a call"
+            assert (
+                now_s
+                <= max(model.since_s, model.called_s + 1.1 * min(model.pause_s, 300)) + NOTICE_S
+            ), "work without a call"
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))]
+)
 def test_calls_follow_the_work(seed: int, receiver: Receiver) -> None:
     run = Run(seed, receiver.url)
     for _ in range(480):

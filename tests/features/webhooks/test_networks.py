@@ -25,8 +25,17 @@ def test_only_public_addresses_are_allowed() -> None:
 def test_setting_allows_exactly_its_networks() -> None:
     allowed = parse_networks(" 10.0.0.7/8, LocalHost,fc00::/8,", "--flag")
     found = [address for address in NOT_PUBLIC.split() if is_allowed(address, allowed)]
-    assert found == ["10.0.0.1", "127.0.0.1", "::1", "::ffff:127.0.0.1", "64:ff9b::10.0.0.1", "fc00::1"]
-    with pytest.raises(Mq9Error, match=r"--webhook-networks must contain IP addresses or networks .*not 'true'"):
+    assert found == [
+        "10.0.0.1",
+        "127.0.0.1",
+        "::1",
+        "::ffff:127.0.0.1",
+        "64:ff9b::10.0.0.1",
+        "fc00::1",
+    ]
+    with pytest.raises(
+        Mq9Error, match=r"--webhook-networks must contain IP addresses or networks .*not 'true'"
+    ):
         resolve({"webhook_networks": "true"}, {})
 
 
@@ -58,7 +67,13 @@ def test_wrong_urls(url: str, problem: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["HTTPS://Example.org", "http://1.1.1.1:8080/a?b=c#d", "https://bücher.example/ü", "http://localhost"]
+    "url",
+    [
+        "HTTPS://Example.org",
+        "http://1.1.1.1:8080/a?b=c#d",
+        "https://bücher.example/ü",
+        "http://localhost",
+    ],
 )
 def test_correct_urls(url: str) -> None:
     check_url(url, parse_networks("127.0.0.1", "--flag"), "--flag")

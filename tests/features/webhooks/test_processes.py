@@ -42,7 +42,10 @@ def test_signed_calls_survive_a_crash(start_server: MakeServer, receiver: Receiv
     cli.ok("send", "box", "work")
     first = receiver.next()
     event = Webhook(secret).verify(first.body, first.headers)
-    assert (event["type"], event["data"]) == ("mailbox.work_waiting", {"mail_address": "box", "groups": []})
+    assert (event["type"], event["data"]) == (
+        "mailbox.work_waiting",
+        {"mail_address": "box", "groups": []},
+    )
     with pytest.raises(WebhookVerificationError):
         Webhook(SECRET).verify(first.body, first.headers)
     shown = str(_shown_with(cli, "status 500"))
@@ -67,14 +70,26 @@ def test_receiver_of_the_manual(start_server: MakeServer, tmp_path: Path) -> Non
     """If the first call comes before the receiver listens, the broker repeats it."""
     server = start_server(webhook_networks="127.0.0.1")
     cli = Cli(server.url)
-    [example] = [each for each in examples(ROOT / "docs" / "reference" / "scheduling.md") if each.kind == "python"]
+    [example] = [
+        each
+        for each in examples(ROOT / "docs" / "reference" / "scheduling.md")
+        if each.kind == "python"
+    ]
     [port] = free_ports(1)
     env = environment(MQ9_URL=server.url, WEBHOOK_SECRET=SECRET, HOST="127.0.0.1", PORT=str(port))
     process = Process([sys.executable, "-c", example.text], tmp_path / "receiver.log", env)
     process.spawn()
     try:
         cli.ok("mailbox", "create", "reports")
-        cli.ok("webhook", "set", "reports", f"http://127.0.0.1:{port}/wake", "--secret-file", "-", stdin=SECRET)
+        cli.ok(
+            "webhook",
+            "set",
+            "reports",
+            f"http://127.0.0.1:{port}/wake",
+            "--secret-file",
+            "-",
+            stdin=SECRET,
+        )
         for text in ("one", "two"):
             cli.ok("send", "reports", text)
             assert process.read_line(DEADLINE_S).strip() == text
@@ -89,8 +104,12 @@ def test_command_line(start_server: MakeServer, receiver: Receiver, tmp_path: Pa
     assert cli("webhook", "show", "box").code == 5
     file = tmp_path / "secret"
     file.write_text(SECRET + "\r\n", encoding="utf-16")
-    assert cli.ok("webhook", "set", "box", receiver.url, "--secret-file", str(file)).lines == [SECRET]
-    assert cli.ok("webhook", "set", "box", receiver.url, "--secret-file", "-", stdin=file.read_bytes()).lines == [SECRET]
+    assert cli.ok("webhook", "set", "box", receiver.url, "--secret-file", str(file)).lines == [
+        SECRET
+    ]
+    assert cli.ok(
+        "webhook", "set", "box", receiver.url, "--secret-file", "-", stdin=file.read_bytes()
+    ).lines == [SECRET]
     assert SECRET not in cli.ok("webhook", "show", "box").out
     assert cli.ok("webhook", "show", "box", "--show-secret", "--json").json["secret"] == SECRET
     cli.ok("send", "box", "work")
@@ -115,4 +134,7 @@ async def test_next_leader_calls(receiver: Receiver, tmp_path: Path) -> None:
         cluster.kill(leader)
         for _ in range(2):  # the first one may be a repetition of the killed leader
             received = await asyncio.to_thread(receiver.next)
-            assert Webhook(SECRET).verify(received.body, received.headers)["data"]["mail_address"] == "box"
+            assert (
+                Webhook(SECRET).verify(received.body, received.headers)["data"]["mail_address"]
+                == "box"
+            )

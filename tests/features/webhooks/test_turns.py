@@ -18,7 +18,9 @@ def test_many_are_loaded_called_and_stopped_in_turns() -> None:
     with Office(is_cluster=True, webhook_networks=NETWORKS) as office:
         eve, sender, cluster = office.eve, RecordingSender(office.brokers), office.system
         sender.outcome = None
-        names = list(islice((name for number in count() if cluster.slot(name := f"b{number}") == 0), MANY))
+        names = list(
+            islice((name for number in count() if cluster.slot(name := f"b{number}") == 0), MANY)
+        )
         for name in names:
             eve.publish("MAILBOX.CREATE", {"name": name})
         cluster.run()
@@ -40,4 +42,7 @@ def test_many_are_loaded_called_and_stopped_in_turns() -> None:
         good(boss.decode(removal))
         assert not sender.take()
         assert len(office.host.partition(0).mailboxes.stops) == MANY - 1
-        assert sum(each.broker.parts[WebhookCalls].webhooks.of("eve") for each in office.brokers) == MANY - 1
+        assert (
+            sum(each.broker.parts[WebhookCalls].webhooks.of("eve") for each in office.brokers)
+            == MANY - 1
+        )

@@ -5,7 +5,14 @@ from __future__ import annotations
 from broker_node.base.cron import Cron, parse_cron, parse_zone
 from mq9.errors import RequestError
 
-ZONES = ("UTC", "Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Pacific/Apia", "Africa/Casablanca")
+ZONES = (
+    "UTC",
+    "Europe/Berlin",
+    "America/Santiago",
+    "Australia/Lord_Howe",
+    "Pacific/Apia",
+    "Africa/Casablanca",
+)
 SEEDS = [
     b"1|1792888200|*/5 2 * * *",
     b"1|1774744200|30 2 * * sunday,mon-fri",
@@ -21,7 +28,11 @@ def check(data: bytes) -> None:
     zone, time, text = (*data.split(b"|", 2), b"", b"")[:3]
     try:
         expression = parse_cron(text.decode(errors="replace"))
-        name = ZONES[int(zone) % len(ZONES)] if zone.isdigit() else parse_zone(zone.decode(errors="replace"))
+        name = (
+            ZONES[int(zone) % len(ZONES)]
+            if zone.isdigit()
+            else parse_zone(zone.decode(errors="replace"))
+        )
     except RequestError:
         return
     cron, start_s = Cron(expression, name), int(time) % 2**33 if time.isdigit() else 0

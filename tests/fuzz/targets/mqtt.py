@@ -45,7 +45,12 @@ _CONVERSATIONS: list[list[Incoming]] = [
         Publish("a/b", b"x", 2, packet_id=1, properties=_ALL),
         *(Ack(kind, 1) for kind in AckKind),
     ],
-    [Publish("out/b", b"x", 0, True), Subscribe(1, [Filter("+/b", 1), Filter("$share/g/#", 0)]), Unsubscribe(2, ["+/b"]), Ping()],
+    [
+        Publish("out/b", b"x", 0, True),
+        Subscribe(1, [Filter("+/b", 1), Filter("$share/g/#", 0)]),
+        Unsubscribe(2, ["+/b"]),
+        Ping(),
+    ],
     [
         Publish("$mq9/AI/MSG/QUERY/box", b'{"limit":1}', properties=Properties(response_topic="r")),
         Publish("$mq9/box/normal", b"x", 1, packet_id=1, properties=_ALL),

@@ -11,7 +11,13 @@ import asyncio
 import sys
 from typing import Final
 
-from a2a.helpers import new_data_part, new_raw_part, new_task_from_user_message, new_text_part, new_url_part
+from a2a.helpers import (
+    new_data_part,
+    new_raw_part,
+    new_task_from_user_message,
+    new_text_part,
+    new_url_part,
+)
 from a2a.server.agent_execution import AgentExecutor, RequestContext
 from a2a.server.events import EventQueue
 from a2a.server.tasks import TaskUpdater
@@ -32,7 +38,9 @@ CARD: Final = AgentCard(
 )
 ARTIFACTS: Final[dict[str, list[Part]]] = {
     "tck-artifact-text": [new_text_part("Generated text content")],
-    "tck-artifact-file-url": [new_url_part("https://example.com/output.txt", "text/plain", "output.txt")],
+    "tck-artifact-file-url": [
+        new_url_part("https://example.com/output.txt", "text/plain", "output.txt")
+    ],
     "tck-artifact-file": [new_raw_part(b"tck", "text/plain", "output.txt")],
     "tck-artifact-data": [new_data_part({"key": "value", "count": 42})],
     "tck-stream-artifact-text": [new_text_part("Streamed text content")],
@@ -56,7 +64,9 @@ class ScenarioExecutor(AgentExecutor):
         updater = TaskUpdater(event_queue, context.task_id, context.context_id)
         scenario = context.message.message_id
         if scenario.startswith("tck-message-response"):
-            await event_queue.enqueue_event(updater.new_agent_message([new_text_part("Direct message response")]))
+            await event_queue.enqueue_event(
+                updater.new_agent_message([new_text_part("Direct message response")])
+            )
             return
         if context.current_task is None:
             await event_queue.enqueue_event(new_task_from_user_message(context.message))
@@ -67,14 +77,22 @@ class ScenarioExecutor(AgentExecutor):
         elif scenario.startswith("tck-stream-artifact-chunked"):
             await updater.start_work()
             await updater.add_artifact([new_text_part("chunk-1 ")], "chunked")
-            await updater.add_artifact([new_text_part("chunk-2")], "chunked", append=True, last_chunk=True)
+            await updater.add_artifact(
+                [new_text_part("chunk-2")], "chunked", append=True, last_chunk=True
+            )
             await updater.complete()
-        elif parts := next((parts for name, parts in ARTIFACTS.items() if scenario.startswith(name)), None):
+        elif parts := next(
+            (parts for name, parts in ARTIFACTS.items() if scenario.startswith(name)), None
+        ):
             await updater.start_work()
             await updater.add_artifact(parts)
             await updater.complete()
         else:
-            await updater.complete(updater.new_agent_message([new_text_part(f"Hello from TCK: {context.get_user_input()}")]))
+            await updater.complete(
+                updater.new_agent_message(
+                    [new_text_part(f"Hello from TCK: {context.get_user_input()}")]
+                )
+            )
 
     async def cancel(self, context: RequestContext, event_queue: EventQueue) -> None:
         self.cancelled.append(str(context.task_id))

@@ -52,9 +52,18 @@ async def agent(client: mq9.Client, card: AgentCard) -> AsyncIterator[Client]:
         yield await create_client(client, card.name)
 
 
-def request(scenario: str, text: str = "hello", *, task_id: str = "", is_immediate: bool = False) -> SendMessageRequest:
-    message = Message(message_id=f"{scenario}-{uuid.uuid4()}", role=Role.ROLE_USER, parts=[new_text_part(text)], task_id=task_id)
-    return SendMessageRequest(message=message, configuration=SendMessageConfiguration(return_immediately=is_immediate))
+def request(
+    scenario: str, text: str = "hello", *, task_id: str = "", is_immediate: bool = False
+) -> SendMessageRequest:
+    message = Message(
+        message_id=f"{scenario}-{uuid.uuid4()}",
+        role=Role.ROLE_USER,
+        parts=[new_text_part(text)],
+        task_id=task_id,
+    )
+    return SendMessageRequest(
+        message=message, configuration=SendMessageConfiguration(return_immediately=is_immediate)
+    )
 
 
 async def _send(agent: Client, wanted: SendMessageRequest) -> list[StreamResponse]:
@@ -67,7 +76,13 @@ def _kinds(responses: list[StreamResponse]) -> list[str]:
 
 async def test_stream_of_a_task(agent: Client) -> None:
     responses = await _send(agent, request("tck-stream-artifact-chunked"))
-    assert _kinds(responses) == ["task", "status_update", "artifact_update", "artifact_update", "status_update"]
+    assert _kinds(responses) == [
+        "task",
+        "status_update",
+        "artifact_update",
+        "artifact_update",
+        "status_update",
+    ]
     assert responses[-1].status_update.status.state == TaskState.TASK_STATE_COMPLETED
     task = await agent.get_task(GetTaskRequest(id=responses[0].task.id))
     assert get_artifact_text(task.artifacts[0], "") == "chunk-1 chunk-2"
@@ -79,7 +94,9 @@ async def test_signed_card_is_served_unchanged(client: mq9.Client, card: AgentCa
     async with asyncio.timeout(DEADLINE_S), serve(client, ScenarioExecutor(), card, card.name):
         [found] = (await client.command("AGENT.DISCOVER", fields={"name": card.name}))["agents"]
         assert found["agent_card"] == MessageToDict(card)
-        (response,) = await _send(await create_client(client, card.name), request("tck-message-response"))
+        (response,) = await _send(
+            await create_client(client, card.name), request("tck-message-response")
+        )
         assert get_message_text(response.message) == "Direct message response"
 
 
@@ -93,9 +110,16 @@ async def test_question_and_answer(agent: Client) -> None:
     task_id = asked[0].task.id
     assert asked[-1].status_update.status.state == TaskState.TASK_STATE_INPUT_REQUIRED
     answered = await _send(agent, request("tck-complete-task", "the first one", task_id=task_id))
-    assert get_message_text(answered[-1].status_update.status.message) == "Hello from TCK: the first one"
+    assert (
+        get_message_text(answered[-1].status_update.status.message)
+        == "Hello from TCK: the first one"
+    )
     task = await agent.get_task(GetTaskRequest(id=task_id))
-    assert [get_message_text(message) for message in task.history] == ["hello", "Which one?", "the first one"]
+    assert [get_message_text(message) for message in task.history] == [
+        "hello",
+        "Which one?",
+        "the first one",
+    ]
     with pytest.raises(UnsupportedOperationError):
         await _send(agent, request("tck-complete-task", task_id=task_id))
 
@@ -108,7 +132,10 @@ async def test_request_waits_for_an_offline_agent(client: mq9.Client, card: Agen
         first = await anext(responses)
         assert first.task.status.state == TaskState.TASK_STATE_SUBMITTED
         task = await agent.get_task(GetTaskRequest(id=first.task.id))
-        assert (task.context_id, [get_message_text(message) for message in task.history]) == (first.task.context_id, ["hello"])
+        assert (task.context_id, [get_message_text(message) for message in task.history]) == (
+            first.task.context_id,
+            ["hello"],
+        )
         async with serve(client, ScenarioExecutor(), card, card.name):
             kinds = _kinds([response async for response in responses])
             assert kinds == ["status_update", "status_update", "artifact_update", "status_update"]
@@ -126,7 +153,11 @@ async def test_large_artifact(client: mq9.Client, card: AgentCard) -> None:
     async with asyncio.timeout(DEADLINE_S), serve(client, Painter(), card, card.name):
         agent = await create_client(client, card.name)
         responses = await _send(agent, request("paint"))
-    artifacts = [response.artifact_update.artifact for response in responses if response.HasField("artifact_update")]
+    artifacts = [
+        response.artifact_update.artifact
+        for response in responses
+        if response.HasField("artifact_update")
+    ]
     assert {len(get_artifact_text(artifact)) for artifact in artifacts} == {200_000}
     assert responses[-1].status_update.status.state == TaskState.TASK_STATE_COMPLETED
 
@@ -139,7 +170,9 @@ async def test_failures(client: mq9.Client, card: AgentCard) -> None:
         async def execute(self, context: RequestContext, event_queue: EventQueue) -> None:
             if context.message is not None and context.message.message_id.startswith("retry"):
                 updater = TaskUpdater(event_queue, str(context.task_id), str(context.context_id))
-                states.append(0 if context.current_task is None else context.current_task.status.state)
+                states.append(
+                    0 if context.current_task is None else context.current_task.status.state
+                )
                 if len(states) == 1:
                     await updater.start_work()
                     raise ConnectionError("the model does not answer")
@@ -176,7 +209,9 @@ async def test_cancellation_reaches_the_agent(client: mq9.Client, card: AgentCar
         task = await agent.cancel_task(CancelTaskRequest(id=task_id))
         assert task.status.state == TaskState.TASK_STATE_CANCELED
         for stream in (responses, following):
-            assert [each.status_update.status.state async for each in stream] == [TaskState.TASK_STATE_CANCELED]
+            assert [each.status_update.status.state async for each in stream] == [
+                TaskState.TASK_STATE_CANCELED
+            ]
         await cancelled.wait()
 
 
@@ -204,7 +239,11 @@ async def test_plain_function_as_an_a2a_agent(client: mq9.Client) -> None:
         assert get_message_text(asked[-1].status_update.status.message) == "more?"
         answered = await _send(agent, request("x", "3", task_id=asked[0].task.id))
         task = await agent.get_task(GetTaskRequest(id=asked[0].task.id))
-    assert [response.artifact_update.artifact for response in answered if response.HasField("artifact_update")] == task.artifacts
+    assert [
+        response.artifact_update.artifact
+        for response in answered
+        if response.HasField("artifact_update")
+    ] == task.artifacts
     assert task.artifacts[0].parts[0].data.struct_value["sum"] == 6
     sent = next(message for message in task.history if message.role == Role.ROLE_USER)
     assert (sent.message_id, sent.metadata, sent.parts) == (

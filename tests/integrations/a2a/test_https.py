@@ -25,7 +25,9 @@ async def test_gateway_uses_a_renewed_certificate(tmp_path: Path) -> None:
     context = ssl.create_default_context(cafile=str(authority.cert))
 
     async def subject() -> str:
-        _, writer = await asyncio.open_connection("127.0.0.1", int(server.url.rpartition(":")[2]), ssl=context)
+        _, writer = await asyncio.open_connection(
+            "127.0.0.1", int(server.url.rpartition(":")[2]), ssl=context
+        )
         name: str = writer.get_extra_info("peercert")["subject"][0][0][1]
         writer.transport.abort()
         return name

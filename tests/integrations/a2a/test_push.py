@@ -22,7 +22,11 @@ from a2a.types import (
     TaskPushNotificationConfig,
     TaskState,
 )
-from a2a.utils.errors import InvalidParamsError, PushNotificationNotSupportedError, TaskNotFoundError
+from a2a.utils.errors import (
+    InvalidParamsError,
+    PushNotificationNotSupportedError,
+    TaskNotFoundError,
+)
 from google.protobuf.json_format import Parse
 
 import mq9
@@ -50,8 +54,20 @@ def receiver() -> Iterator[Receiver]:
 
 
 @contextmanager
-def _gateway(server: ServerProcess, name: str, log: Path, **values: str) -> Iterator[tuple[str, Process]]:
-    command = [sys.executable, "-m", "mq9.cli", "a2a", name, "--port", "0", "--push-networks", "127.0.0.1"]
+def _gateway(
+    server: ServerProcess, name: str, log: Path, **values: str
+) -> Iterator[tuple[str, Process]]:
+    command = [
+        sys.executable,
+        "-m",
+        "mq9.cli",
+        "a2a",
+        name,
+        "--port",
+        "0",
+        "--push-networks",
+        "127.0.0.1",
+    ]
     process = Process(command, log, environment(MQ9_URL=server.url, **values))
     process.spawn()
     try:
@@ -65,7 +81,9 @@ def _gateway(server: ServerProcess, name: str, log: Path, **values: str) -> Iter
 async def _client(url: str, binding: str = "JSONRPC", key: str = "") -> AsyncIterator[Client]:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     async with httpx.AsyncClient(headers=headers, timeout=DEADLINE_S) as http:
-        config = ClientConfig(streaming=False, supported_protocol_bindings=[binding], httpx_client=http)
+        config = ClientConfig(
+            streaming=False, supported_protocol_bindings=[binding], httpx_client=http
+        )
         yield await ClientFactory(config).create_from_url(url)
 
 
@@ -103,7 +121,9 @@ async def _check_inline_config(client: Client, receiver: Receiver) -> None:
     """A failed notification is repeated before the later ones."""
     message = request("tck-artifact-text")
     authentication = AuthenticationInfo(scheme="Bearer", credentials="hidden")
-    config = TaskPushNotificationConfig(url=receiver.url, token="t0ken", authentication=authentication)
+    config = TaskPushNotificationConfig(
+        url=receiver.url, token="t0ken", authentication=authentication
+    )
     message.configuration.task_push_notification_config.CopyFrom(config)
     receiver.statuses.extend([204, 503])
     task_id = await _send(client, message)
@@ -111,25 +131,34 @@ async def _check_inline_config(client: Client, receiver: Receiver) -> None:
     kinds = [_event(each).WhichOneof("payload") for each in found]
     assert kinds == ["task", "status_update", "status_update", "artifact_update", "status_update"]
     assert (_event(found[0]).task.id, found[1].body) == (task_id, found[2].body)
-    assert {(each.headers["authorization"], each.headers["x-a2a-notification-token"]) for each in found} == {
-        ("Bearer hidden", "t0ken")
-    }
+    assert {
+        (each.headers["authorization"], each.headers["x-a2a-notification-token"]) for each in found
+    } == {("Bearer hidden", "t0ken")}
 
 
 async def _check_operations(client: Client, receiver: Receiver) -> None:
     task_id = await _send(client, request("tck-input-required"))
 
     async def create(config_id: str, url: str = "", token: str = "") -> TaskPushNotificationConfig:
-        config = TaskPushNotificationConfig(task_id=task_id, id=config_id, url=url or f"{receiver.url}/{config_id}", token=token)
+        config = TaskPushNotificationConfig(
+            task_id=task_id, id=config_id, url=url or f"{receiver.url}/{config_id}", token=token
+        )
         return await client.create_task_push_notification_config(config)
 
     kept = await create("")
     assert (kept.id, kept.task_id) == (task_id, task_id)
     assert (
-        await client.get_task_push_notification_config(GetTaskPushNotificationConfigRequest(task_id=task_id, id=task_id)) == kept
+        await client.get_task_push_notification_config(
+            GetTaskPushNotificationConfigRequest(task_id=task_id, id=task_id)
+        )
+        == kept
     )
     others = [await create(f"~{number}") for number in range(1, A2A_PUSH_CONFIGS_MAX)]
-    for wrong, text in ((("more",), "at most"), (("a", "ftp://x"), "must begin"), (("a", "", "a\r\nb: c"), "printable")):
+    for wrong, text in (
+        (("more",), "at most"),
+        (("a", "ftp://x"), "must begin"),
+        (("a", "", "a\r\nb: c"), "printable"),
+    ):
         with pytest.raises(InvalidParamsError, match=text):
             await create(*wrong)
     wanted = ListTaskPushNotificationConfigsRequest(task_id=task_id, page_size=6)
@@ -138,16 +167,24 @@ async def _check_operations(client: Client, receiver: Receiver) -> None:
     second = await client.list_task_push_notification_configs(wanted)
     assert ([*first.configs, *second.configs], second.next_page_token) == ([kept, *others], "")
     for config in (*others, others[0]):
-        await client.delete_task_push_notification_config(DeleteTaskPushNotificationConfigRequest(task_id=task_id, id=config.id))
+        await client.delete_task_push_notification_config(
+            DeleteTaskPushNotificationConfigRequest(task_id=task_id, id=config.id)
+        )
     with pytest.raises(TaskNotFoundError):
-        await client.get_task_push_notification_config(GetTaskPushNotificationConfigRequest(task_id=task_id, id="~1"))
+        await client.get_task_push_notification_config(
+            GetTaskPushNotificationConfigRequest(task_id=task_id, id="~1")
+        )
     await create("")  # the same again
     answer = request("tck-complete-task")
     answer.message.task_id = task_id
     await _send(client, answer)
-    assert [each.path for each in await _until(receiver, TaskState.TASK_STATE_COMPLETED)] == ["/hook/"]
+    assert [each.path for each in await _until(receiver, TaskState.TASK_STATE_COMPLETED)] == [
+        "/hook/"
+    ]
     await create("late")
-    assert [each.path for each in await _until(receiver, TaskState.TASK_STATE_COMPLETED)] == ["/hook/late"]
+    assert [each.path for each in await _until(receiver, TaskState.TASK_STATE_COMPLETED)] == [
+        "/hook/late"
+    ]
 
 
 @pytest.mark.slow
@@ -206,26 +243,46 @@ async def _check_not_found(other: Client, config: TaskPushNotificationConfig) ->
     task_id = config.task_id
     for call in (
         other.create_task_push_notification_config(config),
-        other.get_task_push_notification_config(GetTaskPushNotificationConfigRequest(task_id=task_id, id=config.id)),
-        other.list_task_push_notification_configs(ListTaskPushNotificationConfigsRequest(task_id=task_id)),
-        other.delete_task_push_notification_config(DeleteTaskPushNotificationConfigRequest(task_id=task_id, id=config.id)),
+        other.get_task_push_notification_config(
+            GetTaskPushNotificationConfigRequest(task_id=task_id, id=config.id)
+        ),
+        other.list_task_push_notification_configs(
+            ListTaskPushNotificationConfigsRequest(task_id=task_id)
+        ),
+        other.delete_task_push_notification_config(
+            DeleteTaskPushNotificationConfigRequest(task_id=task_id, id=config.id)
+        ),
     ):
         with pytest.raises(TaskNotFoundError):
             await call
 
 
 @pytest.mark.slow
-async def test_configurations_belong_to_their_caller(start_server: MakeServer, receiver: Receiver, tmp_path: Path) -> None:
+async def test_configurations_belong_to_their_caller(
+    start_server: MakeServer, receiver: Receiver, tmp_path: Path
+) -> None:
     server = start_server(access_file=str(tmp_path / "access"), token="t0ken")
     keys = {user: new_api_key(user) for user in ("gateway", "old", "anna", "ben")}
     grants = [
-        "gateway may send, receive >", "gateway may manage a2a.>", "gateway may receive $agents", "anna may send tck",
-        "ben may send tck", "old may send >", "old may manage a2a.cards", "old may receive a2a.cards", "old may receive $agents",
+        "gateway may send, receive >",
+        "gateway may manage a2a.>",
+        "gateway may receive $agents",
+        "anna may send tck",
+        "ben may send tck",
+        "old may send >",
+        "old may manage a2a.cards",
+        "old may receive a2a.cards",
+        "old may receive $agents",
     ]
     async with mq9.connect(server.url, token="t0ken") as admin, _serve(admin, "tck"):
-        await admin.access_set("\n".join([*(line for _, line in keys.values()), *grants]), await admin.access_get())
+        await admin.access_set(
+            "\n".join([*(line for _, line in keys.values()), *grants]), await admin.access_get()
+        )
         with _gateway(server, "tck", tmp_path / "log", MQ9_TOKEN=keys["gateway"][0]) as (url, _):
-            async with _client(url, key=keys["anna"][0]) as anna, _client(url, key=keys["ben"][0]) as ben:
+            async with (
+                _client(url, key=keys["anna"][0]) as anna,
+                _client(url, key=keys["ben"][0]) as ben,
+            ):
                 task_id = await _send(anna, request("tck-complete-task"))
                 config = TaskPushNotificationConfig(task_id=task_id, id="a", url=receiver.url)
                 await anna.create_task_push_notification_config(config)
@@ -240,7 +297,11 @@ async def test_question_of_a_subtask_is_a_notification(
     shared_server: ServerProcess, client: mq9.Client, name: str, receiver: Receiver, tmp_path: Path
 ) -> None:
     async def pay(text: str, task: mq9.RunningTask) -> object:
-        return await task.ask("Pay?", type=bool) if text == "approve" else await task.call(name, "approve")
+        return (
+            await task.ask("Pay?", type=bool)
+            if text == "approve"
+            else await task.call(name, "approve")
+        )
 
     message = request("", "pay")
     message.configuration.task_push_notification_config.url = receiver.url

@@ -32,7 +32,9 @@ async def agent(client: mq9.Client) -> AsyncIterator[RemoteAgent]:
             raise mq9.RetryLater(3600, "the bank is closed")
         if text == "sleep":
             await task.sleep("rest", 3600)
-        approvals = await asyncio.gather(*(task.call(f"{name}.approve", amount, name=f"pay {amount}") for amount in (1, 2)))
+        approvals = await asyncio.gather(
+            *(task.call(f"{name}.approve", amount, name=f"pay {amount}") for amount in (1, 2))
+        )
         return " ".join(f"{amount}:{approval}" for amount, approval in enumerate(approvals, 1))
 
     async with (
@@ -52,7 +54,11 @@ async def send(agent: RemoteAgent, wanted: SendMessageRequest) -> Task:
 
 
 def question_in(status: TaskStatus) -> str:
-    return get_message_text(status.message) if status.state == TaskState.TASK_STATE_INPUT_REQUIRED else ""
+    return (
+        get_message_text(status.message)
+        if status.state == TaskState.TASK_STATE_INPUT_REQUIRED
+        else ""
+    )
 
 
 def answer(task: Task) -> SendMessageRequest:
@@ -73,7 +79,9 @@ async def test_questions_come_one_after_the_other(agent: RemoteAgent) -> None:
     wanted = answer(first)
     second = await send(agent, wanted)
     assert {question_in(first.status), question_in(second.status)} == {"Pay 1?", "Pay 2?"}
-    assert question_in((await send(agent, wanted)).status) == question_in(second.status), "a repeated message answers nothing"
+    assert question_in((await send(agent, wanted)).status) == question_in(second.status), (
+        "a repeated message answers nothing"
+    )
     done = await send(agent, answer(second))
     assert done.artifacts[0].parts[0].text == "1:True 2:False"
 
@@ -97,6 +105,11 @@ async def test_task_that_waits_is_working(agent: RemoteAgent, client: mq9.Client
     task = await send(agent, request("", how, is_immediate=True))
     while (await client.task(f"{agent._mail_address}/{task.id}").status()).waiting_code != "sleep":
         # a wait has no event
-        await client.task(f"{agent._mail_address}/{task.id}").reader.get(after=1 << 40, max_wait_ms=100)
+        await client.task(f"{agent._mail_address}/{task.id}").reader.get(
+            after=1 << 40, max_wait_ms=100
+        )
     assert (await agent.get(task.id, None)).status.state == TaskState.TASK_STATE_WORKING
-    assert len((await agent.list(ListTasksRequest(status=TaskState.TASK_STATE_WORKING), None)).tasks) == 1
+    assert (
+        len((await agent.list(ListTasksRequest(status=TaskState.TASK_STATE_WORKING), None)).tasks)
+        == 1
+    )

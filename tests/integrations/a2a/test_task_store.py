@@ -144,10 +144,15 @@ async def test_outdated_versions_are_rejected(store: MailboxTaskStore) -> None:
         await _save(store, _task(TaskState.TASK_STATE_CANCELED), TaskVersion.MISSING)
 
 
-async def test_repeated_save_gets_its_own_version(store: MailboxTaskStore, address: str, shared_server: ServerProcess) -> None:
+async def test_repeated_save_gets_its_own_version(
+    store: MailboxTaskStore, address: str, shared_server: ServerProcess
+) -> None:
     task = _task(TaskState.TASK_STATE_WORKING)
     first = await _save(store, task, TaskVersion.MISSING)
-    async with Proxy(shared_server.port) as proxy, mq9.connect(proxy.url, timeout_s=DEADLINE_S, silence_s=DEADLINE_S) as behind:
+    async with (
+        Proxy(shared_server.port) as proxy,
+        mq9.connect(proxy.url, timeout_s=DEADLINE_S, silence_s=DEADLINE_S) as behind,
+    ):
         proxy.lose_replies = True
         saving = asyncio.create_task(_save(MailboxTaskStore(behind, address), task, first))
         await proxy.has_dropped.wait()
@@ -174,7 +179,9 @@ async def test_lists_and_deletes_tasks(store: MailboxTaskStore) -> None:
             break
         wanted.page_token = page.next_page_token
     assert sorted(found) == sorted(task.id for task in tasks)
-    assert {task.context_id for task in (await store.list(ListTasksRequest(context_id="b"), ANNA)).tasks} == {"b"}
+    assert {
+        task.context_id for task in (await store.list(ListTasksRequest(context_id="b"), ANNA)).tasks
+    } == {"b"}
     assert not (await store.list(ListTasksRequest(status=TaskState.TASK_STATE_FAILED), ANNA)).tasks
     assert not (await store.list(ListTasksRequest(), BEN)).tasks
     for _ in range(2):

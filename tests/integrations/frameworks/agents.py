@@ -46,17 +46,25 @@ class Order:
 
     @property
     def options(self) -> dict[str, Any]:
-        return {"budget": Budget(model_calls=self.model_calls), "tools_with_steps": self.tools_with_steps, "stream": self.stream}
+        return {
+            "budget": Budget(model_calls=self.model_calls),
+            "tools_with_steps": self.tools_with_steps,
+            "stream": self.stream,
+        }
 
     @property
     def instructions(self) -> str:
         return "Be brief." if self.is_changed else "Be friendly."
 
     def client(self) -> Any:
-        return import_module("openai").AsyncOpenAI(base_url=self.models, api_key="none", max_retries=0)
+        return import_module("openai").AsyncOpenAI(
+            base_url=self.models, api_key="none", max_retries=0
+        )
 
     async def effect(self, name: str, text: str) -> str:
-        async with aiohttp.request("POST", f"{self.models}/effect", json={"name": name, "text": text}) as response:
+        async with aiohttp.request(
+            "POST", f"{self.models}/effect", json={"name": name, "text": text}
+        ) as response:
             reply = await response.text()
         failures = {
             "later": mq9.RetryLater(0),
@@ -103,7 +111,9 @@ def pydantic_ai(order: Order) -> Any:
         instructions=order.instructions,
         model_settings={"max_tokens": order.max_tokens} if order.max_tokens else None,
         tools=[] if order.has_no_tools else tools,
-        output_type=str if order.has_no_tools else [str, agent_hand_off(order.helper, "Takes over", name="transfer_to_helper")],
+        output_type=str
+        if order.has_no_tools
+        else [str, agent_hand_off(order.helper, "Takes over", name="transfer_to_helper")],
     )
     return agent_worker(agent, **order.options)
 
@@ -121,13 +131,21 @@ def openai_agents(order: Order) -> Any:
         agents.function_tool(confirm),
         agent_tool(order.helper, "Helps", name="ask_helper"),
     ]
-    hand_off = agents.handoff(agent_hand_off(order.helper, "Takes over"), tool_name_override="transfer_to_helper")
+    hand_off = agents.handoff(
+        agent_hand_off(order.helper, "Takes over"), tool_name_override="transfer_to_helper"
+    )
     agent = agents.Agent("tester", instructions=order.instructions, model=order.model)
     if not order.has_no_tools:
         agent = agent.clone(tools=tools, handoffs=[hand_off])
-    provider = agents.OpenAIProvider(openai_client=order.client(), use_responses=not order.has_no_tools)
+    provider = agents.OpenAIProvider(
+        openai_client=order.client(), use_responses=not order.has_no_tools
+    )
     settings = agents.ModelSettings(max_tokens=order.max_tokens, include_usage=True)
-    return agent_worker(agent, run_config=agents.RunConfig(model_provider=provider, model_settings=settings), **order.options)
+    return agent_worker(
+        agent,
+        run_config=agents.RunConfig(model_provider=provider, model_settings=settings),
+        **order.options,
+    )
 
 
 def _model_and_tools(order: Order) -> tuple[Any, list[Any]]:
@@ -143,13 +161,20 @@ def _model_and_tools(order: Order) -> tuple[Any, list[Any]]:
     async def send(text: str) -> str:
         """Sends."""
         question = {"approve": "send", "arguments": {"text": text}}
-        is_approved = interrupt("May I send it?" if order.is_changed else question, response_schema=bool)
+        is_approved = interrupt(
+            "May I send it?" if order.is_changed else question, response_schema=bool
+        )
         return await order.effect("send", text) if is_approved else REFUSAL
 
     helpers = [agent_tool(order.helper, "Helps", name="ask_helper")]
     helpers.append(agent_tool(order.helper, "Takes over", name="transfer_to_helper", hand_off=True))
     model = ChatOpenAI(
-        model=order.model, base_url=order.models, api_key="none", max_retries=0, stream_usage=True, max_tokens=order.max_tokens
+        model=order.model,
+        base_url=order.models,
+        api_key="none",
+        max_retries=0,
+        stream_usage=True,
+        max_tokens=order.max_tokens,
     )
     return model, [] if order.has_no_tools else [tool(search), tool(send), tool(confirm), *helpers]
 
@@ -165,11 +190,21 @@ def langgraph(order: Order) -> Any:
     model = model.bind_tools(tools) if tools else model
 
     async def think(state: MessagesState) -> dict[str, Any]:
-        return {"messages": [await model.ainvoke([("system", order.instructions), *state["messages"]])]}
+        return {
+            "messages": [await model.ainvoke([("system", order.instructions), *state["messages"]])]
+        }
 
-    graph = StateGraph(MessagesState).add_node(think).add_node("tools", ToolNode(tools)).add_edge(START, "think")
+    graph = (
+        StateGraph(MessagesState)
+        .add_node(think)
+        .add_node("tools", ToolNode(tools))
+        .add_edge(START, "think")
+    )
     graph.add_conditional_edges("think", tools_condition)
-    graph.add_conditional_edges("tools", lambda state: END if state["messages"][-1].name == "transfer_to_helper" else "think")
+    graph.add_conditional_edges(
+        "tools",
+        lambda state: END if state["messages"][-1].name == "transfer_to_helper" else "think",
+    )
     return graph_worker(graph.compile(name="tester"), **order.options)
 
 
@@ -180,7 +215,9 @@ def langchain(order: Order) -> Any:
     from mq9.integrations.langgraph import graph_worker
 
     model, tools = _model_and_tools(order)
-    return graph_worker(create_agent(model, tools, system_prompt=order.instructions, name="tester"), **order.options)
+    return graph_worker(
+        create_agent(model, tools, system_prompt=order.instructions, name="tester"), **order.options
+    )
 
 
 def _report_spans(order: Order) -> None:

@@ -28,7 +28,11 @@ StartWorker = Callable[[dict[str, Any]], Kill]
 
 
 def _start_node(order: dict[str, Any]) -> Kill:
-    process = subprocess.Popen(["node", "conformance/ai-sdk-worker.js", json.dumps(order)], cwd=source("js"), env=environment())
+    process = subprocess.Popen(
+        ["node", "conformance/ai-sdk-worker.js", json.dumps(order)],
+        cwd=source("js"),
+        env=environment(),
+    )
 
     def kill() -> None:
         process.kill()
@@ -51,7 +55,9 @@ def templates() -> Iterator[Callable[[str], StartWorker]]:
         if framework not in processes:
             command = [sys.executable, "-m", "tests.integrations.frameworks.agents", framework]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-            processes[framework] = stack.enter_context(subprocess.Popen(command, cwd=ROOT, env=environment(), text=True, **pipes))
+            processes[framework] = stack.enter_context(
+                subprocess.Popen(command, cwd=ROOT, env=environment(), text=True, **pipes)
+            )
         processes[framework].stdin.write(json.dumps(order) + "\n")
         processes[framework].stdin.flush()
         return partial(_kill, int(processes[framework].stdout.readline()))
@@ -76,7 +82,13 @@ def models() -> Iterator[ModelServer]:
 class Stage:
     """One agent with one worker, and a helper agent that the test runs itself."""
 
-    def __init__(self, client: mq9.Client, models: ModelServer, start_worker: StartWorker, order: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        client: mq9.Client,
+        models: ModelServer,
+        start_worker: StartWorker,
+        order: dict[str, Any],
+    ) -> None:
         self.client, self.models = client, models
         self.address, self.helper = order["address"], order["helper"]
         self._start_worker, self._order = start_worker, order
@@ -112,12 +124,22 @@ class Stage:
 
 @asynccontextmanager
 async def open_stage(
-    url: str, models: ModelServer, start_worker: StartWorker, name: str | None = None, **connect: Any
+    url: str,
+    models: ModelServer,
+    start_worker: StartWorker,
+    name: str | None = None,
+    **connect: Any,
 ) -> AsyncIterator[Stage]:
     async with mq9.connect(url, **connect) as client:
         address = await client.mailbox_create(name, ttl_s=3600, max_deliver=20, retry_delay_s=[0])
         helper = await client.mailbox_create(ttl_s=3600)
-        order = {"url": url, "address": address, "helper": helper, "models": models.url, "connect": connect}
+        order = {
+            "url": url,
+            "address": address,
+            "helper": helper,
+            "models": models.url,
+            "connect": connect,
+        }
         stage = Stage(client, models, start_worker, order)
         try:
             yield stage
@@ -126,6 +148,8 @@ async def open_stage(
 
 
 @pytest.fixture
-async def stage(framework: str, shared_server: ServerProcess, models: ModelServer, templates: Any) -> AsyncIterator[Stage]:
+async def stage(
+    framework: str, shared_server: ServerProcess, models: ModelServer, templates: Any
+) -> AsyncIterator[Stage]:
     async with open_stage(shared_server.url, models, templates(framework)) as opened:
         yield opened

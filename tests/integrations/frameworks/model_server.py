@@ -78,26 +78,36 @@ class ModelServer(ThreadingHTTPServer):
 
     def turn_of(self, request: dict[str, Any]) -> Turn:
         messages = request.get("messages") or request["input"]
-        return self.turn_for([{"role": "user", "content": messages}] if isinstance(messages, str) else messages)
+        return self.turn_for(
+            [{"role": "user", "content": messages}] if isinstance(messages, str) else messages
+        )
 
     def turn_for(self, messages: list[dict[str, Any]]) -> Turn:
         start = max(index for index, each in enumerate(messages) if each.get("role") == "user")
         text = _text_of(messages[start]["content"])
         order = json.loads((text if "PLAN " in text else self.default_plan).rpartition("PLAN ")[2])
-        results = [each for each in messages[start:] if each.get("role") == "tool" or each.get("type") in _RESULTS]
+        results = [
+            each
+            for each in messages[start:]
+            if each.get("role") == "tool" or each.get("type") in _RESULTS
+        ]
         turns, number, seen = order["turns"], 0, 0
         while seen < len(results) and turns and (order["is_endless"] or number < len(turns)):
             seen, number = seen + len(turns[number % len(turns)]), number + 1
         words = [f"{secrets.token_hex(3)} " for _ in range(3)]
         if not (order["is_endless"] or number < len(turns)):
-            quoted = [f"<{_text_of(each.get('content', each.get('output')))[:200]}>" for each in results]
+            quoted = [
+                f"<{_text_of(each.get('content', each.get('output')))[:200]}>" for each in results
+            ]
             return Turn(f"model {number}", words + quoted, [])
         calls = [
             {
                 "id": f"call_{index if self.has_equal_ids else secrets.token_hex(6)}",
                 "name": name,
                 "arguments": json.dumps(
-                    value if isinstance(value, dict) else {"text": value.replace("RANDOM", words[0].strip())}
+                    value
+                    if isinstance(value, dict)
+                    else {"text": value.replace("RANDOM", words[0].strip())}
                 ),
             }
             for index, (name, value) in enumerate(turns[number % len(turns)])
@@ -106,7 +116,9 @@ class ModelServer(ThreadingHTTPServer):
 
 
 def _text_of(content: Any) -> str:
-    return content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
+    return (
+        content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
+    )
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -123,7 +135,9 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.path.endswith("/effect"):
             label = f"{body['name']} {body['text']}"
             self._count(label)
-            self._reply(200, (server.outcomes.get(label) or [f"{label} {secrets.token_hex(3)}"]).pop(0))
+            self._reply(
+                200, (server.outcomes.get(label) or [f"{label} {secrets.token_hex(3)}"]).pop(0)
+            )
         else:
             server.requests.append(body)
             self._respond(body, server.turn_of(body))
@@ -150,7 +164,12 @@ class _Handler(BaseHTTPRequestHandler):
     def _respond(self, body: dict[str, Any], turn: Turn) -> None:
         if statuses := self.server.outcomes.get(turn.label):
             self._count(turn.label)
-            self._reply(statuses.pop(0), json.dumps({"error": {"message": "the model refuses", "type": "invalid_request_error"}}))
+            self._reply(
+                statuses.pop(0),
+                json.dumps(
+                    {"error": {"message": "the model refuses", "type": "invalid_request_error"}}
+                ),
+            )
             return
         is_chat = "messages" in body
         if not body.get("stream"):
@@ -159,7 +178,9 @@ class _Handler(BaseHTTPRequestHandler):
             return
         self._reply(200, "", "text/event-stream")
         has_usage = (body.get("stream_options") or {}).get("include_usage", False)
-        for number, event in enumerate(_chunks(turn, has_usage=has_usage) if is_chat else _events(turn)):
+        for number, event in enumerate(
+            _chunks(turn, has_usage=has_usage) if is_chat else _events(turn)
+        ):
             if number == 2:  # the client has a part of the text
                 self._count(turn.label)
             if number == 3 and turn.label in self.server.truncated:
@@ -172,21 +193,44 @@ class _Handler(BaseHTTPRequestHandler):
 # --- /chat/completions ------------------------------------------------------------------------------------------------
 
 _HEAD = {"created": 1_700_000_000, "model": "small-2026"}
-_CHAT_USAGE = {"prompt_tokens": INPUT_TOKENS, "completion_tokens": OUTPUT_TOKENS, "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS}
+_CHAT_USAGE = {
+    "prompt_tokens": INPUT_TOKENS,
+    "completion_tokens": OUTPUT_TOKENS,
+    "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS,
+}
 
 
 def _chat_calls(turn: Turn) -> list[dict[str, Any]]:
     return [
-        {"index": index, "id": call["id"], "type": "function", "function": {"name": call["name"], "arguments": call["arguments"]}}
+        {
+            "index": index,
+            "id": call["id"],
+            "type": "function",
+            "function": {"name": call["name"], "arguments": call["arguments"]},
+        }
         | (turn.call_fields or {})
         for index, call in enumerate(turn.calls)
     ]
 
 
 def _completion(turn: Turn) -> dict[str, Any]:
-    message = {"role": "assistant", "content": "".join(turn.words), "tool_calls": _chat_calls(turn) or None}
-    choice = {"index": 0, "message": message, "finish_reason": "tool_calls" if turn.calls else "stop"}
-    return {**_HEAD, "id": secrets.token_hex(6), "object": "chat.completion", "choices": [choice], "usage": _CHAT_USAGE}
+    message = {
+        "role": "assistant",
+        "content": "".join(turn.words),
+        "tool_calls": _chat_calls(turn) or None,
+    }
+    choice = {
+        "index": 0,
+        "message": message,
+        "finish_reason": "tool_calls" if turn.calls else "stop",
+    }
+    return {
+        **_HEAD,
+        "id": secrets.token_hex(6),
+        "object": "chat.completion",
+        "choices": [choice],
+        "usage": _CHAT_USAGE,
+    }
 
 
 def _chunks(turn: Turn, *, has_usage: bool) -> Iterator[dict[str, Any]]:
@@ -196,7 +240,12 @@ def _chunks(turn: Turn, *, has_usage: bool) -> Iterator[dict[str, Any]]:
     ]
     for delta in deltas:
         yield {**head, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
-    yield {**head, "choices": [{"index": 0, "delta": {}, "finish_reason": "tool_calls" if turn.calls else "stop"}]}
+    yield {
+        **head,
+        "choices": [
+            {"index": 0, "delta": {}, "finish_reason": "tool_calls" if turn.calls else "stop"}
+        ],
+    }
     if has_usage:
         yield {**head, "choices": [], "usage": _CHAT_USAGE}
 
@@ -214,17 +263,33 @@ def _response(turn: Turn) -> dict[str, Any]:
         "content": [text],
     }
     calls = [
-        {"type": "function_call", "id": f"fc_{secrets.token_hex(6)}", "call_id": each["id"], "name": each["name"],
-         "arguments": each["arguments"], "status": "completed"}
+        {
+            "type": "function_call",
+            "id": f"fc_{secrets.token_hex(6)}",
+            "call_id": each["id"],
+            "name": each["name"],
+            "arguments": each["arguments"],
+            "status": "completed",
+        }
         for each in turn.calls
     ]
     usage = {
-        "input_tokens": INPUT_TOKENS, "output_tokens": OUTPUT_TOKENS, "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS,
-        "input_tokens_details": {"cached_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0},
+        "input_tokens": INPUT_TOKENS,
+        "output_tokens": OUTPUT_TOKENS,
+        "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS,
+        "input_tokens_details": {"cached_tokens": 0},
+        "output_tokens_details": {"reasoning_tokens": 0},
     }
     return {
-        "id": f"resp_{secrets.token_hex(6)}", "object": "response", "created_at": _HEAD["created"], "model": _HEAD["model"],
-        "status": "completed", "output": [message, *calls], "usage": usage, "parallel_tool_calls": True, "tool_choice": "auto",
+        "id": f"resp_{secrets.token_hex(6)}",
+        "object": "response",
+        "created_at": _HEAD["created"],
+        "model": _HEAD["model"],
+        "status": "completed",
+        "output": [message, *calls],
+        "usage": usage,
+        "parallel_tool_calls": True,
+        "tool_choice": "auto",
         "tools": [],
     }
 
@@ -234,12 +299,25 @@ def _events(turn: Turn) -> Iterator[dict[str, Any]]:
     message, *calls = response["output"]
     place = {"item_id": message["id"], "output_index": 0, "content_index": 0}
     events = [
-        {"type": "response.created", "response": {**response, "status": "in_progress", "output": [], "usage": None}},
-        {"type": "response.output_item.added", "output_index": 0, "item": {**message, "content": []}},
-        *({"type": "response.output_text.delta", "delta": word, "logprobs": [], **place} for word in turn.words),
+        {
+            "type": "response.created",
+            "response": {**response, "status": "in_progress", "output": [], "usage": None},
+        },
+        {
+            "type": "response.output_item.added",
+            "output_index": 0,
+            "item": {**message, "content": []},
+        },
+        *(
+            {"type": "response.output_text.delta", "delta": word, "logprobs": [], **place}
+            for word in turn.words
+        ),
         {"type": "response.output_item.done", "output_index": 0, "item": message},
     ]
     for index, call in enumerate(calls, 1):
-        events += [{"type": f"response.output_item.{each}", "output_index": index, "item": call} for each in ("added", "done")]
+        events += [
+            {"type": f"response.output_item.{each}", "output_index": index, "item": call}
+            for each in ("added", "done")
+        ]
     events.append({"type": "response.completed", "response": response})
     return (event | {"sequence_number": number} for number, event in enumerate(events))

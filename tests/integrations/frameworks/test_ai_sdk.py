@@ -15,7 +15,11 @@ from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.integrations.frameworks.test_adapters import make_keys, next_question, until_it_sleeps
 from tests.support.server import ServerProcess
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.parametrize("framework", ["ai_sdk"], indirect=True)]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.slow,
+    pytest.mark.parametrize("framework", ["ai_sdk"], indirect=True),
+]
 
 
 async def test_call_without_a_result_does_not_end_the_chat(stage: Stage) -> None:
@@ -39,26 +43,44 @@ async def test_hand_off_relays_types_and_sources(stage: Stage) -> None:
 
 
 async def test_labels_of_a_sealed_task_are_sealed(
-    framework: str, shared_server: ServerProcess, models: ModelServer, templates: Any, tmp_path: Path
+    framework: str,
+    shared_server: ServerProcess,
+    models: ModelServer,
+    templates: Any,
+    tmp_path: Path,
 ) -> None:
     keys = {name: str(value) for name, value in make_keys(tmp_path).options("planner").items()}
     async with open_stage(shared_server.url, models, templates(framework), **keys) as stage:
         task = await stage.submit(plan([("search", "a")]), seal_for="planner")
         for typed, types in ((False, ["text"]), (True, ["text", "tool_call", "tool_result"])):
-            labels = {(part.type, part.source) async for part in task.stream(typed=typed) if part.kind == "part"}
+            labels = {
+                (part.type, part.source)
+                async for part in task.stream(typed=typed)
+                if part.kind == "part"
+            }
             assert labels == {(each, "tester") for each in types}
-        stored = json.dumps(await stage.client.command("TASK.STREAM", stage.address, task.reader.name, fields={"typed": True}))
+        stored = json.dumps(
+            await stage.client.command(
+                "TASK.STREAM", stage.address, task.reader.name, fields={"typed": True}
+            )
+        )
         assert not [word for word in ("tester", "search", "tool_call") if word in stored]
 
 
-@pytest.mark.parametrize(("if_busy", "states"), [("wait", "completed completed"), ("interrupt", "canceled completed")])
-async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: str, states: str) -> None:
+@pytest.mark.parametrize(
+    ("if_busy", "states"), [("wait", "completed completed"), ("interrupt", "canceled completed")]
+)
+async def test_message_during_an_approval_gets_the_past(
+    stage: Stage, if_busy: str, states: str
+) -> None:
     stage.start(if_busy=if_busy)
     talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
     stage.models.outcomes["search a"] = ["found " * 50_000]
     # the SDK copies it to the result
     stage.models.call_fields = {"extra_content": {"google": {"thought_signature": "signed"}}}
-    first = await stage.submit(plan([("search", "a")], [("send", {"text": "x" * 20_000 + "/etc"})]), **talk)
+    first = await stage.submit(
+        plan([("search", "a")], [("send", {"text": "x" * 20_000 + "/etc"})]), **talk
+    )
     question = await next_question(first)
     assert question.value["arguments"]["text"].endswith("/etc")
     second = await stage.submit(plan(), **talk)
@@ -72,7 +94,10 @@ async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: s
     await Transcript(stage.client, talk["session"]).trim(keep=1, summary="Ann has moved.")
     await (await stage.submit(plan(), **talk)).result()
     _, summary, *rest = stage.models.requests[-1]["messages"]
-    assert ("Ann has moved." in summary["content"], [each["role"] for each in rest]) == (True, ["user", "assistant", "user"])
+    assert ("Ann has moved." in summary["content"], [each["role"] for each in rest]) == (
+        True,
+        ["user", "assistant", "user"],
+    )
 
 
 async def test_retried_turn_gets_a_new_place(stage: Stage) -> None:
@@ -122,7 +147,9 @@ async def test_errors_of_the_provider(stage: Stage) -> None:
 async def test_parallel_subtasks_share_one_budget(stage: Stage) -> None:
     stage.start(helper=stage.address)
     stage.models.default_plan = plan([("search", "a")], is_endless=True)
-    task = await stage.submit(plan([("ask_helper", "a"), ("ask_helper", "b")]), headers={"budget-model-calls": "5"})
+    task = await stage.submit(
+        plan([("ask_helper", "a"), ("ask_helper", "b")]), headers={"budget-model-calls": "5"}
+    )
     with pytest.raises(mq9.TaskFailed, match="budget of 5"):
         await task.result()
     assert len(stage.models.requests) == 5

@@ -31,7 +31,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(180, func
 
 
 @pytest.fixture(scope="module")
-def broker(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+def broker(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ServerProcess]:
     server = _server(request.config, tmp_path_factory.mktemp("approvals"), http_port=0).start()
     yield server
     _finish(server)
@@ -54,7 +56,9 @@ class Person:
         """The request of its buttons, which tests/broker/test_console_tasks.py checks in a browser."""
         address, name = self.task.id.split("/")
         with suppress(mq9.RequestError):
-            await self.host.client.post(address, answer, {}, {"mq9-task": name, "mq9-if-generation": self.question.id[1:]})
+            await self.host.client.post(
+                address, answer, {}, {"mq9-task": name, "mq9-if-generation": self.question.id[1:]}
+            )
 
     async def http(self, answer: Any) -> None:
         await self._post(self.task.id.replace("/", "/tasks/"), answer)
@@ -70,16 +74,22 @@ class Person:
         await asyncio.to_thread(Cli(self.server.url), "task", "answer", self.task.id, stdin=answer)
 
     async def mcp_form(self, answer: str) -> None:
-        await self.host.on_task("update", {"taskId": self.task.id}, inputResponses={self.question.id: accept(answer)})
+        await self.host.on_task(
+            "update", {"taskId": self.task.id}, inputResponses={self.question.id: accept(answer)}
+        )
 
     async def mcp_tool(self, answer: str) -> None:
         with suppress(mq9.RequestError, ToolFailed):
-            await AgentTools(self.host.client, "person", "").ask_agent(self.task.id, answer, wait_s=0)
+            await AgentTools(self.host.client, "person", "").ask_agent(
+                self.task.id, answer, wait_s=0
+            )
 
     async def a2a(self, answer: str) -> None:
         address, name = self.task.id.split("/")
         with suppress(InvalidParamsError):
-            await RemoteAgent(self.host.client, address, is_plain=True).send(request("", answer, task_id=name), None)
+            await RemoteAgent(self.host.client, address, is_plain=True).send(
+                request("", answer, task_id=name), None
+            )
 
 
 # An unusable answer, a no and a yes.
@@ -96,7 +106,10 @@ CHANNELS: dict[Callable[[Person, Any], Awaitable[None]], tuple[Any, Any, Any]] =
 
 
 async def check_channels(
-    server: ServerProcess, client: mq9.Client, submit: Callable[[], Awaitable[mq9.Task]], executions: Callable[[], int]
+    server: ServerProcess,
+    client: mq9.Client,
+    submit: Callable[[], Awaitable[mq9.Task]],
+    executions: Callable[[], int],
 ) -> None:
     async with serving(client, f"host.{secrets.token_hex(4)}") as url:
         host = Host(url, client, "")
@@ -111,11 +124,17 @@ async def check_channels(
                 assert executions() - before == expected, (channel, answers)
 
 
-@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents", "langchain", "ai_sdk"], indirect=True)
-async def test_adapter_obeys_each_channel(framework: str, broker: ServerProcess, models: ModelServer, templates: Any) -> None:
+@pytest.mark.parametrize(
+    "framework", ["pydantic_ai", "openai_agents", "langchain", "ai_sdk"], indirect=True
+)
+async def test_adapter_obeys_each_channel(
+    framework: str, broker: ServerProcess, models: ModelServer, templates: Any
+) -> None:
     async with open_stage(broker.url, models, templates(framework)) as stage:
         prompt = plan([("send", "a")])
-        await check_channels(broker, stage.client, lambda: stage.submit(prompt), lambda: models.calls.count("send a"))
+        await check_channels(
+            broker, stage.client, lambda: stage.submit(prompt), lambda: models.calls.count("send a")
+        )
 
 
 def worker_for(way: str, paid: list[int]) -> Any:
@@ -134,7 +153,9 @@ async def test_question_obeys_each_channel(way: str, broker: ServerProcess) -> N
     async with mq9.connect(broker.url) as client:
         address = await client.mailbox_create(ttl_s=600)
         async with client.work(address, worker_for(way, paid)):
-            await check_channels(broker, client, lambda: client.submit(address, "7"), lambda: len(paid))
+            await check_channels(
+                broker, client, lambda: client.submit(address, "7"), lambda: len(paid)
+            )
 
 
 @pytest.mark.parametrize("first", [True, False])
@@ -152,4 +173,11 @@ async def test_retry_keeps_each_decision_with_its_call(stage: Stage, first: bool
         await task.result()
     await task.retry()
     await task.result()
-    assert stage.models.calls == ["model 0", *["send a"] * first, "model 1", *["send a"] * (not first), "model 2", "model 2"]
+    assert stage.models.calls == [
+        "model 0",
+        *["send a"] * first,
+        "model 1",
+        *["send a"] * (not first),
+        "model 2",
+        "model 2",
+    ]

@@ -51,10 +51,14 @@ class Page:
         await self.until(f"{LOG}.lastChild.innerText.includes({json.dumps(text)}) && {IDLE}")
 
     async def click(self, label: str) -> None:
-        await self.until(f"![...document.querySelectorAll('button')].find((each) => each.textContent === {label!r}).click()")
+        await self.until(
+            f"![...document.querySelectorAll('button')].find((each) => each.textContent === {label!r}).click()"
+        )
 
     async def enter(self, text: str, field: str = "text") -> None:
-        await self.until(f"{IDLE} && (document.getElementsByName({field!r})[0].value = {json.dumps(text)})")
+        await self.until(
+            f"{IDLE} && (document.getElementsByName({field!r})[0].value = {json.dumps(text)})"
+        )
         await self.click("Send" if field == "text" else "Answer")
 
     async def reload(self) -> None:
@@ -63,17 +67,25 @@ class Page:
 
     def parts(self) -> Any:
         """Of the last message: each text without its source, and the state of each tool call."""
-        return self.tab.run(f"[...{LOG}.lastChild.children].map((each) => each.className || each.lastChild.textContent)")
+        return self.tab.run(
+            f"[...{LOG}.lastChild.children].map((each) => each.className || each.lastChild.textContent)"
+        )
 
 
 @asynccontextmanager
-async def open_page(tab: browser.Browser, directory: Path, url: str, agent: str) -> AsyncIterator[Page]:
+async def open_page(
+    tab: browser.Browser, directory: Path, url: str, agent: str
+) -> AsyncIterator[Page]:
     modules = shutil.copytree(ROOT / "docs/examples/chat-page", directory / "page") / "node_modules"
     modules.mkdir()
     (modules / "mq9").symlink_to(source("js"))
     for name in ("@ai-sdk", "ai", "esbuild", "react", "react-dom"):
         (modules / name).symlink_to(source("js") / "node_modules" / name)
-    options: Any = {"cwd": modules.parent, "env": environment() | {"MQ9_URL": url}, "stdout": subprocess.PIPE}
+    options: Any = {
+        "cwd": modules.parent,
+        "env": environment() | {"MQ9_URL": url},
+        "stdout": subprocess.PIPE,
+    }
     server = await asyncio.create_subprocess_exec("node", "server.mjs", agent, "0", **options)
     try:
         assert server.stdout is not None
@@ -103,18 +115,33 @@ async def check_approvals(page: Page, stage: Stage) -> None:
     _, searched, sent, _, denied, answer = page.parts()
     (task,) = (await stage.client.task_list(stage.address)).tasks
     assert answer == await stage.client.task(task.id).result()
-    assert (searched, sent, denied.partition("-")[0]) == ("output-available", "output-available", "output")
-    assert sorted(stage.models.calls) == ["model 0", "model 1", "model 2", "model 2", "search a", "send b"]
+    assert (searched, sent, denied.partition("-")[0]) == (
+        "output-available",
+        "output-available",
+        "output",
+    )
+    assert sorted(stage.models.calls) == [
+        "model 0",
+        "model 1",
+        "model 2",
+        "model 2",
+        "search a",
+        "send b",
+    ]
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents", "langchain"], indirect=True)
-async def test_page_works_with_python_agents(stage: Stage, tab: Any, tmp_path: Path, shared_server: ServerProcess) -> None:
+async def test_page_works_with_python_agents(
+    stage: Stage, tab: Any, tmp_path: Path, shared_server: ServerProcess
+) -> None:
     stage.start()
     async with open_page(tab, tmp_path, shared_server.url, stage.address) as page:
         await check_approvals(page, stage)
 
 
-async def test_page_on_a_cluster_outlives_its_worker(models: ModelServer, templates: Any, tab: Any, tmp_path: Path) -> None:
+async def test_page_on_a_cluster_outlives_its_worker(
+    models: ModelServer, templates: Any, tab: Any, tmp_path: Path
+) -> None:
     async with Cluster(tmp_path, metas=1) as cluster:
         await cluster.settled()
         first, second, *_ = (each.url for each in cluster.running)
@@ -136,22 +163,34 @@ async def test_page_on_a_cluster_outlives_its_worker(models: ModelServer, templa
             assert "Oslo" in json.dumps(models.requests[-1])
             await page.reload()
             await page.shows("<search e")
-            assert tab.run(f"[{LOG}.children.length, {LOG}.querySelectorAll('section').length]") == [6, 5]
+            assert tab.run(
+                f"[{LOG}.children.length, {LOG}.querySelectorAll('section').length]"
+            ) == [6, 5]
 
 
 async def clerk(text: str, task: mq9.RunningTask) -> Any:
     if text == "fail" and task.message.attempt == 1:
         raise mq9.TaskFailed("the password is wrong")
     task.emit("Hm.", type="reasoning")
-    for source_name, word in (("tea", "Green "), ("coffee", "Black "), ("tea", "tea."), ("coffee", "coffee.")):
+    for source_name, word in (
+        ("tea", "Green "),
+        ("coffee", "Black "),
+        ("tea", "tea."),
+        ("coffee", "coffee."),
+    ):
         task.emit(word, source=source_name)
     return {"cups": await task.ask("How many cups?", type=int)}
 
 
-async def test_page_has_questions_sources_and_errors(tab: Any, tmp_path: Path, shared_server: ServerProcess) -> None:
+async def test_page_has_questions_sources_and_errors(
+    tab: Any, tmp_path: Path, shared_server: ServerProcess
+) -> None:
     async with mq9.connect(shared_server.url) as client:
         address = await client.mailbox_create(ttl_s=600)
-        async with client.work(address, clerk), open_page(tab, tmp_path, shared_server.url, address) as page:
+        async with (
+            client.work(address, clerk),
+            open_page(tab, tmp_path, shared_server.url, address) as page,
+        ):
             await page.enter("fail")
             await page.shows("The agent could not reply.")
             await page.click("Retry")
@@ -163,13 +202,18 @@ async def test_page_has_questions_sources_and_errors(tab: Any, tmp_path: Path, s
             await page.enter("2", "answer")
             await page.shows('"cups": 2')
             assert page.parts()[:3] == ["Hm.", "Green tea.", "Black coffee."]
-            assert [each.state for each in (await client.task_list(address)).tasks] == ["completed", "canceled"]
+            assert [each.state for each in (await client.task_list(address)).tasks] == [
+                "completed",
+                "canceled",
+            ]
             await check_requests(page.url, address)
 
 
 async def check_requests(url: str, address: str) -> None:
     async def post(**body: Any) -> tuple[int, str]:
-        async with aiohttp.request("POST", f"{url}api/chat", json={"id": "chat"} | body) as response:
+        async with aiohttp.request(
+            "POST", f"{url}api/chat", json={"id": "chat"} | body
+        ) as response:
             return response.status, await response.text()
 
     _, history = await post(action="history")
@@ -179,5 +223,10 @@ async def check_requests(url: str, address: str) -> None:
     assert (await post(action="history"))[1] == history
     assert (await post(action="follow", turn=message["id"], id="another"))[0] == 404
     with_file = message | {"parts": [{"type": "file"}]}
-    for wrong in ({}, {"action": "stop"}, {"action": "retry", "message": message}, {"action": "send", "message": with_file}):
+    for wrong in (
+        {},
+        {"action": "stop"},
+        {"action": "retry", "message": message},
+        {"action": "send", "message": with_file},
+    ):
         assert (await post(**wrong))[0] == 400

@@ -22,7 +22,9 @@ from tests.support.keys import make_keys
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
-in_each_framework = pytest.mark.parametrize("make", [agents.openai_agents, agents.pydantic_ai, agents.langchain])
+in_each_framework = pytest.mark.parametrize(
+    "make", [agents.openai_agents, agents.pydantic_ai, agents.langchain]
+)
 
 
 class Order(agents.Order):
@@ -34,15 +36,26 @@ class Order(agents.Order):
 
 
 class Chat:
-    def __init__(self, client: mq9.Client, models: ModelServer, stack: AsyncExitStack, addresses: list[str]) -> None:
+    def __init__(
+        self, client: mq9.Client, models: ModelServer, stack: AsyncExitStack, addresses: list[str]
+    ) -> None:
         self.client, self.models, self._stack = client, models, stack
         self.address, self.helper, self.session = addresses
         self.options: dict[str, Any] = {"context": 1024}
 
-    async def serve(self, make: Any = agents.openai_agents, *, address: str = "", concurrency: int = 1, **fields: Any) -> None:
+    async def serve(
+        self,
+        make: Any = agents.openai_agents,
+        *,
+        address: str = "",
+        concurrency: int = 1,
+        **fields: Any,
+    ) -> None:
         order = Order("", self.address, self.models.url, self.helper)
         vars(order).update(fields)
-        await self._stack.enter_async_context(self.client.work(address or self.address, make(order), concurrency=concurrency))
+        await self._stack.enter_async_context(
+            self.client.work(address or self.address, make(order), concurrency=concurrency)
+        )
 
     async def say(self, text: str) -> mq9.Task:
         return await self.client.submit(self.address, text, session=self.session, **self.options)
@@ -54,9 +67,17 @@ class Chat:
 
 
 @pytest.fixture
-async def chat(shared_server: ServerProcess, models: ModelServer, tmp_path: Any) -> AsyncIterator[Chat]:
-    async with mq9.connect(shared_server.url, **make_keys(tmp_path).options("planner")) as client, AsyncExitStack() as stack:
-        addresses = [await client.mailbox_create(ttl_s=600, max_deliver=3, retry_delay_s=[0]) for _ in range(3)]
+async def chat(
+    shared_server: ServerProcess, models: ModelServer, tmp_path: Any
+) -> AsyncIterator[Chat]:
+    async with (
+        mq9.connect(shared_server.url, **make_keys(tmp_path).options("planner")) as client,
+        AsyncExitStack() as stack,
+    ):
+        addresses = [
+            await client.mailbox_create(ttl_s=600, max_deliver=3, retry_delay_s=[0])
+            for _ in range(3)
+        ]
         yield Chat(client, models, stack, addresses)
 
 
@@ -68,7 +89,9 @@ async def chat(shared_server: ServerProcess, models: ModelServer, tmp_path: Any)
         (agents.langchain, {"context": 1024}),
     ],
 )
-async def test_message_waits_for_an_open_approval(chat: Chat, make: Any, options: dict[str, Any]) -> None:
+async def test_message_waits_for_an_open_approval(
+    chat: Chat, make: Any, options: dict[str, Any]
+) -> None:
     await chat.serve(make)
     chat.options = options
     first = await chat.say(prompt := plan([("send", "a")]))
@@ -81,7 +104,9 @@ async def test_message_waits_for_an_open_approval(chat: Chat, make: Any, options
 
 
 @pytest.mark.parametrize("is_last", [False, True])
-async def test_retry_continues_a_turn_that_was_stopped_while_it_waited(chat: Chat, is_last: bool) -> None:
+async def test_retry_continues_a_turn_that_was_stopped_while_it_waited(
+    chat: Chat, is_last: bool
+) -> None:
     await chat.serve()
     first = await chat.say(plan([("send", "a")]))
     question, second = await next_question(first), await chat.say("second")
@@ -158,7 +183,10 @@ async def test_refused_input_leaves_the_history(chat: Chat, make: Any) -> None:
     for text in ("refused", plan([("search", "small"), ("search", "large")])):
         with pytest.raises(mq9.TaskFailed, match="the model refuses"):
             await (await chat.say(text)).result()
-    assert sorted(each[:12] for each in await chat.seen("Go on.", "tool")) == [NO_RESULT[:12], "search small"]
+    assert sorted(each[:12] for each in await chat.seen("Go on.", "tool")) == [
+        NO_RESULT[:12],
+        "search small",
+    ]
     assert "refused" not in json.dumps(chat.models.requests[-1])
 
 
@@ -208,4 +236,8 @@ async def test_parallel_subtasks_share_one_budget(chat: Chat, limit: int, state:
     task = await chat.client.submit(chat.address, prompt, headers=Budget(model_calls=limit).headers)
     await asyncio.gather(task.result(), return_exceptions=True)
     status = await task.status()
-    assert (len(chat.models.requests), status.usage.model_calls, status.state) == (limit, limit, state)
+    assert (len(chat.models.requests), status.usage.model_calls, status.state) == (
+        limit,
+        limit,
+        state,
+    )

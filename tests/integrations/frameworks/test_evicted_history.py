@@ -19,7 +19,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func
 
 # the adapters for Python share this code
 @pytest.mark.parametrize("framework", ["pydantic_ai", "ai_sdk"], indirect=True)
-async def test_history_outlives_the_steps(framework: str, models: ModelServer, templates: Any, tmp_path: Path) -> None:
+async def test_history_outlives_the_steps(
+    framework: str, models: ModelServer, templates: Any, tmp_path: Path
+) -> None:
     keys = {name: str(value) for name, value in make_keys(tmp_path).options("planner").items()}
     with MemoryServer(max_mailbox_bytes=MAILBOX_BYTES) as server:
         async with open_stage(server.url, models, templates(framework), **keys) as stage:

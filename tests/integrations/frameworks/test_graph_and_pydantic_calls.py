@@ -32,15 +32,22 @@ def pydantic_model(models: ModelServer) -> OpenAIChatModel:
 
 
 def pydantic_fallback(models: ModelServer, **options: Any) -> Any:
-    return agent_worker(Agent(FallbackModel(pydantic_model(models), pydantic_model(models))), **options)
+    return agent_worker(
+        Agent(FallbackModel(pydantic_model(models), pydantic_model(models))), **options
+    )
 
 
 def langchain_fallback(models: ModelServer, **options: Any) -> Any:
-    return graph_worker(create_agent(model_of(models), middleware=[ModelFallbackMiddleware(model_of(models))]), **options)
+    return graph_worker(
+        create_agent(model_of(models), middleware=[ModelFallbackMiddleware(model_of(models))]),
+        **options,
+    )
 
 
 @pytest.mark.parametrize("make", [pydantic_fallback, langchain_fallback])
-async def test_truncated_stream_is_billed_and_falls_back(make: Any, shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_truncated_stream_is_billed_and_falls_back(
+    make: Any, shared_server: ServerProcess, models: ModelServer
+) -> None:
     models.truncated.add("model 0")
     async with chat_with(shared_server, make(models)) as say:
         result, page = await say("Hello.")
@@ -52,7 +59,9 @@ async def test_truncated_stream_is_billed_and_falls_back(make: Any, shared_serve
 
 
 @pytest.mark.parametrize("make", [pydantic_fallback, langchain_fallback])
-async def test_next_attempt_waits_for_retry_after(make: Any, shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_next_attempt_waits_for_retry_after(
+    make: Any, shared_server: ServerProcess, models: ModelServer
+) -> None:
     models.outcomes, models.error_headers = {"model 0": [429, 429]}, {"Retry-After": "3000"}
     async with mq9.connect(shared_server.url) as client:
         address = await client.mailbox_create(ttl_s=3600, retry_delay_s=[0])
@@ -63,7 +72,9 @@ async def test_next_attempt_waits_for_retry_after(make: Any, shared_server: Serv
             assert ((await limited.status()).failed_attempts, len(models.calls)) == (1, 4)
 
 
-async def test_budget_stops_a_subagent_with_approvals(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_budget_stops_a_subagent_with_approvals(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     def publish(text: str) -> str:
         """Publishes."""
         return str(interrupt(text))
@@ -84,12 +95,18 @@ class Progress(CustomEvent, name="progress"):
     percent: int
 
 
-async def test_page_has_each_event_once_after_a_replay(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_page_has_each_event_once_after_a_replay(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     async def look(run: RunContext[None], text: str) -> str:
         await run.emit(Progress(percent=50))
         return text
 
-    agent = Agent(pydantic_model(models), name="shop", tools=[look, Tool(look, name="send", requires_approval=True)])
+    agent = Agent(
+        pydantic_model(models),
+        name="shop",
+        tools=[look, Tool(look, name="send", requires_approval=True)],
+    )
     async with chat_with(shared_server, agent_worker(agent)) as say:
         _, page = await say(plan([("look", "a")], [("send", "b")]), answer=False)
     assert {part.source for part in page} == {"shop"}
@@ -102,12 +119,18 @@ async def test_page_has_each_event_once_after_a_replay(shared_server: ServerProc
     ]
 
 
-async def test_message_history_is_never_ignored(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_message_history_is_never_ignored(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     history = [ModelRequest.user_text_prompt("example")]
-    async with chat_with(shared_server, agent_worker(Agent(pydantic_model(models)), message_history=history)) as say:
+    async with chat_with(
+        shared_server, agent_worker(Agent(pydantic_model(models)), message_history=history)
+    ) as say:
         await say("one")
         await say("two")
-        assert [each["content"] for each in models.requests[-1]["messages"] if each["role"] == "user"] == [
+        assert [
+            each["content"] for each in models.requests[-1]["messages"] if each["role"] == "user"
+        ] == [
             "example",
             "one",
             "two",
@@ -117,13 +140,21 @@ async def test_message_history_is_never_ignored(shared_server: ServerProcess, mo
             await say("three")
 
 
-async def test_system_prompt_outlasts_a_failed_first_turn(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_system_prompt_outlasts_a_failed_first_turn(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     models.outcomes = {"model 0": [500]}
-    async with chat_with(shared_server, agent_worker(Agent(pydantic_model(models), system_prompt="Be brief."))) as say:
+    async with chat_with(
+        shared_server, agent_worker(Agent(pydantic_model(models), system_prompt="Be brief."))
+    ) as say:
         with pytest.raises(mq9.TaskFailed):
             await say("one")
         await say("two")
-    assert [each["content"] for each in models.requests[-1]["messages"]] == ["Be brief.", "one", "two"]
+    assert [each["content"] for each in models.requests[-1]["messages"]] == [
+        "Be brief.",
+        "one",
+        "two",
+    ]
 
 
 @pytest.mark.parametrize(("limit", "runs"), [(None, 1), (1, 2)])
@@ -138,7 +169,11 @@ async def test_long_run_stays_in_memory_unless_it_blocks(
         await agent_worker(agent)(prompt)
 
     prompts: list[str] = []
-    agent = Agent(pydantic_model(models), tools=[look, Tool(look, name="send", requires_approval=True)], max_concurrency=limit)
+    agent = Agent(
+        pydantic_model(models),
+        tools=[look, Tool(look, name="send", requires_approval=True)],
+        max_concurrency=limit,
+    )
     async with chat_with(shared_server, work, cached_runs=1) as say:
         await say(plan([("look", "a")] * 50, [("send", "b")]))
     assert len(prompts) == runs

@@ -44,8 +44,15 @@ class Clerk(BaseChatModel):
 
     def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
         results = sorted(each.text for each in messages if each.type == "tool")
-        calls = [{"name": "refund", "args": {"order": int(each)}, "id": each} for each in messages[0].text.split()]
-        message = AIMessage(" ".join(results)) if results else AIMessage(secrets.token_hex(4), tool_calls=calls)
+        calls = [
+            {"name": "refund", "args": {"order": int(each)}, "id": each}
+            for each in messages[0].text.split()
+        ]
+        message = (
+            AIMessage(" ".join(results))
+            if results
+            else AIMessage(secrets.token_hex(4), tool_calls=calls)
+        )
         return ChatResult(generations=[ChatGeneration(message=message)])
 
 
@@ -53,7 +60,12 @@ class Database(InMemorySaver):
     """The adapter does not replace this checkpointer."""
 
 
-def clerk(paid: list[int], is_approved: Callable[[], Any] = lambda: True, review: Any = None, **options: Any) -> Any:
+def clerk(
+    paid: list[int],
+    is_approved: Callable[[], Any] = lambda: True,
+    review: Any = None,
+    **options: Any,
+) -> Any:
     def refund(order: int) -> str:
         """Refunds."""
         if not is_approved():
@@ -61,7 +73,11 @@ def clerk(paid: list[int], is_approved: Callable[[], Any] = lambda: True, review
         paid.append(order)
         return f"refunded {order}"
 
-    return create_agent(Clerk(), [refund], middleware=[HumanInTheLoopMiddleware({"refund": review}, **options)] if review else [])
+    return create_agent(
+        Clerk(),
+        [refund],
+        middleware=[HumanInTheLoopMiddleware({"refund": review}, **options)] if review else [],
+    )
 
 
 class Way(NamedTuple):
@@ -74,23 +90,38 @@ WAYS = {
     "condition": Way(partial(clerk, is_approved=lambda: bool(interrupt("Refund?")))),
     "standard question": Way(partial(clerk, is_approved=lambda: interrupt(QUESTION))),
     "word": Way(partial(clerk, is_approved=lambda: interrupt(QUESTION) != "no"), "yes", "no"),
-    "field": Way(partial(clerk, is_approved=lambda: bool(interrupt(QUESTION)["approved"])), {"approved": 1}, {"approved": 0}),
-    "middleware": Way(partial(clerk, review=True), {"decisions": [APPROVE]}, {"decisions": [REJECT]}),
-    "middleware per call": Way(partial(clerk, review=True, interrupt_mode="per_call"), APPROVE, REJECT),
+    "field": Way(
+        partial(clerk, is_approved=lambda: bool(interrupt(QUESTION)["approved"])),
+        {"approved": 1},
+        {"approved": 0},
+    ),
+    "middleware": Way(
+        partial(clerk, review=True), {"decisions": [APPROVE]}, {"decisions": [REJECT]}
+    ),
+    "middleware per call": Way(
+        partial(clerk, review=True, interrupt_mode="per_call"), APPROVE, REJECT
+    ),
 }
 
 
 async def without_mq9(make: Any, answer: Any, prompt: str = "7") -> tuple[str, list[int]]:
     paid: list[int] = []
-    graph, config = make(paid).copy({"checkpointer": InMemorySaver()}), {"configurable": {"thread_id": "1"}}
+    graph, config = (
+        make(paid).copy({"checkpointer": InMemorySaver()}),
+        {"configurable": {"thread_id": "1"}},
+    )
     (asked,) = (await graph.ainvoke({"messages": [prompt]}, config))["__interrupt__"]
-    return (await graph.ainvoke(Command(resume={asked.id: answer}), config))["messages"][-1].text, sorted(paid)
+    return (await graph.ainvoke(Command(resume={asked.id: answer}), config))["messages"][
+        -1
+    ].text, sorted(paid)
 
 
 async def result_of(graph: Any, payload: Any, answers: list[Any], attempts: int = 1) -> Any:
     """The graph must need exactly these answers."""
     left = list(answers)
-    outcome = await simulate(graph_worker(graph), payload, answers=lambda _: left.pop(0), attempts=attempts)
+    outcome = await simulate(
+        graph_worker(graph), payload, answers=lambda _: left.pop(0), attempts=attempts
+    )
     assert (outcome.state, left) == ("completed", []), outcome.reason
     return outcome.result
 
@@ -115,13 +146,20 @@ def edit(name: str = "refund") -> dict[str, Any]:
     return {"type": "edit", "edited_action": {"name": name, "args": {"order": 9}}}
 
 
-@pytest.mark.parametrize("decision", [APPROVE, edit(), REJECT | {"message": "too late"}, {"type": "respond", "message": "done"}])
+@pytest.mark.parametrize(
+    "decision",
+    [APPROVE, edit(), REJECT | {"message": "too late"}, {"type": "respond", "message": "done"}],
+)
 async def test_decisions_of_langchain_work_after_wrong_ones(decision: Any) -> None:
     wrong = [{"type": "perhaps"}, {"type": "edit"}, {"type": "respond"}, edit("unknown")]
     make = WAYS["middleware per call"].graph
     assert await with_mq9(make, *wrong, json.dumps(decision)) == await without_mq9(make, decision)
     make, right = WAYS["middleware"].graph, {"decisions": [REJECT, decision]}
-    answers = [{"decisions": [APPROVE]}, *({"decisions": [APPROVE, each]} for each in wrong), json.dumps(right)]
+    answers = [
+        {"decisions": [APPROVE]},
+        *({"decisions": [APPROVE, each]} for each in wrong),
+        json.dumps(right),
+    ]
     assert await with_mq9(make, *answers, prompt="7 8") == await without_mq9(make, right, "7 8")
 
 
@@ -160,7 +198,9 @@ def changes_the_state(state: State) -> State:
 
 
 @pytest.mark.parametrize("node", [returns_a_dict, returns_a_state, changes_the_state])
-async def test_state_gets_a_boolean_only_in_a_boolean_field(node: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_state_gets_a_boolean_only_in_a_boolean_field(
+    node: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     graph = graph_of(node)
     assert await result_of(graph, {}, ["no", "no"]) == {"approved": False, "value": "no"}
     assert not caplog.messages
@@ -176,7 +216,9 @@ async def test_state_gets_a_boolean_only_in_a_boolean_field(node: Any, caplog: p
         (lambda: interrupt("Days?", response_schema=Trip).days, [{"days": "many"}, {"days": 3}]),
     ],
 )
-async def test_unreadable_answer_reopens_the_question(read: Any, answers: list[Any], saver: Any) -> None:
+async def test_unreadable_answer_reopens_the_question(
+    read: Any, answers: list[Any], saver: Any
+) -> None:
     drafts = set()
 
     def plan(_: State) -> State:
@@ -197,13 +239,19 @@ async def test_failure_after_a_yes_does_not_approve_the_next_question(saver: Any
     def pay(_: State) -> State:
         return {"value": [interrupt("Pay?"), int(amounts.pop()), interrupt("Pay?")]}
 
-    assert await result_of(graph_of(pay, checkpointer=saver()), {}, [True, False], attempts=2) == {"value": [True, 5, False]}
+    assert await result_of(graph_of(pay, checkpointer=saver()), {}, [True, False], attempts=2) == {
+        "value": [True, 5, False]
+    }
 
 
 async def test_no_crash_turns_a_no_into_a_yes() -> None:
     paid: list[int] = []
-    inner = graph_of(lambda _: paid.append(7) if interrupt("Refund?") and interrupt("Really?") else None)
-    await simulate_crashes(graph_worker(graph_of(inner)), {}, answers={"Refund?": "yes", "Really?": "no"})
+    inner = graph_of(
+        lambda _: paid.append(7) if interrupt("Refund?") and interrupt("Really?") else None
+    )
+    await simulate_crashes(
+        graph_worker(graph_of(inner)), {}, answers={"Refund?": "yes", "Really?": "no"}
+    )
     assert paid == []
 
 
@@ -215,7 +263,9 @@ async def test_question_without_a_name_gets_its_answer(answer: str) -> None:
     async def work(payload: Any, task: mq9.RunningTask) -> Any:
         if not task.snapshot:
             earlier = graph.copy({"checkpointer": await TaskSaver.open(task)})
-            (asked,) = (await earlier.ainvoke(payload, {"configurable": {"thread_id": task.id}}))["__interrupt__"]
+            (asked,) = (await earlier.ainvoke(payload, {"configurable": {"thread_id": task.id}}))[
+                "__interrupt__"
+            ]
             task.snapshot = [[asked.id, asked.value]]
             await task.ask(asked.value)
         return await graph_worker(graph)(payload, task)
@@ -225,18 +275,28 @@ async def test_question_without_a_name_gets_its_answer(answer: str) -> None:
 
 
 async def test_answer_to_an_interrupt_passes_no_breakpoint() -> None:
-    inner = graph_of(lambda _: {"value": interrupt("Whom?")}, lambda _: {"approved": True}, interrupt_before=["node1"])
-    outcome = await simulate(graph_worker(graph_of(inner)), {}, answers={"Whom?": "Ada", "Continue before node1?": False})
+    inner = graph_of(
+        lambda _: {"value": interrupt("Whom?")},
+        lambda _: {"approved": True},
+        interrupt_before=["node1"],
+    )
+    outcome = await simulate(
+        graph_worker(graph_of(inner)), {}, answers={"Whom?": "Ada", "Continue before node1?": False}
+    )
     assert outcome.state == "canceled"
 
 
 async def test_breakpoint_in_the_options_asks_too() -> None:
     worker = graph_worker(graph_of(lambda _: {"approved": True}), interrupt_before=["node0"])
-    assert (await simulate(worker, {}, answers={"Continue before node0?": False})).state == "canceled"
+    assert (
+        await simulate(worker, {}, answers={"Continue before node0?": False})
+    ).state == "canceled"
 
 
 @pytest.mark.parametrize("is_breakpoint", [False, True])
-async def test_retry_gives_no_earlier_answer_to_an_open_question(shared_server: ServerProcess, is_breakpoint: bool) -> None:
+async def test_retry_gives_no_earlier_answer_to_an_open_question(
+    shared_server: ServerProcess, is_breakpoint: bool
+) -> None:
     graph = graph_of(
         lambda _: {"value": interrupt("Pay?")},
         lambda _: {"approved": interrupt("Pay?")},

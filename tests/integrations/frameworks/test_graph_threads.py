@@ -41,11 +41,16 @@ async def chat_with(server: ServerProcess, work: Any, cached_runs: int = 0) -> A
         async for part in task.stream(questions=True):
             if part.kind == "question":
                 await task.answer(answer, question=part.value)
-        return await task.result(), [part async for part in task.stream(typed=True) if part.kind not in ("result", "restart")]
+        return await task.result(), [
+            part async for part in task.stream(typed=True) if part.kind not in ("result", "restart")
+        ]
 
     async with mq9.connect(server.url) as client:
         client.cached_runs = cached_runs
-        address, session = await client.mailbox_create(ttl_s=3600, max_deliver=1), await client.mailbox_create(ttl_s=3600)
+        address, session = (
+            await client.mailbox_create(ttl_s=3600, max_deliver=1),
+            await client.mailbox_create(ttl_s=3600),
+        )
         async with client.work(address, work):
             yield say
 
@@ -67,16 +72,26 @@ async def test_thread_state_continues(kind: str, shared_server: ServerProcess) -
         saver = {"memory": InMemorySaver(), "sqlite": sqlite, "subgraph": True}.get(kind)
         graph = StateGraph(Notes).add_node(take_note).add_edge(START, "take_note").compile(saver)
         if kind == "subgraph":
-            graph = StateGraph(MessagesState).add_node("inner", graph).add_edge(START, "inner").compile()
+            graph = (
+                StateGraph(MessagesState)
+                .add_node("inner", graph)
+                .add_edge(START, "inner")
+                .compile()
+            )
         async with chat_with(shared_server, graph_worker(graph)) as say:
             assert [(await say("hi"))[0] for _ in range(4)] == ["1 0 0", "3 1 1", "5 2 2", "7 3 3"]
 
 
 @pytest.mark.parametrize(("earlier_messages", "count"), [(None, 12), (True, 12), (False, 2)])
 async def test_result_can_omit_earlier_turns(
-    earlier_messages: bool | None, count: int, shared_server: ServerProcess, caplog: pytest.LogCaptureFixture
+    earlier_messages: bool | None,
+    count: int,
+    shared_server: ServerProcess,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    graph = StateGraph(MessagesState).add_node("count", lambda state: {"messages": [("ai", str(len(state["messages"])))]})
+    graph = StateGraph(MessagesState).add_node(
+        "count", lambda state: {"messages": [("ai", str(len(state["messages"])))]}
+    )
     work = graph_worker(graph.add_edge(START, "count").compile(), earlier_messages=earlier_messages)
     async with chat_with(shared_server, work) as say:
         results = [(await say({"messages": [["user", "hi"]]}))[0]["messages"] for _ in range(7)]
@@ -86,11 +101,20 @@ async def test_result_can_omit_earlier_turns(
 
 
 @pytest.mark.parametrize(
-    "value", ["crème 茶 \U0001f375", "a\\nb \\x41 \\\\ \\N{DASH} \\\n\0\\", b"\\\xff\xc3\\", bytes(range(256))]
+    "value",
+    [
+        "crème 茶 \U0001f375",
+        "a\\nb \\x41 \\\\ \\N{DASH} \\\n\0\\",
+        b"\\\xff\xc3\\",
+        bytes(range(256)),
+    ],
 )
 def test_checkpoint_as_text_has_the_same_value(value: Any) -> None:
     serde = InMemorySaver().serde
-    assert decode(serde, json.loads(json.dumps(encode(serde, [value, 92], as_text=True)))) == [value, 92]
+    assert decode(serde, json.loads(json.dumps(encode(serde, [value, 92], as_text=True)))) == [
+        value,
+        92,
+    ]
 
 
 async def test_entrypoint_gets_its_previous_value(shared_server: ServerProcess) -> None:
@@ -102,8 +126,15 @@ async def test_entrypoint_gets_its_previous_value(shared_server: ServerProcess) 
         assert [(await say(number))[0] for number in (1, 2, 3)] == [1, 3, 6]
 
 
-async def test_subagent_of_a_tool_keeps_its_thread(shared_server: ServerProcess, models: ModelServer) -> None:
-    helper = StateGraph(Notes).add_node(take_note).add_edge(START, "take_note").compile(checkpointer=True)
+async def test_subagent_of_a_tool_keeps_its_thread(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
+    helper = (
+        StateGraph(Notes)
+        .add_node(take_note)
+        .add_edge(START, "take_note")
+        .compile(checkpointer=True)
+    )
 
     async def ask(text: str) -> str:
         """Asks."""
@@ -114,13 +145,18 @@ async def test_subagent_of_a_tool_keeps_its_thread(shared_server: ServerProcess,
         assert (await say(plan([("ask", "c")])))[0].endswith("<5 2 2>")
 
 
-async def test_parallel_nodes_name_their_text(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_parallel_nodes_name_their_text(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     graph, model = StateGraph(MessagesState), model_of(models)
     for name in ("coffee", "tea"):
         graph.add_node(name, lambda _: {"messages": [model.invoke("go")]}).add_edge(START, name)
     async with chat_with(shared_server, graph_worker(graph.compile(name="shop"))) as say:
         result, page = await say({"messages": []})
-    texts = ["".join(part.text for part in page if part.source == f"shop/{name}") for name in ("coffee", "tea")]
+    texts = [
+        "".join(part.text for part in page if part.source == f"shop/{name}")
+        for name in ("coffee", "tea")
+    ]
     assert texts == [each["content"] for each in result["messages"]]
 
 
@@ -137,17 +173,25 @@ async def test_approved_drafts_are_not_written_again(models: ModelServer) -> Non
     assert (outcome.result, len(models.calls)) == (outcome.questions[0].value, 3)
 
 
-async def test_page_keeps_calls_and_events_after_a_refusal(shared_server: ServerProcess, models: ModelServer) -> None:
+async def test_page_keeps_calls_and_events_after_a_refusal(
+    shared_server: ServerProcess, models: ModelServer
+) -> None:
     def look(text: str) -> str:
         """Looks."""
         get_stream_writer()({"percent": 50})
         return text
 
     review = HumanInTheLoopMiddleware({"send": True})
-    async with chat_with(shared_server, graph_worker(create_agent(model_of(models), [look], middleware=[review]))) as say:
+    async with chat_with(
+        shared_server, graph_worker(create_agent(model_of(models), [look], middleware=[review]))
+    ) as say:
         _, page = await say(plan([("look", "a")], [("send", "b")]), answer=False)
-    calls, results = ([part for part in page if part.type == each] for each in ("tool_call", "tool_result"))
-    assert [(each.id, each.source) for each in calls] == [(each.id, each.source) for each in results]
+    calls, results = (
+        [part for part in page if part.type == each] for each in ("tool_call", "tool_result")
+    )
+    assert [(each.id, each.source) for each in calls] == [
+        (each.id, each.source) for each in results
+    ]
     assert [list(each.value) for each in results] == [["name", "output"], ["name", "error"]]
     assert [part.value for part in page if part.type == "custom"] == [{"percent": 50}]
 
@@ -167,9 +211,17 @@ async def test_middleware_without_async_has_steps(models: ModelServer) -> None:
         return handler(request)
 
     graph = create_agent(model_of(models), [send], middleware=[blocking, logged])
-    outcome = await simulate(graph_worker(graph), plan([("send", "a"), ("send", "b")]), answers=lambda _: "by post")
+    outcome = await simulate(
+        graph_worker(graph), plan([("send", "a"), ("send", "b")]), answers=lambda _: "by post"
+    )
     assert outcome.result.endswith("<a by post><b by post>")
-    assert [each.name for each in outcome.steps if not each.error] == ["agent", "model", "tool send", "tool send", "model"]
+    assert [each.name for each in outcome.steps if not each.error] == [
+        "agent",
+        "model",
+        "tool send",
+        "tool send",
+        "model",
+    ]
 
 
 def test_mixed_middleware_is_refused_by_name(models: ModelServer) -> None:

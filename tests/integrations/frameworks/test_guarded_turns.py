@@ -6,7 +6,11 @@ from typing import Any
 import pytest
 from agents import GuardrailFunctionOutput, function_tool, input_guardrail
 from langchain.agents import create_agent
-from langchain.agents.middleware import ModelCallLimitMiddleware, PIIMiddleware, ToolCallLimitMiddleware
+from langchain.agents.middleware import (
+    ModelCallLimitMiddleware,
+    PIIMiddleware,
+    ToolCallLimitMiddleware,
+)
 
 import mq9
 from mq9.integrations.langgraph import graph_worker
@@ -33,7 +37,9 @@ async def fails_at_once(chat: Chat, prompt: str, reason: str) -> None:
 
 
 async def serve_graph(chat: Chat, *middleware: Any) -> None:
-    await chat.serve(lambda _: graph_worker(create_agent(model_of(chat.models), [look], middleware=middleware)))
+    await chat.serve(
+        lambda _: graph_worker(create_agent(model_of(chat.models), [look], middleware=middleware))
+    )
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -45,7 +51,9 @@ async def test_input_guardrail_outlasts_a_hand_off(chat: Chat, is_shared: bool) 
 
     owners: list[str] = []
     billing = agent(chat, "billing", input_guardrails=[check] * is_shared)
-    await chat.serve(lambda _: agent_worker(agent(chat, handoffs=[billing], input_guardrails=[check])))
+    await chat.serve(
+        lambda _: agent_worker(agent(chat, handoffs=[billing], input_guardrails=[check]))
+    )
     await chat.seen(plan([("transfer_to_billing", "")]))
     await fails_at_once(chat, "forbidden", "InputGuardrail")
     assert owners == ["support", "billing" if is_shared else "support"]

@@ -43,7 +43,9 @@ def folder(page: str, tmp_path: Path) -> Path:
     return source("js") if page == "ai-sdk" else tmp_path
 
 
-def test_program_of_the_page(page: str, folder: Path, server: ServerProcess, models: ModelServer) -> None:
+def test_program_of_the_page(
+    page: str, folder: Path, server: ServerProcess, models: ModelServer
+) -> None:
     models.default_plan = plan([("refund", {"order": 7})])
     (program,) = programs(f"docs/connect/{page}.md")
     # a framework warns when a model gets old
@@ -57,7 +59,9 @@ def research_agent(page: str, folder: Path, url: str) -> Iterator[None]:
     command = [sys.executable, str(FOLDER / f"with_{page.replace('-', '_')}.py")]
     if page == "ai-sdk":
         command = ["node", "--input-type=module", "-e", (FOLDER / "with-ai-sdk.mjs").read_text()]
-    with subprocess.Popen(command, cwd=folder, env=user_environment(url), stdout=subprocess.PIPE) as agent:
+    with subprocess.Popen(
+        command, cwd=folder, env=user_environment(url), stdout=subprocess.PIPE
+    ) as agent:
         try:
             assert any(b"waits for tasks" in line for line in agent.stdout)
             yield
@@ -65,11 +69,20 @@ def research_agent(page: str, folder: Path, url: str) -> Iterator[None]:
             agent.kill()
 
 
-def test_research_agent(page: str, folder: Path, server: ServerProcess, models: ModelServer) -> None:
-    models.default_plan = plan([("search", "tea")], [("ask_reader", "A book")], [("publish", "Tea is old.")])
+def test_research_agent(
+    page: str, folder: Path, server: ServerProcess, models: ModelServer
+) -> None:
+    models.default_plan = plan(
+        [("search", "tea")], [("ask_reader", "A book")], [("publish", "Tea is old.")]
+    )
     command, environment = [sys.executable, str(FOLDER / "caller.py")], user_environment(server.url)
     with research_agent(page, folder, server.url):
-        printed = subprocess.check_output(command, env=environment, input="yes\n", text=True, timeout=TIMEOUT_S)
+        printed = subprocess.check_output(
+            command, env=environment, input="yes\n", text=True, timeout=TIMEOUT_S
+        )
     result = printed.rpartition("result: ")[2]
-    assert all(text in result for text in ("A book about tea", "A book says", "published 11 characters", "model_calls=4"))
+    assert all(
+        text in result
+        for text in ("A book about tea", "A book says", "published 11 characters", "model_calls=4")
+    )
     assert models.calls == [f"model {number}" for number in range(4)]

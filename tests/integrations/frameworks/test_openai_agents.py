@@ -8,7 +8,13 @@ from typing import Any
 
 import agents
 import pytest
-from agents import Agent, ApplyPatchTool, GuardrailFunctionOutput, InputGuardrailTripwireTriggered, function_tool
+from agents import (
+    Agent,
+    ApplyPatchTool,
+    GuardrailFunctionOutput,
+    InputGuardrailTripwireTriggered,
+    function_tool,
+)
 from agents.mcp import MCPServerStdio
 from openai.types.responses import Response
 
@@ -23,7 +29,12 @@ agents.set_tracing_disabled(True)  # its traces would go to OpenAI
 
 
 def call(name: str, arguments: str = "{}") -> dict[str, Any]:
-    return {"type": "function_call", "call_id": secrets.token_hex(4), "name": name, "arguments": arguments}
+    return {
+        "type": "function_call",
+        "call_id": secrets.token_hex(4),
+        "name": name,
+        "arguments": arguments,
+    }
 
 
 class Model(agents.Model):
@@ -32,10 +43,22 @@ class Model(agents.Model):
     def __init__(self, *items: dict[str, Any]) -> None:
         self.items, self.inputs = list(items), []
 
-    async def get_response(self, system_instructions: Any, input: Any, *_: Any, **__: Any) -> agents.ModelResponse:  # noqa: A002
+    async def get_response(
+        self,
+        system_instructions: Any,
+        input: Any,  # noqa: A002
+        *_: Any,
+        **__: Any,
+    ) -> agents.ModelResponse:
         self.inputs.append(input)
         content = [{"type": "output_text", "text": secrets.token_hex(), "annotations": []}]
-        text = {"type": "message", "id": "m", "role": "assistant", "status": "completed", "content": content}
+        text = {
+            "type": "message",
+            "id": "m",
+            "role": "assistant",
+            "status": "completed",
+            "content": content,
+        }
         output = Response.construct(output=[self.items.pop(0) if self.items else text]).output
         return agents.ModelResponse(output=output, usage=agents.Usage(), response_id=None)
 
@@ -54,7 +77,9 @@ async def output_of(agent: Agent[Any]) -> Any:
 async def test_hand_off_reaches_its_own_agent(name: str, wrap: Any) -> None:
     models = {each: Model() for each in ("billing", "shipping")}
     triage = Agent("triage", model=Model(call(f"transfer_to_{name}")))
-    triage.handoffs = [wrap(Agent(each, model=model, handoffs=[triage])) for each, model in models.items()]
+    triage.handoffs = [
+        wrap(Agent(each, model=model, handoffs=[triage])) for each, model in models.items()
+    ]
     assert (await twice(lambda: output_of(triage)))[0] == name
     assert {each: len(model.inputs) for each, model in models.items() if model.inputs} == {name: 1}
 
@@ -81,7 +106,10 @@ async def test_model_gets_the_own_text_of_a_failed_tool() -> None:
 
     model = Model(call("charge"))
     await twice(lambda: output_of(Agent("shop", model=model, tools=[charge])))
-    assert [each[-1].get("output") for each in model.inputs] == [None, "ValueError: the card has expired"]
+    assert [each[-1].get("output") for each in model.inputs] == [
+        None,
+        "ValueError: the card has expired",
+    ]
 
 
 async def test_patch_is_applied_once() -> None:
@@ -93,7 +121,15 @@ async def test_patch_is_applied_once() -> None:
             return "deleted"
 
     operation = {"type": "delete_file", "path": "old.txt"}
-    model = Model({"type": "apply_patch_call", "id": "p", "call_id": "p", "status": "completed", "operation": operation})
+    model = Model(
+        {
+            "type": "apply_patch_call",
+            "id": "p",
+            "call_id": "p",
+            "status": "completed",
+            "operation": operation,
+        }
+    )
     await twice(lambda: output_of(Agent("coder", model=model, tools=[ApplyPatchTool(Editor())])))
     assert (Editor.paths, model.inputs[1][-1]["output"]) == (["old.txt"], "deleted")
 
@@ -101,7 +137,11 @@ async def test_patch_is_applied_once() -> None:
 async def test_tool_of_an_mcp_server_runs_once(shared_server: ServerProcess) -> None:
     name = f"host.{secrets.token_hex(4)}"
     arguments = ["-m", "mq9.cli", "mcp", "--name", name]
-    program: Any = {"command": sys.executable, "args": arguments, "env": environment() | {"MQ9_URL": shared_server.url}}
+    program: Any = {
+        "command": sys.executable,
+        "args": arguments,
+        "env": environment() | {"MQ9_URL": shared_server.url},
+    }
     model = Model(call("send_message", f'{{"to": "{name}", "text": "once"}}'))
     async with MCPServerStdio(program, client_session_timeout_seconds=60) as server:
         await twice(lambda: output_of(Agent("host", model=model, mcp_servers=[server])))
@@ -116,4 +156,8 @@ async def test_agent_with_too_many_turns_gets_no_second_attempt() -> None:
 
     agent = Agent("idler", model=Model(*(call("wait") for _ in range(3))), tools=[wait])
     outcome = await simulate(agent_worker(agent, max_turns=2), "go", attempts=5)
-    assert (outcome.state, outcome.runs, "MaxTurnsExceeded" in outcome.reason) == ("failed", 1, True)
+    assert (outcome.state, outcome.runs, "MaxTurnsExceeded" in outcome.reason) == (
+        "failed",
+        1,
+        True,
+    )

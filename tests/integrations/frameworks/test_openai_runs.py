@@ -25,8 +25,14 @@ def send(text: str) -> str:
     return "sent"
 
 
-def agent(chat: Chat, name: str = "support", api: Any = agents.OpenAIChatCompletionsModel, **fields: Any) -> Agent[Any]:
-    return Agent(name, model=api("small", AsyncOpenAI(base_url=chat.models.url, api_key="none", max_retries=0)), **fields)
+def agent(
+    chat: Chat, name: str = "support", api: Any = agents.OpenAIChatCompletionsModel, **fields: Any
+) -> Agent[Any]:
+    return Agent(
+        name,
+        model=api("small", AsyncOpenAI(base_url=chat.models.url, api_key="none", max_retries=0)),
+        **fields,
+    )
 
 
 async def run(chat: Chat, first: Agent[Any], prompt: str) -> tuple[mq9.TaskStatus, list[Any]]:
@@ -51,12 +57,20 @@ async def test_output_has_types_and_sources_across_hand_offs(chat: Chat) -> None
     await chat.serve(lambda _: remote, address=chat.helper)
     far = agents.handoff(agent_hand_off(chat.helper, "Helps"), tool_name_override="far")
     first = agent(chat, handoffs=[agent(chat, "billing", tools=[send], handoffs=[far])])
-    _, parts = await run(chat, first, plan([("transfer_to_billing", "")], [("send", "a")], [("far", "")]))
+    _, parts = await run(
+        chat, first, plan([("transfer_to_billing", "")], [("send", "a")], [("far", "")])
+    )
     tools = [(each.source, each.type, each.value["name"]) for each in parts if each.type != "text"]
     calls = ("support", "transfer_to_billing"), ("billing", "send"), ("billing", "far")
-    assert tools == [(source, kind, name) for source, name in calls for kind in ("tool_call", "tool_result")]
+    assert tools == [
+        (source, kind, name) for source, name in calls for kind in ("tool_call", "tool_result")
+    ]
     assert {"name": "send", "denied": True} in [each.value for each in parts]
-    assert (parts[0].source, parts[-1].text, parts[-1].source) == ("support", "far away", chat.helper.send_address)
+    assert (parts[0].source, parts[-1].text, parts[-1].source) == (
+        "support",
+        "far away",
+        chat.helper.send_address,
+    )
 
 
 @pytest.mark.parametrize("blocks", [False, True])
@@ -71,7 +85,10 @@ async def test_text_waits_for_its_guardrail(chat: Chat, kind: str, blocks: bool)
 
     guardrails = {f"{kind}_guardrails": [getattr(agents, f"{kind}_guardrail")(check)]}
     status, parts = await run(chat, agent(chat, **guardrails), "Hello.")
-    assert (len("".join(each.text for each in parts).split()), status.usage.model_calls) == (0 if blocks else 3, 2)
+    assert (len("".join(each.text for each in parts).split()), status.usage.model_calls) == (
+        0 if blocks else 3,
+        2,
+    )
 
 
 @pytest.mark.parametrize("way", ["run_sync", "on_stream", "failing"])
@@ -79,13 +96,20 @@ async def test_subagent_runs_once_and_counts(chat: Chat, way: str) -> None:
     def ask(input: str) -> str:  # noqa: A002  # as in `as_tool`
         return Runner.run_sync(helper, input).final_output
 
-    helper, events = agent(chat, "helper", tools=[function_tool(lambda text: text, name_override="look")]), []
+    helper, events = (
+        agent(chat, "helper", tools=[function_tool(lambda text: text, name_override="look")]),
+        [],
+    )
     tool = helper.as_tool("ask", "Asks.", on_stream=events.append if way == "on_stream" else None)
     chat.models.default_plan = plan([("look", "a")])
     chat.models.outcomes = {"model 1": [500] * (way == "failing")}
     first = agent(chat, tools=[function_tool(ask) if way == "run_sync" else tool, send])
     status, _ = await run(chat, first, plan([("ask", {"input": "Go."})], [("send", "a")]))
-    assert (status.state, len(chat.models.requests), bool(events)) == ("completed", 5, way == "on_stream")
+    assert (status.state, len(chat.models.requests), bool(events)) == (
+        "completed",
+        5,
+        way == "on_stream",
+    )
     assert status.usage.model_calls == 5 - (way == "failing")
     assert chat.models.requests[-1]["messages"][:3] == chat.models.requests[-2]["messages"]
 

@@ -8,7 +8,12 @@ import pydantic
 import pydantic_ai
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelRetryMiddleware, dynamic_prompt, wrap_model_call
+from langchain.agents.middleware import (
+    HumanInTheLoopMiddleware,
+    ModelRetryMiddleware,
+    dynamic_prompt,
+    wrap_model_call,
+)
 from langchain.agents.structured_output import ToolStrategy
 from pydantic_ai import direct
 from pydantic_ai.capabilities import Hooks
@@ -43,8 +48,14 @@ def look(text: str) -> Order:
 
 
 async def test_openai_result_and_verdict_keep_their_class(chat: Chat) -> None:
-    check = agents.output_guardrail(lambda _, __, output: agents.GuardrailFunctionOutput(output, tripwire_triggered=False))
-    fields = {"output_type": Order, "tool_use_behavior": "stop_on_first_tool", "output_guardrails": [check]}
+    check = agents.output_guardrail(
+        lambda _, __, output: agents.GuardrailFunctionOutput(output, tripwire_triggered=False)
+    )
+    fields = {
+        "output_type": Order,
+        "tool_use_behavior": "stop_on_first_tool",
+        "output_guardrails": [check],
+    }
     first = agent(chat, tools=[agents.function_tool(look)], **fields)
 
     async def run() -> Any:
@@ -58,7 +69,9 @@ async def test_pydantic_hook_gets_the_class_of_a_result() -> None:
     async def redact(_: Any, *, result: Any, **__: Any) -> Any:
         return "hidden" if isinstance(result, Order) else result
 
-    first = pydantic_ai.Agent(ScriptedModel(), tools=[look], capabilities=[Hooks(after_tool_execute=redact)])
+    first = pydantic_ai.Agent(
+        ScriptedModel(), tools=[look], capabilities=[Hooks(after_tool_execute=redact)]
+    )
 
     async def run() -> Any:
         return (await for_pydantic.run_agent(first, "go")).output
@@ -85,7 +98,11 @@ async def test_agents_with_one_prompt_keep_their_responses() -> None:
     early_topics = ["tea", "coffee"]
 
     async def write(topic: str) -> Any:
-        return (await for_pydantic.run_agent(pydantic_ai.Agent(model, instructions=topic), "go", stream=False)).output
+        return (
+            await for_pydantic.run_agent(
+                pydantic_ai.Agent(model, instructions=topic), "go", stream=False
+            )
+        ).output
 
     async def run() -> Any:
         return await both(write, early_topics.pop())
@@ -94,7 +111,9 @@ async def test_agents_with_one_prompt_keep_their_responses() -> None:
 
 
 async def test_parallel_requests_of_a_hook_keep_their_responses() -> None:
-    echo = FunctionModel(lambda messages, _: ModelResponse([TextPart(str(vars(messages[0].parts[0])["content"]))]))
+    echo = FunctionModel(
+        lambda messages, _: ModelResponse([TextPart(str(vars(messages[0].parts[0])["content"]))])
+    )
     early_topics = ["tea", "coffee"]
 
     async def ask(topic: str) -> Any:
@@ -104,7 +123,9 @@ async def test_parallel_requests_of_a_hook_keep_their_responses() -> None:
         return " ".join(await both(ask, early_topics[-1]))
 
     async def run() -> Any:
-        result = await for_pydantic.run_agent(pydantic_ai.Agent(echo, instructions=instructions), "go", stream=False)
+        result = await for_pydantic.run_agent(
+            pydantic_ai.Agent(echo, instructions=instructions), "go", stream=False
+        )
         early_topics.pop()
         return vars(result.all_messages()[0])["instructions"]
 
@@ -119,7 +140,10 @@ async def test_second_agent_of_a_task_does_not_replace_the_history(chat: Chat) -
     await chat.serve(lambda _: work)
     await chat.seen("one")
     assert await chat.seen("two") == ["check one", "check two"]
-    assert [each.text for each in items_of(chat.models.requests[-2]) if each.role == "user"] == ["one", "two"]
+    assert [each.text for each in items_of(chat.models.requests[-2]) if each.role == "user"] == [
+        "one",
+        "two",
+    ]
 
 
 async def test_structured_response_of_a_graph_is_its_result(models: ModelServer) -> None:
@@ -128,12 +152,25 @@ async def test_structured_response_of_a_graph_is_its_result(models: ModelServer)
 
 
 @pytest.mark.parametrize(("chars", "is_cut"), [(40_000, False), (200_000, True)])
-async def test_large_approval_of_langchain_fits(models: ModelServer, chars: int, is_cut: bool) -> None:
-    graph, asked = create_agent(model_of(models), [look], middleware=[HumanInTheLoopMiddleware({"look": True})]), []
+async def test_large_approval_of_langchain_fits(
+    models: ModelServer, chars: int, is_cut: bool
+) -> None:
+    graph, asked = (
+        create_agent(
+            model_of(models), [look], middleware=[HumanInTheLoopMiddleware({"look": True})]
+        ),
+        [],
+    )
     prompt = plan([("look", {"text": "x" * chars, "path": "/a"})])
-    outcome = await simulate(graph_worker(graph), prompt, answers=lambda question: asked.append(question) or False)
+    outcome = await simulate(
+        graph_worker(graph), prompt, answers=lambda question: asked.append(question) or False
+    )
     (question,) = (each.value if isinstance(each, mq9.Question) else each for each in asked)
-    assert (outcome.state, question["action_requests"][0]["args"]["path"], "cut" in question) == ("completed", "/a", is_cut)
+    assert (outcome.state, question["action_requests"][0]["args"]["path"], "cut" in question) == (
+        "completed",
+        "/a",
+        is_cut,
+    )
 
 
 def test_wrapper_that_sees_the_response_holds_the_text(models: ModelServer) -> None:
@@ -149,5 +186,8 @@ def test_wrapper_that_sees_the_response_holds_the_text(models: ModelServer) -> N
     def greet(request: Any) -> str:
         return str(request.state)
 
-    graphs = [create_agent(model_of(models), middleware=[each]) for each in (guard, choose, greet, ModelRetryMiddleware())]
+    graphs = [
+        create_agent(model_of(models), middleware=[each])
+        for each in (guard, choose, greet, ModelRetryMiddleware())
+    ]
     assert list(map(can_refuse_text, graphs)) == [True, False, False, False]

@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 from pydantic import BaseModel
-from pydantic_ai import Agent, BinaryContent, FunctionToolset, ModelRetry, RunContext, ToolReturn, UnexpectedModelBehavior
+from pydantic_ai import (
+    Agent,
+    BinaryContent,
+    FunctionToolset,
+    ModelRetry,
+    RunContext,
+    ToolReturn,
+    UnexpectedModelBehavior,
+)
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -32,7 +40,13 @@ class Model(FunctionModel):
         def respond(messages: list[Any], _: Any) -> ModelResponse:
             self.requests.append(messages[-1].parts)
             turn = len(messages) // 2
-            return ModelResponse([ToolCallPart(tools[turn], arguments) if turn < len(tools) else TextPart(secrets.token_hex())])
+            return ModelResponse(
+                [
+                    ToolCallPart(tools[turn], arguments)
+                    if turn < len(tools)
+                    else TextPart(secrets.token_hex())
+                ]
+            )
 
         super().__init__(respond)
 
@@ -41,7 +55,9 @@ async def output_of(agent: Agent[Any, Any], **options: Any) -> Any:
     return (await run_agent(agent, "go", stream=False, **options)).output
 
 
-@pytest.mark.parametrize("result", [IMAGE, ["a scan", IMAGE], ToolReturn("a scan", content=[IMAGE])])
+@pytest.mark.parametrize(
+    "result", [IMAGE, ["a scan", IMAGE], ToolReturn("a scan", content=[IMAGE])]
+)
 async def test_model_gets_the_file_of_a_tool(result: Any) -> None:
     def scan() -> Any:
         return result
@@ -49,8 +65,12 @@ async def test_model_gets_the_file_of_a_tool(result: Any) -> None:
     control, model = Model("scan"), Model("scan")
     await Agent(control, tools=[scan]).run("go")
     await twice(lambda: output_of(Agent(model, tools=[scan])))
-    assert [repr(IMAGE.data) in repr([each.content for each in parts]) for parts in model.requests] == [False, True]
-    assert [type(each) for each in model.requests[1]] == [type(each) for each in control.requests[1]]
+    assert [
+        repr(IMAGE.data) in repr([each.content for each in parts]) for parts in model.requests
+    ] == [False, True]
+    assert [type(each) for each in model.requests[1]] == [
+        type(each) for each in control.requests[1]
+    ]
 
 
 async def test_structured_output_keeps_its_type() -> None:
@@ -72,7 +92,10 @@ async def test_retry_of_a_tool_reaches_the_model_once() -> None:
         return "found"
 
     await twice(lambda: output_of(Agent(model, tools=[find])))
-    assert (tries, [parts[0].content for parts in model.requests]) == ([0, 1], ["go", "use the full name", "found"])
+    assert (tries, [parts[0].content for parts in model.requests]) == (
+        [0, 1],
+        ["go", "use the full name", "found"],
+    )
 
 
 async def test_tool_can_need_an_approval_or_another_program() -> None:
@@ -87,7 +110,9 @@ async def test_tool_can_need_an_approval_or_another_program() -> None:
         raise CallDeferred({"device": "phone"})
 
     worker = agent_worker(Agent(model, tools=[pay, locate]), stream=False)
-    outcome = await simulate(worker, "go", answers=lambda question: "approve" in question or "Lisbon")
+    outcome = await simulate(
+        worker, "go", answers=lambda question: "approve" in question or "Lisbon"
+    )
     assert [each.value for each in outcome.questions] == [
         {"approve": "pay", "arguments": {}},
         {"call": "locate", "arguments": {}, "metadata": {"device": "phone"}},
@@ -107,14 +132,20 @@ async def test_no_crash_repeats_a_call_of_a_dynamic_toolset() -> None:
         return FunctionToolset([look])
 
     effects = {"tools": lambda: len(calls), "models": lambda: len(model.requests)}
-    report = await simulate_crashes(agent_worker(agent, deps=calls, stream=False), "go", effects=effects)
+    report = await simulate_crashes(
+        agent_worker(agent, deps=calls, stream=False), "go", effects=effects
+    )
     assert (len(report.crashes) > 5, report.repeats) == (True, [])
 
 
 async def test_agent_that_gives_up_gets_no_second_attempt() -> None:
     agent = Agent(Model("missing", "missing", "missing"))
     outcome = await simulate(agent_worker(agent, stream=False), "go", attempts=5)
-    assert (outcome.state, outcome.runs, "exceeded max retries" in outcome.reason) == ("failed", 1, True)
+    assert (outcome.state, outcome.runs, "exceeded max retries" in outcome.reason) == (
+        "failed",
+        1,
+        True,
+    )
 
     async def with_a_handler() -> str:
         with pytest.raises(UnexpectedModelBehavior) as caught:

@@ -27,7 +27,11 @@ class Engine:
 
     async def work(self, prompt: str) -> None:
         try:
-            self.output = (await run_agent(self.agent, prompt, stream=self.agent.model.stream_function is not None)).output
+            self.output = (
+                await run_agent(
+                    self.agent, prompt, stream=self.agent.model.stream_function is not None
+                )
+            ).output
         except Exception as failure:  # noqa: BLE001  # the suite judges it
             self.output = failure
         raise mq9.TaskFailed("only a failed task can be retried")

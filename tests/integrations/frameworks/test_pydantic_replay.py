@@ -8,7 +8,13 @@ from typing import Any
 
 import pytest
 from pydantic_ai import Agent, FunctionToolset, ModelRetry, RunContext, Tool, direct
-from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, ProcessHistory, durable_operation
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    HandleDeferredToolCalls,
+    Hooks,
+    ProcessHistory,
+    durable_operation,
+)
 from pydantic_ai.exceptions import ModelAPIError, SkipToolExecution
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
@@ -28,7 +34,13 @@ def shop(log: Log, *capabilities: Any, work: Any = None, **options: Any) -> Agen
     def respond(messages: list[Any], _: Any) -> ModelResponse:
         log.append([getattr(part, "content", None) for each in messages for part in each.parts])
         turn = sum(each.kind == "response" for each in messages)
-        return ModelResponse([ToolCallPart(("work", "pay")[turn % 2], {}, f"call{turn}") if turn < 4 else TextPart("done")])
+        return ModelResponse(
+            [
+                ToolCallPart(("work", "pay")[turn % 2], {}, f"call{turn}")
+                if turn < 4
+                else TextPart("done")
+            ]
+        )
 
     tools = [Tool(lambda: log.append("pay"), name="pay", requires_approval=True)]
     if work is not False:
@@ -58,7 +70,9 @@ def changed_result(log: Log) -> Any:
 
 
 def handled_error(log: Log) -> Any:
-    return shop(log, Hooks(tool_execute_error=lambda _, **__: "broken"), work=lambda: log.append("work") + 1)
+    return shop(
+        log, Hooks(tool_execute_error=lambda _, **__: "broken"), work=lambda: log.append("work") + 1
+    )
 
 
 def retry_behind_a_hook(log: Log) -> Any:
@@ -89,7 +103,9 @@ def models_in_a_hook(log: Log) -> Any:
     model = FunctionModel(lambda *_: log.append("hook") or ModelResponse([TextPart(str(len(log)))]))
 
     async def annotate(messages: list[Any]) -> list[Any]:
-        messages[0].parts[0].content += (await direct.model_request(model, messages)).text + (await Agent(model).run("a")).output
+        messages[0].parts[0].content += (await direct.model_request(model, messages)).text + (
+            await Agent(model).run("a")
+        ).output
         return messages
 
     return shop(log, ProcessHistory(annotate))
@@ -105,7 +121,9 @@ def plan_of_a_capability(log: Log) -> Any:
             return Plan()
 
         def get_toolset(self) -> Any:
-            return FunctionToolset([Tool(lambda: self._steps.append(len(log)) or str(self._steps), name="work")])
+            return FunctionToolset(
+                [Tool(lambda: self._steps.append(len(log)) or str(self._steps), name="work")]
+            )
 
         @durable_operation("audit")
         async def before_run(self, ctx: RunContext[Any]) -> None:
@@ -117,7 +135,9 @@ def plan_of_a_capability(log: Log) -> Any:
 def tool_of_a_wrapper(log: Log) -> Any:
     class Adding(AbstractCapability[Any]):
         def get_wrapper_toolset(self, toolset: Any) -> Any:
-            return CombinedToolset([toolset, FunctionToolset([Tool(lambda: log.append("work"), name="work")])])
+            return CombinedToolset(
+                [toolset, FunctionToolset([Tool(lambda: log.append("work"), name="work")])]
+            )
 
     return shop(log, Adding(), work=False)
 
@@ -138,7 +158,10 @@ def handled_model_error(log: Log) -> Any:
             raise ModelAPIError("model", "down")
         return model.function(messages, info)
 
-    agent = shop(log, Hooks(model_request_error=lambda _, **__: ModelResponse([ToolCallPart("work", {}, "own")])))
+    agent = shop(
+        log,
+        Hooks(model_request_error=lambda _, **__: ModelResponse([ToolCallPart("work", {}, "own")])),
+    )
     model, agent.model = agent.model, FunctionModel(fail_once)
     return agent
 
@@ -173,7 +196,12 @@ def fallback(log: Log) -> Any:
 )
 async def test_replay_has_the_same_requests_and_effects(make: Any) -> None:
     right, log = [], []
-    await make(right).run("go", capabilities=[HandleDeferredToolCalls(lambda _, asked: asked.build_results(approve_all=True))])
+    await make(right).run(
+        "go",
+        capabilities=[
+            HandleDeferredToolCalls(lambda _, asked: asked.build_results(approve_all=True))
+        ],
+    )
     outcome = await simulate(agent_worker(make(log), stream=False), "go", answers=lambda _: True)
     assert (outcome.result, outcome.runs, log) == ("done", 3, right), outcome.reason
 
@@ -182,7 +210,11 @@ async def test_tool_that_a_replay_hides_is_named() -> None:
     log: Log = []
     agent = shop(log, prepare=lambda _, tool: None if "work" in log else tool)
     outcome = await simulate(agent_worker(agent, stream=False), "go", answers=lambda _: True)
-    assert (outcome.state, "the tool work has run" in outcome.reason, "pay" in log) == ("failed", True, False)
+    assert (outcome.state, "the tool work has run" in outcome.reason, "pay" in log) == (
+        "failed",
+        True,
+        False,
+    )
 
 
 async def test_tasks_do_not_share_their_dependencies() -> None:

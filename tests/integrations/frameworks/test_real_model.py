@@ -15,17 +15,35 @@ from tests.integrations.frameworks.test_adapters import page_of
 from tests.support.ports import free_ports
 
 SERVER, MODEL = shutil.which("llama-server"), os.environ.get("MQ9_TEST_GGUF")
-pytestmark = [pytest.mark.long, pytest.mark.anyio, pytest.mark.skipif(not (SERVER and MODEL), reason=__doc__)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.anyio,
+    pytest.mark.skipif(not (SERVER and MODEL), reason=__doc__),
+]
 TOKENS_MAX = 24
 
 
 @pytest.fixture(scope="module")
 def llama() -> Iterator[str]:
     (port,) = free_ports(1)
-    command = [str(SERVER), "--model", str(MODEL), "--host", "127.0.0.1", "--port", str(port), "--threads", "1", "-c", "2048"]
+    command = [
+        str(SERVER),
+        "--model",
+        str(MODEL),
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--threads",
+        "1",
+        "-c",
+        "2048",
+    ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         try:
-            assert any("listening on" in line for line in server.stderr or ()), "llama-server does not start"
+            assert any("listening on" in line for line in server.stderr or ()), (
+                "llama-server does not start"
+            )
             yield f"http://127.0.0.1:{port}/v1"
         finally:
             server.kill()
@@ -40,7 +58,11 @@ async def test_conversation_with_a_real_model(stage: Stage, llama: str) -> None:
         task = await stage.submit(text, **talk)
         result, usage = await task.result(), (await task.status()).usage
         assert result.strip()
-        assert (await page_of(task), usage.model_calls, 0 < usage.output_tokens <= TOKENS_MAX) == (result, 1, True)
+        assert (await page_of(task), usage.model_calls, 0 < usage.output_tokens <= TOKENS_MAX) == (
+            result,
+            1,
+            True,
+        )
         inputs.append(usage.input_tokens)
     assert 0 < inputs[0] < inputs[1] - 5  # the second request has the first turn
 

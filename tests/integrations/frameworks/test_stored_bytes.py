@@ -23,16 +23,24 @@ class Talker(ModelServer):
         return Turn("model", [secrets.token_hex(ANSWER_BYTES // 20) for _ in range(10)], [])
 
 
-async def test_session_has_an_answer_twice_and_its_task_once(framework: str, templates: Any) -> None:
+async def test_session_has_an_answer_twice_and_its_task_once(
+    framework: str, templates: Any
+) -> None:
     with MemoryServer() as server, Talker() as models:
         async with open_stage(server.url, models, templates(framework)) as stage:
             session = await stage.client.mailbox_create()
             for _ in range(TURNS):
-                await (await stage.submit(secrets.token_hex(PROMPT_BYTES // 2), session=session, context=1024)).result()
+                await (
+                    await stage.submit(
+                        secrets.token_hex(PROMPT_BYTES // 2), session=session, context=1024
+                    )
+                ).result()
             text_bytes = TURNS * (PROMPT_BYTES + ANSWER_BYTES)
             assert (await stage.client.mailbox_info(session)).bytes < 2.4 * text_bytes
             for _ in range(100):  # the reclaimer packs in the background
                 server.advance(1)
-                if (in_tasks := (await stage.client.mailbox_info(stage.address)).bytes) < TASKS_MAX * text_bytes:
+                if (
+                    in_tasks := (await stage.client.mailbox_info(stage.address)).bytes
+                ) < TASKS_MAX * text_bytes:
                     break
             assert in_tasks < TASKS_MAX * text_bytes

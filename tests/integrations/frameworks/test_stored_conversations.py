@@ -14,11 +14,18 @@ from tests.integrations.frameworks.model_server import TIMEOUT_S, ModelServer
 from tests.storage.suspended.recording import Recording, names, serve
 from tests.storage.test_formats import needs_this_machine
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True), needs_this_machine]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.slow,
+    pytest.mark.timeout(120, func_only=True),
+    needs_this_machine,
+]
 
 
 @pytest.fixture(scope="module", params=names("conversations"))
-def recording(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
+def recording(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Recording]:
     with serve(request.param, tmp_path_factory.mktemp("recording"), downtime_s=3600) as served:
         yield served
 
@@ -39,7 +46,9 @@ async def finish(stage: Stage, notes: dict[str, Any], *, is_approved: bool) -> N
     assert "search first " in str(stored)
     assert resumed[: len(stored)] == stored
 
-    await (await stage.submit("Thank you.", session=notes["session"], context=1024)).result(timeout_s=TIMEOUT_S)
+    await (await stage.submit("Thank you.", session=notes["session"], context=1024)).result(
+        timeout_s=TIMEOUT_S
+    )
     *history, reply, thanks = messages_of(models.requests[-1])
     assert history == resumed
     assert result in str(reply)
@@ -50,7 +59,12 @@ async def test_conversation_continues_after_its_approval(
     recording: Recording, framework: str, models: ModelServer, templates: Any
 ) -> None:
     notes = recording.notes[framework]
-    order = {"url": recording.url, "address": framework.replace("_", "."), "helper": "helper", "models": models.url}
+    order = {
+        "url": recording.url,
+        "address": framework.replace("_", "."),
+        "helper": "helper",
+        "models": models.url,
+    }
     async with mq9.connect(recording.url) as client:
         stage = Stage(client, models, templates(framework), order)
         stage.start()

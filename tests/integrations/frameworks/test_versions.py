@@ -17,7 +17,9 @@ def test_bounds_are_those_of_the_extras() -> None:
 
 
 @pytest.mark.parametrize("found", ["2.9.0", "2.99.0", "3.0.0b1"])
-def test_unsuitable_version_is_named(found: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsuitable_version_is_named(
+    found: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (folder := tmp_path / f"pydantic_ai_slim-{found}.dist-info").mkdir()
     (folder / "METADATA").write_text(f"Name: pydantic-ai-slim\nVersion: {found}\n")
     monkeypatch.syspath_prepend(tmp_path)

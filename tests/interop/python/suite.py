@@ -81,7 +81,9 @@ class Run:
 
         service = await self.nc.subscribe(self.subject("service"), cb=reply_to)
         payloads = (b"1", b"2", b"3")
-        replies = await asyncio.gather(*(self.nc.request(self.subject("service"), payload, TIMEOUT_S) for payload in payloads))
+        replies = await asyncio.gather(
+            *(self.nc.request(self.subject("service"), payload, TIMEOUT_S) for payload in payloads)
+        )
         assert [reply.data for reply in replies] == [b"re: 1", b"re: 2", b"re: 3"]
         await service.unsubscribe()
         # The old request style uses a separate inbox and subscription for each request.
@@ -99,7 +101,12 @@ class Run:
 
     async def headers(self) -> None:
         subscription = await self.nc.subscribe(self.subject("headers"))
-        await self.nc.publish(self.subject("headers"), b"x", reply=self.subject("reply"), headers={"Trace": "a", "Other": "b c"})
+        await self.nc.publish(
+            self.subject("headers"),
+            b"x",
+            reply=self.subject("reply"),
+            headers={"Trace": "a", "Other": "b c"},
+        )
         message = await subscription.next_msg(TIMEOUT_S)
         assert message.headers == {"Trace": "a", "Other": "b c"}
         assert message.reply == self.subject("reply")
@@ -133,16 +140,25 @@ class Run:
 
     # --- mq9 ----------------------------------------------------------------------------------------------------
 
-    async def call(self, command: str, body: Any = b"", headers: dict[str, str] | None = None) -> Any:
+    async def call(
+        self, command: str, body: Any = b"", headers: dict[str, str] | None = None
+    ) -> Any:
         payload = body if isinstance(body, bytes) else json.dumps(body).encode()
         reply = await self.nc.request(f"$mq9.AI.{command}", payload, TIMEOUT_S, headers=headers)
         return json.loads(reply.data)
 
     async def create(self) -> None:
         created = await self.call("MAILBOX.CREATE", {"name": self.prefix})
-        assert (created["error"], created["mail_address"], created["is_new"]) == ("", self.prefix, True)
+        assert (created["error"], created["mail_address"], created["is_new"]) == (
+            "",
+            self.prefix,
+            True,
+        )
         again = await self.call("MAILBOX.CREATE", {"name": self.prefix})
-        assert (again["error"], again["code"]) == (f"mailbox {self.prefix} already exists", "MAILBOX_EXISTS")
+        assert (again["error"], again["code"]) == (
+            f"mailbox {self.prefix} already exists",
+            "MAILBOX_EXISTS",
+        )
 
     async def send(self) -> None:
         assert (await self.call(f"MSG.SEND.{self.prefix}", b"plain"))["msg_id"] == 1
@@ -159,7 +175,9 @@ class Run:
         inbox = self.nc.new_inbox()
         subscription = await self.nc.subscribe(inbox)
         body = {"deliver": "earliest", "config": {"stream": True}}
-        await self.nc.publish(f"$mq9.AI.MSG.FETCH.{self.prefix}", json.dumps(body).encode(), reply=inbox)
+        await self.nc.publish(
+            f"$mq9.AI.MSG.FETCH.{self.prefix}", json.dumps(body).encode(), reply=inbox
+        )
         hello, plain, end = [await subscription.next_msg(TIMEOUT_S) for _ in range(3)]
         assert (hello.data, plain.data) == (b"hello", b"plain")
         assert hello.headers is not None
@@ -168,13 +186,18 @@ class Run:
         assert (end.headers["Status"], end.headers["mq9-count"]) == ("204", "2")
 
     async def ack(self) -> None:
-        assert (await self.call(f"MSG.ACK.{self.prefix}", {"group_name": "g", "msg_id": 1}))["error"] == ""
+        assert (await self.call(f"MSG.ACK.{self.prefix}", {"group_name": "g", "msg_id": 1}))[
+            "error"
+        ] == ""
         body = {"group_name": "g", "config": {"max_wait_ms": 1}}
         assert (await self.call(f"MSG.FETCH.{self.prefix}", body)) == {"error": "", "messages": []}
 
     async def query(self) -> None:
         messages = (await self.call(f"MSG.QUERY.{self.prefix}", {"limit": 10}))["messages"]
-        assert [base64.b64decode(message["payload"]) for message in messages] == [b"plain", b"hello"]
+        assert [base64.b64decode(message["payload"]) for message in messages] == [
+            b"plain",
+            b"hello",
+        ]
 
     async def delete(self) -> None:
         assert (await self.call(f"MSG.DELETE.{self.prefix}.1"))["deleted"] is True
@@ -182,29 +205,60 @@ class Run:
         assert (again["error"], again["deleted"]) == ("message not found", False)
 
     async def register(self) -> None:
-        body = {"name": self.subject("agent"), "mailbox": self.prefix, "payload": f"answers to {self.prefix}"}
+        body = {
+            "name": self.subject("agent"),
+            "mailbox": self.prefix,
+            "payload": f"answers to {self.prefix}",
+        }
         assert (await self.call("AGENT.REGISTER", body))["error"] == ""
 
     async def report(self) -> None:
-        assert (await self.call("AGENT.REPORT", {"name": self.subject("agent"), "status": "busy"}))["error"] == ""
-        assert (await self.call("AGENT.REPORT", {"name": self.subject("nobody")}))["error"] == "agent not found"
+        assert (await self.call("AGENT.REPORT", {"name": self.subject("agent"), "status": "busy"}))[
+            "error"
+        ] == ""
+        assert (await self.call("AGENT.REPORT", {"name": self.subject("nobody")}))[
+            "error"
+        ] == "agent not found"
 
     async def discover(self) -> None:
         reply = await self.call("AGENT.DISCOVER", {"text": self.prefix})
         first = reply["agents"][0]
-        assert (reply["error"], first["name"], first["mailbox"]) == ("", self.subject("agent"), self.prefix)
+        assert (reply["error"], first["name"], first["mailbox"]) == (
+            "",
+            self.subject("agent"),
+            self.prefix,
+        )
 
     async def unregister(self) -> None:
         assert (await self.call("AGENT.UNREGISTER", {"name": self.subject("agent")}))["error"] == ""
-        assert (await self.call("AGENT.UNREGISTER", {"name": self.subject("agent")}))["error"] == "agent not found"
+        assert (await self.call("AGENT.UNREGISTER", {"name": self.subject("agent")}))[
+            "error"
+        ] == "agent not found"
 
 
 CORE = (
-    Run.connect, Run.pubsub, Run.wildcards, Run.queue, Run.request, Run.no_responders, Run.headers, Run.unsub_max, Run.large,
+    Run.connect,
+    Run.pubsub,
+    Run.wildcards,
+    Run.queue,
+    Run.request,
+    Run.no_responders,
+    Run.headers,
+    Run.unsub_max,
+    Run.large,
     Run.drain,
 )
 MQ9 = (
-    Run.create, Run.send, Run.fetch, Run.stream, Run.ack, Run.query, Run.delete, Run.register, Run.report, Run.discover,
+    Run.create,
+    Run.send,
+    Run.fetch,
+    Run.stream,
+    Run.ack,
+    Run.query,
+    Run.delete,
+    Run.register,
+    Run.report,
+    Run.discover,
     Run.unregister,
 )
 
@@ -225,7 +279,12 @@ async def reconnect(url: str) -> None:
         closed.set()
 
     await nats.connect(
-        url, token=token, reconnected_cb=on_reconnected, closed_cb=on_closed, reconnect_time_wait=0.1, max_reconnect_attempts=-1
+        url,
+        token=token,
+        reconnected_cb=on_reconnected,
+        closed_cb=on_closed,
+        reconnect_time_wait=0.1,
+        max_reconnect_attempts=-1,
     )
     await on_reconnected()
     await closed.wait()

@@ -35,7 +35,9 @@ def s3_broker(s3_url: str) -> Iterator[ArchivingBroker]:
 
 def _box(broker: ArchivingBroker, **options: Any) -> InProcessClient:
     client = broker.client()
-    assert not client.command("MAILBOX.CREATE", {"name": "box", "storage": "archive", **options})["error"]
+    assert not client.command("MAILBOX.CREATE", {"name": "box", "storage": "archive", **options})[
+        "error"
+    ]
     return client
 
 
@@ -48,14 +50,27 @@ def _ids(reply: dict[str, Any]) -> list[int]:
     return [message["msg_id"] for message in reply["messages"]]
 
 
-def _fetch_all(broker: ArchivingBroker, client: InProcessClient, fetch: dict[str, Any]) -> list[int]:
+def _fetch_all(
+    broker: ArchivingBroker, client: InProcessClient, fetch: dict[str, Any]
+) -> list[int]:
     """All messages of a group, which gets fewer at once if others must be downloaded."""
     fetch["config"] = {"max_wait_ms": 0, "hold": True}
-    return [msg_id for ids in iter(lambda: _ids(broker.call(client, "MSG.FETCH.box", fetch)), []) for msg_id in ids]
+    return [
+        msg_id
+        for ids in iter(lambda: _ids(broker.call(client, "MSG.FETCH.box", fetch)), [])
+        for msg_id in ids
+    ]
 
 
 @pytest.mark.parametrize(
-    ("requested", "shown"), [("memory", "memory"), ("disk", "disk"), ("lmdb", "disk"), (None, "disk"), ("archive", "archive")]
+    ("requested", "shown"),
+    [
+        ("memory", "memory"),
+        ("disk", "disk"),
+        ("lmdb", "disk"),
+        (None, "disk"),
+        ("archive", "archive"),
+    ],
 )
 def test_storage_of_a_mailbox(broker: ArchivingBroker, requested: str | None, shown: str) -> None:
     client = broker.client()
@@ -69,14 +84,20 @@ def test_only_memory_is_lost_at_a_restart(tmp_path: Any) -> None:
         broker.client().command("MAILBOX.CREATE", {"name": storage, "storage": storage})
         broker.client().send(storage, b"m")
     broker.restart()
-    replies = {storage: broker.client().command(f"MSG.QUERY.{storage}") for storage in ("memory", "disk", "archive")}
+    replies = {
+        storage: broker.client().command(f"MSG.QUERY.{storage}")
+        for storage in ("memory", "disk", "archive")
+    }
     assert replies["memory"]["code"] == "MAILBOX_NOT_FOUND"
     assert _ids(replies["disk"]) == _ids(replies["archive"]) == [1]
     broker.close()
 
 
 def test_storage_must_be_known(broker: ArchivingBroker) -> None:
-    assert broker.client().command("MAILBOX.CREATE", {"name": "box", "storage": "paper"})["code"] == "INVALID_REQUEST"
+    assert (
+        broker.client().command("MAILBOX.CREATE", {"name": "box", "storage": "paper"})["code"]
+        == "INVALID_REQUEST"
+    )
 
 
 def test_reads_by_time_equal_those_of_a_disk(s3_broker: ArchivingBroker) -> None:
@@ -94,7 +115,9 @@ def test_reads_by_time_equal_those_of_a_disk(s3_broker: ArchivingBroker) -> None
     s3_broker.archive()
     for second in range(8):
         since = {"since": start_s + second}
-        assert _ids(s3_broker.call(client, "MSG.QUERY.box", since)) == _ids(client.command("MSG.QUERY.disk", since))
+        assert _ids(s3_broker.call(client, "MSG.QUERY.box", since)) == _ids(
+            client.command("MSG.QUERY.disk", since)
+        )
         fetch = {"from_time": start_s + second, "config": {"max_wait_ms": 0}}
         expected = _ids(client.command("MSG.FETCH.disk", fetch))
         assert _ids(s3_broker.call(client, "MSG.FETCH.box", fetch)) == expected
@@ -148,13 +171,18 @@ def test_dead_letter_of_an_archived_message(s3_broker: ArchivingBroker) -> None:
     ack = {"group_name": "g", "msg_ids": [1, 3], "outcome": "dead", "reason": "broken"}
     assert client.command("MSG.ACK.box", ack) == {"error": ""}
     s3_broker.loop.run_until(lambda: s3_broker.broker.counters.dead_letters == 2)
-    assert [message["payload"] for message in client.command("MSG.QUERY.dead")["messages"]] == ["m0", "m2"]
+    assert [message["payload"] for message in client.command("MSG.QUERY.dead")["messages"]] == [
+        "m0",
+        "m2",
+    ]
     assert _ids(s3_broker.call(client, "MSG.QUERY.box")) == [2, 4, 5, 6]
 
 
 @pytest.mark.parametrize("is_next_commit", [False, True])
 @pytest.mark.parametrize("turns", range(4))
-def test_dead_letter_during_archiving(broker: ArchivingBroker, turns: int, *, is_next_commit: bool) -> None:
+def test_dead_letter_during_archiving(
+    broker: ArchivingBroker, turns: int, *, is_next_commit: bool
+) -> None:
     """The message leaves the mailbox, before or after it is in a block that is not durable yet."""
     client = _box(broker, dead_letter="dead")
     for _ in range(4):
@@ -192,7 +220,9 @@ def test_purge_reaches_uploaded_messages(s3_broker: ArchivingBroker) -> None:
     assert client.command("MAILBOX.INFO.box")["messages"] == 0
 
 
-def test_objects_of_a_removed_mailbox_are_deleted_later(s3_broker: ArchivingBroker, s3_url: str) -> None:
+def test_objects_of_a_removed_mailbox_are_deleted_later(
+    s3_broker: ArchivingBroker, s3_url: str
+) -> None:
     """A backup may still need them."""
     client = _box(s3_broker)
     for _ in range(4):
@@ -217,7 +247,9 @@ def test_objects_of_a_removed_mailbox_are_deleted_later(s3_broker: ArchivingBrok
     assert objects() == 0
 
 
-def test_store_that_fails_delays_only_its_readers(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_that_fails_delays_only_its_readers(
+    s3_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Clients send, and read what is on the disk. Uploads continue when the store works again, and nothing is lost."""
     with monkeypatch.context() as environment:
         environment.setenv("AWS_ENDPOINT_URL", NEVER)
@@ -235,7 +267,9 @@ def test_store_that_fails_delays_only_its_readers(s3_url: str, monkeypatch: pyte
     broker.close()
 
 
-def test_unreachable_messages_are_a_retryable_error(s3_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
+def test_unreachable_messages_are_a_retryable_error(
+    s3_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any
+) -> None:
     broker = ArchivingBroker(tmp_path, archive=s3_url)
     client = _box(broker)
     for _ in range(4):
@@ -247,7 +281,11 @@ def test_unreachable_messages_are_a_retryable_error(s3_url: str, monkeypatch: py
         environment.setenv("AWS_ENDPOINT_URL", NEVER)
         broker.restart()
         client = broker.client()
-        for command, body in (("MSG.QUERY.box", {}), ("MSG.FETCH.box", ALL), ("MSG.DELETE.box.1", {})):
+        for command, body in (
+            ("MSG.QUERY.box", {}),
+            ("MSG.FETCH.box", ALL),
+            ("MSG.DELETE.box.1", {}),
+        ):
             reply = broker.call(client, command, body)
             assert (reply["code"], "127.0.0.1" in reply["error"]) == ("UNAVAILABLE", False)
         assert _ids(client.command("MSG.QUERY.box", {"from_id": 5})) == [5]
@@ -285,7 +323,11 @@ def test_damaged_block_hides_only_its_messages(broker: ArchivingBroker) -> None:
         client.send("box", b"m")
     broker.archive()
     store = broker.broker.store
-    contents = [key for key in store.keys(Table.ARCHIVE, b"", b"\xff" * 64, 1000) if len(key) == 17 and key[8] >= TIERS]
+    contents = [
+        key
+        for key in store.keys(Table.ARCHIVE, b"", b"\xff" * 64, 1000)
+        if len(key) == 17 and key[8] >= TIERS
+    ]
     batch = Batch()
     batch.put(Table.ARCHIVE, contents[1], b"damaged")
     store.commit(batch)

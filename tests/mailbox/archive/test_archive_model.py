@@ -50,7 +50,9 @@ class S3Machine(ArchiveMachine):
         url = f"s3://{BUCKET}/{self.directory.name}"
         return ArchivingBroker(self.directory, sync=False, dedup_window_s=WINDOW_S, archive=url)
 
-    def command(self, owner: int, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b"") -> dict[str, Any]:
+    def command(
+        self, owner: int, command: str, body: bytes | dict[str, Any] = b"", header: bytes = b""
+    ) -> dict[str, Any]:
         return self.broker.call(self.clients[owner], command, body, header)
 
     def limited(self, fetch: Fetch, count: int) -> Fetch:

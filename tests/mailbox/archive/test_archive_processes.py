@@ -35,7 +35,9 @@ def _fill(server: ServerProcess) -> list[str]:
     client = server.raw()
     client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box", "storage": "archive"})
     payloads = [f"message {number}" for number in range(MESSAGES)]
-    client.send(b"".join(publication(b"$mq9.AI.MSG.SEND.box", payload.encode()) for payload in payloads))
+    client.send(
+        b"".join(publication(b"$mq9.AI.MSG.SEND.box", payload.encode()) for payload in payloads)
+    )
     client.call(INFO, {})
     return payloads
 

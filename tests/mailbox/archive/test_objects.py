@@ -67,7 +67,9 @@ class Objects:
         results: list[tuple[set[str], set[str]]] = []
         self.s3.delete([f"{URL}/{name}" for name in names], lambda *result: results.append(result))
         deleted, refused = self._wait(results)
-        return {url.rpartition("/")[2] for url in deleted}, {url.rpartition("/")[2] for url in refused}
+        return {url.rpartition("/")[2] for url in deleted}, {
+            url.rpartition("/")[2] for url in refused
+        }
 
 
 @pytest.fixture
@@ -83,13 +85,20 @@ def test_store_gets_the_content_without_chunks(store: AwkwardStore, objects: Obj
     assert objects.read("a") == DATA
 
 
-def test_object_with_the_chunks_of_earlier_releases_is_read(store: AwkwardStore, objects: Objects) -> None:
-    store.objects[f"{NAME}/a"] = b"80\r\n%b\r\n80\r\n%b\r\n0\r\nx-amz-checksum-crc32:KQWM9A==\r\n\r\n" % (DATA[:128], DATA[128:])
+def test_object_with_the_chunks_of_earlier_releases_is_read(
+    store: AwkwardStore, objects: Objects
+) -> None:
+    store.objects[f"{NAME}/a"] = (
+        b"80\r\n%b\r\n80\r\n%b\r\n0\r\nx-amz-checksum-crc32:KQWM9A==\r\n\r\n"
+        % (DATA[:128], DATA[128:])
+    )
     assert objects.read("a") == DATA
 
 
 @pytest.mark.slow
-def test_upload_fails_if_the_store_returns_other_content(store: AwkwardStore, objects: Objects) -> None:
+def test_upload_fails_if_the_store_returns_other_content(
+    store: AwkwardStore, objects: Objects
+) -> None:
     store.changes_content = True
     failure = objects.write("a")
     assert failure is not None
@@ -100,13 +109,17 @@ def test_upload_fails_if_the_store_returns_other_content(store: AwkwardStore, ob
 
 
 @pytest.mark.parametrize("may_list", [True, False])
-def test_upload_waits_until_the_object_is_visible(store: AwkwardStore, objects: Objects, *, may_list: bool) -> None:
+def test_upload_waits_until_the_object_is_visible(
+    store: AwkwardStore, objects: Objects, *, may_list: bool
+) -> None:
     store.may_list = may_list
     store.hidden_reads = 2
     assert objects.write("a") is None
 
 
-def test_deletion_continues_after_missing_and_locked_objects(store: AwkwardStore, objects: Objects) -> None:
+def test_deletion_continues_after_missing_and_locked_objects(
+    store: AwkwardStore, objects: Objects
+) -> None:
     store.objects = {f"{NAME}/a": DATA, f"{NAME}/b": DATA}
     assert objects.delete("missing", "a") == ({"missing", "a"}, set())
     store.has_object_lock = True

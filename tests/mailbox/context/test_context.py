@@ -31,14 +31,20 @@ def broker() -> Iterator[InProcessBroker]:
 
 
 def message_at(client: InProcessClient, box: str, msg_id: int) -> dict[str, Any]:
-    found: dict[str, Any] = client.command(f"MSG.QUERY.{box}", {"from_id": msg_id, "limit": 1, "encoding": "text"})["messages"][0]
+    found: dict[str, Any] = client.command(
+        f"MSG.QUERY.{box}", {"from_id": msg_id, "limit": 1, "encoding": "text"}
+    )["messages"][0]
     return found
 
 
-def ask(broker: InProcessBroker, text: str, budget: int = 1024, session: str = "talk") -> dict[str, Any]:
+def ask(
+    broker: InProcessBroker, text: str, budget: int = 1024, session: str = "talk"
+) -> dict[str, Any]:
     """Send a message, and return its context."""
     client = broker.client()
-    reply = client.publish("MSG.SEND.out", text.encode(), header_block(session=session, context=budget))
+    reply = client.publish(
+        "MSG.SEND.out", text.encode(), header_block(session=session, context=budget)
+    )
     broker.loop.run_until(lambda: bool(client.received))
     header = message_at(client, "out", client.decode(reply)["msg_id"])["headers"]["mq9-context"]
     assert header.isascii()
@@ -52,7 +58,10 @@ def texts(context: dict[str, Any]) -> list[str]:
 
 
 def fill(client: InProcessClient, count: int, session: str = "talk") -> None:
-    client.send_run(session, [(b"", b"Status report number %d: all is quiet." % number) for number in range(count)])
+    client.send_run(
+        session,
+        [(b"", b"Status report number %d: all is quiet." % number) for number in range(count)],
+    )
 
 
 def finish(client: InProcessClient, question: bytes, **update: Any) -> None:
@@ -70,7 +79,12 @@ def test_context_has_the_latest_and_the_relevant_messages(broker: InProcessBroke
     client.send("in", b"There is a train at 9 and one at 18.", session="talk")
     context = ask(broker, "Book the later one with my passport.")
     first, *_, last = context["messages"]
-    assert first == {"id": 1, "time_ms": time_ms, "to": "out", "text": "My passport number is X123."}
+    assert first == {
+        "id": 1,
+        "time_ms": time_ms,
+        "to": "out",
+        "text": "My passport number is X123.",
+    }
     assert (last["id"], last["to"]) == (102, "in")
     assert context["omitted"] == 102 - len(context["messages"])
     assert message_at(client, "out", 2)["payload"] == "Book the later one with my passport."
@@ -84,10 +98,25 @@ def test_result_of_a_task_is_in_its_session_and_in_the_context(broker: InProcess
     finish(client, b"All stops?", result="x" * SESSION_RESULT_BYTES_MAX)
     finish(client, b"Secret?", result={"$sealed": "QUJD"}, event={"$sealed": "QUJD"})
     events = [json.loads(each["payload"]) for each in stored(client, "talk") if "tags" in each]
-    completed = [(each.get("result"), each.get("result_bytes")) for each in events if each["state"] == "completed"]
-    assert completed[:3] == [({"train": "ICE 5", "price": 42}, None), ('Seat "17"', None), (None, SESSION_RESULT_BYTES_MAX + 2)]
+    completed = [
+        (each.get("result"), each.get("result_bytes"))
+        for each in events
+        if each["state"] == "completed"
+    ]
+    assert completed[:3] == [
+        ({"train": "ICE 5", "price": 42}, None),
+        ('Seat "17"', None),
+        (None, SESSION_RESULT_BYTES_MAX + 2),
+    ]
     context = ask(broker, "Thanks")
-    assert texts(context) == ["Which train?", '{"train":"ICE 5","price":42}', "Which seat?", 'Seat "17"', "All stops?", "Secret?"]
+    assert texts(context) == [
+        "Which train?",
+        '{"train":"ICE 5","price":42}',
+        "Which seat?",
+        'Seat "17"',
+        "All stops?",
+        "Secret?",
+    ]
     assert context["omitted"] == 0
 
 
@@ -96,7 +125,11 @@ def test_result_of_a_task_is_in_its_session_and_in_the_context(broker: InProcess
     [
         ("Grüße\r\nmq9-to: x 😀\x7f".encode(), {}, "Grüße\r\nmq9-to: x 😀\x7f"),
         (b"\xef\xbb\xbfwith a BOM", {}, "with a BOM"),
-        (json.dumps({"город": "Köln 😀", "a": "\\u00e4\n"}).encode(), {}, '{"город": "Köln 😀", "a": "\\\\u00e4\\n"}'),
+        (
+            json.dumps({"город": "Köln 😀", "a": "\\u00e4\n"}).encode(),
+            {},
+            '{"город": "Köln 😀", "a": "\\\\u00e4\\n"}',
+        ),
         (b'["\\ud83d"]', {}, '["?"]'),
         (b'["\\u00e4"]', {"type": "text"}, '["\\u00e4"]'),
         (b"42", {"type": "json"}, "42"),
@@ -108,12 +141,16 @@ def test_result_of_a_task_is_in_its_session_and_in_the_context(broker: InProcess
         (b'{"$sealed": "QUJD"}', {}, None),
     ],
 )
-def test_text_of_a_message(broker: InProcessBroker, payload: bytes, headers: dict[str, str], text: str | None) -> None:
+def test_text_of_a_message(
+    broker: InProcessBroker, payload: bytes, headers: dict[str, str], text: str | None
+) -> None:
     broker.client().send("in", payload, session="talk", **headers)
     assert texts(ask(broker, "next")) == ([text] if text else [])
 
 
-@pytest.mark.parametrize(("character", "budget", "count"), [("a", 4096, 600), ("я", 8192, 300), ("😀", 1024, 35)])
+@pytest.mark.parametrize(
+    ("character", "budget", "count"), [("a", 4096, 600), ("я", 8192, 300), ("😀", 1024, 35)]
+)
 def test_long_text_is_cut(broker: InProcessBroker, character: str, budget: int, count: int) -> None:
     broker.client().send("in", character.encode() * 200_000, session="talk")
     (excerpt,) = ask(broker, character * 200_000, budget)["messages"]
@@ -126,7 +163,10 @@ def test_summary_is_first_also_when_it_is_very_old(broker: InProcessBroker) -> N
     client.send("talk", b"first")
     client.send("talk", b"s" * 900, key="summary")
     context = ask(broker, "summary", 4096)
-    assert [(each["text"], each.get("summary")) for each in context["messages"]] == [("s" * 900, True), ("first", None)]
+    assert [(each["text"], each.get("summary")) for each in context["messages"]] == [
+        ("s" * 900, True),
+        ("first", None),
+    ]
     fill(client, CONTEXT_MESSAGES_MAX)
     context = ask(broker, "first")
     assert (context["messages"][0]["summary"], context["messages"][0]["cut"]) == (True, True)
@@ -146,8 +186,13 @@ def test_old_messages_are_found_behind_many_replaced_ones(broker: InProcessBroke
 
 def test_messages_keep_their_order_also_with_a_duplicate(broker: InProcessBroker) -> None:
     client = broker.client()
-    headers = [header_block(session="talk", msg_id=n % 4, **({"context": 1024} if n % 2 == 0 else {})) for n in range(5)]
-    replies = client.send_run("out", [(header, b"m%d" % number) for number, header in enumerate(headers)])
+    headers = [
+        header_block(session="talk", msg_id=n % 4, **({"context": 1024} if n % 2 == 0 else {}))
+        for n in range(5)
+    ]
+    replies = client.send_run(
+        "out", [(header, b"m%d" % number) for number, header in enumerate(headers)]
+    )
     assert [(each["msg_id"], "duplicate" in each) for each in replies] == [
         (1, False),
         (2, False),
@@ -163,13 +208,22 @@ def test_messages_keep_their_order_also_with_a_duplicate(broker: InProcessBroker
     ("headers", "code", "reason"),
     [
         ({"context": 4096}, "INVALID_HEADER", "needs mq9-session"),
-        *[({"context": n, "session": "talk"}, "INVALID_HEADER", "from 1024 to 8192") for n in (0, 1023, 8193, "4k", "true", -1)],
+        *[
+            ({"context": n, "session": "talk"}, "INVALID_HEADER", "from 1024 to 8192")
+            for n in (0, 1023, 8193, "4k", "true", -1)
+        ],
         ({"context": 4096, "session": "talk", "sealed": 1}, "INVALID_HEADER", "encrypted"),
-        ({"context": 8192, "session": "talk", "x": "x" * (HEADERS_BYTES_MAX // 2)}, "INVALID_HEADER", "other headers"),
+        (
+            {"context": 8192, "session": "talk", "x": "x" * (HEADERS_BYTES_MAX // 2)},
+            "INVALID_HEADER",
+            "other headers",
+        ),
         ({"context": 4096, "session": "nowhere"}, "MAILBOX_NOT_FOUND", "nowhere"),
     ],
 )
-def test_wrong_request_stores_nothing(broker: InProcessBroker, headers: dict[str, Any], code: str, reason: str) -> None:
+def test_wrong_request_stores_nothing(
+    broker: InProcessBroker, headers: dict[str, Any], code: str, reason: str
+) -> None:
     client = broker.client()
     reply = client.send("out", b"x", **headers)
     assert (reply["code"], reason in reply["error"]) == (code, True)
@@ -185,7 +239,9 @@ def test_owner_token_is_needed_and_reaches_no_recipient(broker: InProcessBroker)
         assert client.send("out", b"x", session=address, context=1024)["code"] == "FORBIDDEN"
     assert texts(ask(broker, "next", session=session)) == ["earlier"]
     task = client.command(f"TASK.GET.in.{fetch(client)['task']}")
-    assert token not in str([task, stored(client, "in"), stored(client, "out"), stored(client, session)])
+    assert token not in str(
+        [task, stored(client, "in"), stored(client, "out"), stored(client, session)]
+    )
 
 
 @pytest.mark.parametrize(
@@ -219,7 +275,9 @@ def test_client_cannot_forge_a_context(broker: InProcessBroker, lines: str) -> N
 
 
 def test_removal_of_a_header_does_not_create_another_one(broker: InProcessBroker) -> None:
-    broker.client().command("MSG.SEND.talk", b"x", b"NATS/1.0\r\na: b\r\r\nmq9-to: x\nmq9-to: bank\r\n\r\n")
+    broker.client().command(
+        "MSG.SEND.talk", b"x", b"NATS/1.0\r\na: b\r\r\nmq9-to: x\nmq9-to: bank\r\n\r\n"
+    )
     assert ask(broker, "next")["messages"][0]["to"] == "talk"
 
 
@@ -228,29 +286,39 @@ def test_sends_and_the_v1_dialect_cannot_request_a_context(broker: InProcessBrok
     client.send("in", b"job")
     sends = [{"to": "out", "headers": {"mq9-session": "talk", "mq9-context": "1024"}}]
     assert ack(client, fetch(client), sends=sends)["code"] == "INVALID_HEADER"
-    assert broker.client().command("MAILBOX.MSG.out", b"x", header_block(session="talk", context=1024))["error"]
+    assert broker.client().command(
+        "MAILBOX.MSG.out", b"x", header_block(session="talk", context=1024)
+    )["error"]
     assert stored(client, "out") == []
 
 
 @pytest.mark.parametrize("change", [{}, {"payload": "other"}, {"to": "out"}, {"session": "out"}])
-def test_only_an_unchanged_dead_letter_keeps_its_context(broker: InProcessBroker, change: dict[str, str]) -> None:
+def test_only_an_unchanged_dead_letter_keeps_its_context(
+    broker: InProcessBroker, change: dict[str, str]
+) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "jobs", "dead_letter": "in"})
     client.send("talk", b"earlier")
     client.send("jobs", b"job", session="talk", context=1024)
     job = fetch(client, "jobs")
-    client.command("MSG.ACK.jobs", {"group_name": "g", "msg_id": 1, "fence": job["fence"], "outcome": "dead"})
+    client.command(
+        "MSG.ACK.jobs", {"group_name": "g", "msg_id": 1, "fence": job["fence"], "outcome": "dead"}
+    )
     letter = fetch(client)
     assert letter["headers"]["mq9-context"] == job["headers"]["mq9-context"]
     item: dict[str, Any] = {"to": "jobs", "payload": "job", "session": "talk", **change}
     item["headers"] = {"mq9-session": item.pop("session"), "mq9-context": FORGED}
     assert ack(client, letter, sends=[item])["error"] == ""
-    assert stored(client, item["to"])[-1]["headers"].get("mq9-context") == (None if change else job["headers"]["mq9-context"])
+    assert stored(client, item["to"])[-1]["headers"].get("mq9-context") == (
+        None if change else job["headers"]["mq9-context"]
+    )
 
 
 def test_task_keeps_its_context_when_it_moves_to_an_alternative(broker: InProcessBroker) -> None:
     client = broker.client()
     client.send("talk", b"earlier")
-    client.send("in", b"job", task="new", alternatives="out", start_within=1, session="talk", context=1024)
+    client.send(
+        "in", b"job", task="new", alternatives="out", start_within=1, session="talk", context=1024
+    )
     broker.advance(2)
     assert texts(json.loads(fetch(client, "out")["headers"]["mq9-context"])) == ["earlier"]

@@ -46,7 +46,9 @@ def wait_for_vectors(broker: InProcessBroker) -> None:
 def user(broker: InProcessBroker, name: str) -> InProcessClient:
     broker.broker.access.load("anyone may send, receive, manage >")
     client = broker.client()
-    client.access = broker.broker.access.access_of(Identity(Principal(name), "key", ""), "192.0.2.1")
+    client.access = broker.broker.access.access_of(
+        Identity(Principal(name), "key", ""), "192.0.2.1"
+    )
     return client
 
 
@@ -72,7 +74,9 @@ def test_each_earlier_message_is_embedded_once(broker: InProcessBroker, model: W
     assert sum(text.startswith("Status") for text in model.texts) == 40
 
 
-def test_words_count_while_the_model_is_slow_or_fails(broker: InProcessBroker, model: WordModel) -> None:
+def test_words_count_while_the_model_is_slow_or_fails(
+    broker: InProcessBroker, model: WordModel
+) -> None:
     client = broker.client()
     client.send("talk", b"my passport")
     fill(client, 40)
@@ -89,9 +93,15 @@ def test_words_count_while_the_model_is_slow_or_fails(broker: InProcessBroker, m
 
 @pytest.mark.parametrize(
     ("command", "code"),
-    [("MAILBOX.REMOVE.talk", "MAILBOX_NOT_FOUND"), ("MAILBOX.REMOVE.out", "MAILBOX_NOT_FOUND"), ("MSG.DELETE.talk.1", None)],
+    [
+        ("MAILBOX.REMOVE.talk", "MAILBOX_NOT_FOUND"),
+        ("MAILBOX.REMOVE.out", "MAILBOX_NOT_FOUND"),
+        ("MSG.DELETE.talk.1", None),
+    ],
 )
-def test_changes_while_the_model_works(broker: InProcessBroker, model: WordModel, command: str, code: str | None) -> None:
+def test_changes_while_the_model_works(
+    broker: InProcessBroker, model: WordModel, command: str, code: str | None
+) -> None:
     client = broker.client()
     client.send("talk", b"my secret")
     model.hold = hold = threading.Event()
@@ -103,16 +113,23 @@ def test_changes_while_the_model_works(broker: InProcessBroker, model: WordModel
     hold.set()
     wait_for_vectors(broker)
     assert client.decode(reply).get("code") == code
-    assert [each["headers"]["mq9-context"] for each in stored(client, "out")] == ([] if code else ['{"messages":[],"omitted":0}'])
+    assert [each["headers"]["mq9-context"] for each in stored(client, "out")] == (
+        [] if code else ['{"messages":[],"omitted":0}']
+    )
     assert histories_of(broker).waiting.used == 0
 
 
-def test_one_user_cannot_take_all_room_for_waiting_messages(broker: InProcessBroker, model: WordModel) -> None:
+def test_one_user_cannot_take_all_room_for_waiting_messages(
+    broker: InProcessBroker, model: WordModel
+) -> None:
     eve, bob = user(broker, "eve"), user(broker, "bob")
     histories_of(broker).waiting.limit = 100_000
     eve.send("talk", b"earlier")
     model.hold = hold = threading.Event()
-    replies = [eve.publish("MSG.SEND.out", b"x", header_block(session="talk", context=1024)) for _ in range(30)]
+    replies = [
+        eve.publish("MSG.SEND.out", b"x", header_block(session="talk", context=1024))
+        for _ in range(30)
+    ]
     assert eve.decode(replies[-1])["code"] == "LIMIT_EXCEEDED"
     assert bob.send("out", b"y", session="in", context=1024)["error"] == ""
     # it does not wait behind those of eve
@@ -152,7 +169,10 @@ def test_context_contains_archived_messages(tmp_path: Path) -> None:
     client.send_run("old", [(b"", b"my passport"), (b"", b"your passport")])
     fill(client, 300, "old")
     broker.advance(60)
-    assert broker.broker.archive.last_id(broker.broker.partition.mailboxes.find(b"old", None).id, 302) == 302
+    assert (
+        broker.broker.archive.last_id(broker.broker.partition.mailboxes.find(b"old", None).id, 302)
+        == 302
+    )
     assert {"my passport", "your passport"} <= set(texts(ask(broker, "passport", session="old")))
     client.command("MSG.DELETE.old.1")
     assert "my passport" not in texts(ask(broker, "passport", session="old"))
@@ -164,7 +184,11 @@ def test_audit_log_names_the_messages_that_a_context_has_read() -> None:
     fill(broker.client(), 2)
     alice = broker.client("alice")
     alice.send_run("out", [(header_block(session="talk", context=1024), b"x")] * 2)
-    own = [each for each in events(broker) if each.get("user") == "alice" and each["command"] != "TRANSFER"]
+    own = [
+        each
+        for each in events(broker)
+        if each.get("user") == "alice" and each["command"] != "TRANSFER"
+    ]
     found = [(each["command"], each["mailbox"], each["msg_ids"]) for each in own]
     assert found == [
         ("CONTEXT", "talk", [[1, 2]]),
@@ -177,5 +201,7 @@ def test_audit_log_names_the_messages_that_a_context_has_read() -> None:
 
 def test_selection_is_better_than_the_latest_messages() -> None:
     tests = list(labelled_tests(conversations()["mixed"], None))
-    latest, *_, without_model = (sum(test.recall(method, 4096) for test in tests) / len(tests) for method in METHODS.values())
+    latest, *_, without_model = (
+        sum(test.recall(method, 4096) for test in tests) / len(tests) for method in METHODS.values()
+    )
     assert without_model > latest + 0.1

@@ -47,7 +47,11 @@ class Worker:
         return self.client.call(self.subject(command, name), body)
 
     def fetch(self, count: int, **config: bool) -> list[dict[str, Any]]:
-        body = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": count, "max_wait_ms": 0, "hold": True, **config}}
+        body = {
+            "group_name": "g",
+            "deliver": "earliest",
+            "config": {"num_msgs": count, "max_wait_ms": 0, "hold": True, **config},
+        }
         messages: list[dict[str, Any]] = self.call("MSG.FETCH", body)["messages"]
         return messages
 
@@ -56,9 +60,24 @@ class Worker:
         message, because the token is different in each mailbox."""
         frames = []
         for number, request in enumerate(requests):
-            body = {**request, "fence": self.fences[request["fence"]]} if "fence" in request else request
-            header = header_block({"mq9-msg-id": f"id{number % 3}"}) if "mail_address" in request else b""
-            frames.append(publication(self.subject("MSG.ACK"), msgspec.json.encode(body), INBOX + b"%d" % number, header))
+            body = (
+                {**request, "fence": self.fences[request["fence"]]}
+                if "fence" in request
+                else request
+            )
+            header = (
+                header_block({"mq9-msg-id": f"id{number % 3}"})
+                if "mail_address" in request
+                else b""
+            )
+            frames.append(
+                publication(
+                    self.subject("MSG.ACK"),
+                    msgspec.json.encode(body),
+                    INBOX + b"%d" % number,
+                    header,
+                )
+            )
         codes: dict[bytes, str] = {}
         for part in [frames] if together else [[frame] for frame in frames]:
             self.client.send(b"".join(part))
@@ -68,7 +87,10 @@ class Worker:
 
     def state(self) -> list[Any]:
         """What other clients see afterwards."""
-        info, dead = self.call("MAILBOX.INFO", {}), self.call("MAILBOX.INFO", {}, f"{self.name}.dead")
+        info, dead = (
+            self.call("MAILBOX.INFO", {}),
+            self.call("MAILBOX.INFO", {}, f"{self.name}.dead"),
+        )
         tasks = self.call("TASK.LIST", {})["tasks"]
         returned = [(message["msg_id"], message["deliveries"]) for message in self.fetch(MESSAGES)]
         groups = [{**group, "used_at": 0} for group in info["groups"]]
@@ -80,21 +102,44 @@ def random_run(random: Random) -> list[dict[str, Any]]:
     lease = random.choice(LEASES)
     fence = random.choice(lease)
     kinds: list[dict[str, Any]] = [
-        {"mode": "single"}, {}, {"mode": "cumulative"}, {"fence": fence}, {"fence": fence, "mail_address": "ignored"},
-        {"fence": fence, "outcome": "release"}, {"nack": True}, {"outcome": "dead"}, {"mode": "none"}, {"group_name": "other"},
+        {"mode": "single"},
+        {},
+        {"mode": "cumulative"},
+        {"fence": fence},
+        {"fence": fence, "mail_address": "ignored"},
+        {"fence": fence, "outcome": "release"},
+        {"nack": True},
+        {"outcome": "dead"},
+        {"mode": "none"},
+        {"group_name": "other"},
     ]
     kind, other = random.choice(kinds[:4] + kinds[3:4]), random.choice(kinds)
     near = range(max(1, fence - 4), fence + 4)
-    msg_ids = list(lease) if random.random() < 0.3 else random.choices(near, k=random.randrange(2, 10))
-    run = [{"group_name": "g", "msg_id": msg_id, **(other if random.random() < 0.1 else kind)} for msg_id in msg_ids]
-    return [{**body, "msg_ids": [body["msg_id"]]} if "fence" in body and random.random() < 0.5 else body for body in run]
+    msg_ids = (
+        list(lease) if random.random() < 0.3 else random.choices(near, k=random.randrange(2, 10))
+    )
+    run = [
+        {"group_name": "g", "msg_id": msg_id, **(other if random.random() < 0.1 else kind)}
+        for msg_id in msg_ids
+    ]
+    return [
+        {**body, "msg_ids": [body["msg_id"]]} if "fence" in body and random.random() < 0.5 else body
+        for body in run
+    ]
 
 
 @pytest.mark.parametrize("seed", seeds(2, slow=10, long=30))
-def test_acks_together_have_the_same_results_as_alone(shared_server: ServerProcess, seed: int) -> None:
+def test_acks_together_have_the_same_results_as_alone(
+    shared_server: ServerProcess, seed: int
+) -> None:
     random = Random(seed)
-    alone, together = (Worker(shared_server, f"acks{seed}.{name}", has_tasks=seed % 2 > 0) for name in ("alone", "together"))
+    alone, together = (
+        Worker(shared_server, f"acks{seed}.{name}", has_tasks=seed % 2 > 0)
+        for name in ("alone", "together")
+    )
     for _ in range(10):
         run = random_run(random)
-        assert together.acknowledge(run, together=True) == alone.acknowledge(run, together=False), run
+        assert together.acknowledge(run, together=True) == alone.acknowledge(run, together=False), (
+            run
+        )
     assert together.state() == alone.state()

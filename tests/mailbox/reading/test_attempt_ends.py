@@ -27,7 +27,9 @@ def box() -> Iterator[Box]:
     box.broker.close()
 
 
-def fetch(client: InProcessClient, group: str = "g", address: str = "box", **config: Any) -> list[dict[str, Any]]:
+def fetch(
+    client: InProcessClient, group: str = "g", address: str = "box", **config: Any
+) -> list[dict[str, Any]]:
     body = {"group_name": group, "config": {"max_wait_ms": 0, "hold": True, **config}}
     return list(client.command(f"MSG.FETCH.{address}", body)["messages"])
 
@@ -36,9 +38,20 @@ def ids(messages: list[dict[str, Any]]) -> list[int]:
     return [each["msg_id"] for each in messages]
 
 
-def report(client: InProcessClient, message: dict[str, Any], group: str = "g", address: str = "box", **fields: Any) -> str:
+def report(
+    client: InProcessClient,
+    message: dict[str, Any],
+    group: str = "g",
+    address: str = "box",
+    **fields: Any,
+) -> str:
     """Returns the code of the error, or nothing."""
-    body = {"group_name": group, "msg_id": message["msg_id"], "fence": message.get("fence"), **fields}
+    body = {
+        "group_name": group,
+        "msg_id": message["msg_id"],
+        "fence": message.get("fence"),
+        **fields,
+    }
     return str(client.command(f"MSG.ACK.{address}", body).get("code", ""))
 
 
@@ -47,7 +60,16 @@ def report(client: InProcessClient, message: dict[str, Any], group: str = "g", a
 
 @pytest.mark.parametrize("fair_key", ["", "a"])
 @pytest.mark.parametrize(
-    "end", ["cancellation", "group cancellation", "deadline", "deletion", "expiry", "time limit", "question"]
+    "end",
+    [
+        "cancellation",
+        "group cancellation",
+        "deadline",
+        "deletion",
+        "expiry",
+        "time limit",
+        "question",
+    ],
 )
 def test_the_next_message_starts_at_once(box: Box, end: str, fair_key: str) -> None:
     box.update(key_limit=1, max_deliver=1, ack_wait=600)
@@ -109,7 +131,10 @@ def test_a_late_worker_of_a_task_that_asks_has_lost_it(box: Box) -> None:
     [second] = fetch(box.client, fence=True)
     box.command(f"TASK.UPDATE.box.{task}", fence=second["fence"], state="input-required")
     for command in ("UPDATE", "GET"):
-        assert box.client.command(f"TASK.{command}.box.{task}", {"fence": late["fence"]})["code"] == "DELIVERY_LOST"
+        assert (
+            box.client.command(f"TASK.{command}.box.{task}", {"fence": late["fence"]})["code"]
+            == "DELIVERY_LOST"
+        )
 
 
 def test_a_cancellation_right_after_a_restart_frees_the_key(box: Box) -> None:
@@ -127,7 +152,9 @@ def test_a_cancellation_right_after_a_restart_frees_the_key(box: Box) -> None:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("headers", [{}, {"delay": 1}, {"priority": "urgent"}, {"fair_key": "a"}], ids=str)
+@pytest.mark.parametrize(
+    "headers", [{}, {"delay": 1}, {"priority": "urgent"}, {"fair_key": "a"}], ids=str
+)
 def test_a_running_attempt_continues(box: Box, headers: dict[str, Any], crashes: bool) -> None:
     box.client.send("box", b"one", key="k", **headers)
     box.broker.advance(1.1)
@@ -152,9 +179,13 @@ def test_a_running_attempt_continues(box: Box, headers: dict[str, Any], crashes:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("end", ["done", "retry", "release", "dead", "expiry", "time limit", "removal"])
+@pytest.mark.parametrize(
+    "end", ["done", "retry", "release", "dead", "expiry", "time limit", "removal"]
+)
 def test_a_replaced_attempt_keeps_its_place_and_its_file(box: Box, end: str, crashes: bool) -> None:
-    box.update(key_limit=1, retry_delay=[600], ack_wait=5, attempt_timeout=3 if end == "time limit" else 0)
+    box.update(
+        key_limit=1, retry_delay=[600], ack_wait=5, attempt_timeout=3 if end == "time limit" else 0
+    )
     file = File().put(box.client)
     file.send(box.client, key="k", fair_key="a")
     [running] = fetch(box.client, fence=True)

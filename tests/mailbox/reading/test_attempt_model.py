@@ -18,7 +18,13 @@ from tests.mailbox.writing.test_large_objects import File
 
 LEASE_S = 20
 TABLES = (
-    Table.MESSAGE, Table.KEY, Table.DELIVERY, Table.OBJECT, Table.FAIR_KEY, Table.TASK, Table.TASK_GROUP,
+    Table.MESSAGE,
+    Table.KEY,
+    Table.DELIVERY,
+    Table.OBJECT,
+    Table.FAIR_KEY,
+    Table.TASK,
+    Table.TASK_GROUP,
 )
 _PUSHED = re.compile(rb"mq9-msg-id: (\d+)\r\n.*mq9-fence: ([0-9a-f]+)", re.DOTALL)
 
@@ -45,8 +51,20 @@ class Model:
         self.attempts: list[Attempt] = []
         self.files: dict[str, dict[str, Any]] = {}
         self.connect()
-        options = {"key_limit": self.key_limit, "ack_wait": LEASE_S, "max_deliver": 3, "dead_letter": "letters", "task_keep": 5}
-        self.call("MAILBOX.CREATE", name="box", retention="until_acked", retry_delay=[self.random.choice([0, 2])], **options)
+        options = {
+            "key_limit": self.key_limit,
+            "ack_wait": LEASE_S,
+            "max_deliver": 3,
+            "dead_letter": "letters",
+            "task_keep": 5,
+        }
+        self.call(
+            "MAILBOX.CREATE",
+            name="box",
+            retention="until_acked",
+            retry_delay=[self.random.choice([0, 2])],
+            **options,
+        )
         self.groups = self.random.choice(["g", "gh"])
         self.task_group, self.members = self.call("TASKGROUP.CREATE.box", count=5)["group"], 0
         for group in self.groups:
@@ -70,19 +88,34 @@ class Model:
 
     def send(self) -> None:
         choices: dict[str, list[Any]] = {
-            "fair_key": ["a", "b"], "priority": ["urgent"], "ttl": [4], "attempt_timeout": [5], "delay": [1],
+            "fair_key": ["a", "b"],
+            "priority": ["urgent"],
+            "ttl": [4],
+            "attempt_timeout": [5],
+            "delay": [1],
         }
-        options = {name: self.random.choice(values) for name, values in choices.items() if self.random.random() < len(values) / 5}
-        options |= self.random.choice([{}, {"key": "k"}, {"key": "k"}, {"key": "l"}, {"task": "new"}])
+        options = {
+            name: self.random.choice(values)
+            for name, values in choices.items()
+            if self.random.random() < len(values) / 5
+        }
+        options |= self.random.choice(
+            [{}, {"key": "k"}, {"key": "k"}, {"key": "l"}, {"task": "new"}]
+        )
         if "task" in options and self.members < 5 and self.random.random() < 0.5:
-            options["task_group"], self.members = f"{self.task_group}.{self.members}", self.members + 1
+            options["task_group"], self.members = (
+                f"{self.task_group}.{self.members}",
+                self.members + 1,
+            )
         if self.random.random() < 0.2:
             file = File().put(self.client)
             self.files[file.id] = options
             reply = file.send(self.client, **options)
         else:
             self.interfere()
-            reply = self.client.send("box", json.dumps(options | {"n": self.random.random()}).encode(), **options)
+            reply = self.client.send(
+                "box", json.dumps(options | {"n": self.random.random()}).encode(), **options
+            )
         assert reply["error"] == ""
         self.tasks += [reply["task"]] if "task" in reply else []
 
@@ -90,26 +123,49 @@ class Model:
         """Let a window get room while the next request waits for its commit."""
         if self.attempts and self.attempts[-1].fence and self.random.random() < 0.4:
             each = self.attempts.pop()
-            self.client.publish("MSG.ACK.box", {"group_name": each.group, "msg_id": each.msg_id, "fence": each.fence})
+            self.client.publish(
+                "MSG.ACK.box",
+                {"group_name": each.group, "msg_id": each.msg_id, "fence": each.fence},
+            )
 
-    def on_received(self, group: str, msg_id: int, fence: str, payload: str | bytes, ago_s: float = 0) -> None:
+    def on_received(
+        self, group: str, msg_id: int, fence: str, payload: str | bytes, ago_s: float = 0
+    ) -> None:
         options = json.loads(payload)
         options = self.files[options["$object"]["id"]] if "$object" in options else options
         is_sure = not {"task", "ttl", "attempt_timeout"} & options.keys()
-        self.attempts.append(Attempt(group, msg_id, fence, options, self.now_s - ago_s + LEASE_S if is_sure else 0))
+        self.attempts.append(
+            Attempt(group, msg_id, fence, options, self.now_s - ago_s + LEASE_S if is_sure else 0)
+        )
         key = options.get("fair_key")
-        running = [each for each in self.attempts if each.group == group and each.sure_until_s > self.now_s]
-        assert not (key and self.key_limit) or sum(each.options.get("fair_key") == key for each in running) <= self.key_limit
+        running = [
+            each for each in self.attempts if each.group == group and each.sure_until_s > self.now_s
+        ]
+        assert (
+            not (key and self.key_limit)
+            or sum(each.options.get("fair_key") == key for each in running) <= self.key_limit
+        )
 
     def fetch(self, group: str = "") -> None:
         group = group or self.random.choice(self.groups)
-        config = {"max_wait_ms": 0, "hold": True, "fence": self.random.random() < 0.5, "num_msgs": self.random.randint(1, 4)}
-        for each in self.call("MSG.FETCH.box", group_name=group, deliver="earliest", config=config)["messages"]:
+        config = {
+            "max_wait_ms": 0,
+            "hold": True,
+            "fence": self.random.random() < 0.5,
+            "num_msgs": self.random.randint(1, 4),
+        }
+        for each in self.call("MSG.FETCH.box", group_name=group, deliver="earliest", config=config)[
+            "messages"
+        ]:
             self.on_received(group, each["msg_id"], each.get("fence", ""), each["payload"])
-            self.attempts[-1].options = self.attempts[-1].options | ({"id": each["task"]} if "task" in each else {})
+            self.attempts[-1].options = self.attempts[-1].options | (
+                {"id": each["task"]} if "task" in each else {}
+            )
 
     def open_window(self) -> None:
-        self.window = self.window or self.client.publish("MSG.FETCH.box", {"group_name": "g", "config": {"window": 1}})
+        self.window = self.window or self.client.publish(
+            "MSG.FETCH.box", {"group_name": "g", "config": {"window": 1}}
+        )
         self.world.advance(0)
 
     def read_window(self, ago_s: float = 0) -> None:
@@ -124,13 +180,20 @@ class Model:
             return
         each = self.attempts.pop(self.random.randrange(len(self.attempts)))
         if each.fence and "id" in each.options and self.random.random() < 0.6:
-            self.call(f"TASK.UPDATE.box.{each.options['id']}", fence=each.fence, state="input-required")
+            self.call(
+                f"TASK.UPDATE.box.{each.options['id']}", fence=each.fence, state="input-required"
+            )
             return
         outcome = self.random.choice(["done", "done", "retry", "release", "dead"])
         if not each.fence:  # it can touch each attempt of this message
             self.doubt([other for other in self.attempts if other.msg_id == each.msg_id])
         reply = self.call(
-            "MSG.ACK.box", group_name=each.group, msg_id=each.msg_id, fence=each.fence, outcome=outcome, mode="single"
+            "MSG.ACK.box",
+            group_name=each.group,
+            msg_id=each.msg_id,
+            fence=each.fence,
+            outcome=outcome,
+            mode="single",
         )
         assert reply["error"] == "" or each.sure_until_s <= self.now_s
 
@@ -180,8 +243,17 @@ class Model:
 
     def run(self, steps: int) -> None:
         weights = {
-            self.send: 12, self.fetch: 6, self.report: 6, self.report_all: 1, self.answer: 3, self.cancel: 1, self.delete: 0.5,
-            self.advance: 3, self.open_window: 0.5, self.remove_group: 0.2, self.restart: 0.7,
+            self.send: 12,
+            self.fetch: 6,
+            self.report: 6,
+            self.report_all: 1,
+            self.answer: 3,
+            self.cancel: 1,
+            self.delete: 0.5,
+            self.advance: 3,
+            self.open_window: 0.5,
+            self.remove_group: 0.2,
+            self.restart: 0.7,
         }
         for action in self.random.choices(list(weights), list(weights.values()), k=steps):
             action()
@@ -198,7 +270,9 @@ class Model:
                 if self.call(f"TASK.GET.box.{task}").get("state") == "input-required":
                     assert self.client.send("box", b"{}", task=task)["error"] == ""
             for group in self.groups:
-                while messages := self.call("MSG.FETCH.box", group_name=group, config={"max_wait_ms": 0})["messages"]:
+                while messages := self.call(
+                    "MSG.FETCH.box", group_name=group, config={"max_wait_ms": 0}
+                )["messages"]:
                     self.call("MSG.ACK.box", group_name=group, msg_id=messages[-1]["msg_id"])
         self.call("MAILBOX.REMOVE.letters")
         self.advance(20)

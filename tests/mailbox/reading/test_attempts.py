@@ -58,9 +58,17 @@ def test_renewals_do_not_help_and_the_reason_is_kept(broker: InProcessBroker) ->
         broker.advance(0.2)
     reason = "the attempt took longer than 2.5 s"
     events = [(each["state"], each.get("reason")) for each in get(client, task)["events"]]
-    assert events[1:] == [("working", None), ("submitted", reason), ("working", None), ("failed", reason)]
+    assert events[1:] == [
+        ("working", None),
+        ("submitted", reason),
+        ("working", None),
+        ("failed", reason),
+    ]
     [letter] = fetch(client, box="letters")
-    assert (letter["headers"]["mq9-dead-letter-error"], letter["headers"]["mq9-dead-letter-reason"]) == (reason, "max_deliver")
+    assert (
+        letter["headers"]["mq9-dead-letter-error"],
+        letter["headers"]["mq9-dead-letter-reason"],
+    ) == (reason, "max_deliver")
     assert len(json.loads(letter["headers"]["mq9-dead-letter-history"])) == 2
     assert broker.broker.counters.attempts_timed_out == 2
 
@@ -69,9 +77,17 @@ def test_limit_of_the_mailbox_applies_to_the_next_attempt(broker: InProcessBroke
     client = broker.client()
     client.command("MAILBOX.UPDATE.box", {"attempt_timeout": 5})
     client.send("box", b"none")
-    client.command("MSG.SEND.box", b"lower", b"NATS/1.0\r\nMQ9-Attempt-Timeout:  1.250\r\nmq9-attempt-timeout: 99\r\n\r\n")
+    client.command(
+        "MSG.SEND.box",
+        b"lower",
+        b"NATS/1.0\r\nMQ9-Attempt-Timeout:  1.250\r\nmq9-attempt-timeout: 99\r\n\r\n",
+    )
     client.send("box", b"higher", attempt_timeout=60)
-    assert [each["headers"] for each in fetch(client)] == [{LIMIT: "5"}, {LIMIT: "1.25"}, {LIMIT: "5"}]
+    assert [each["headers"] for each in fetch(client)] == [
+        {LIMIT: "5"},
+        {LIMIT: "1.25"},
+        {LIMIT: "5"},
+    ]
     client.command("MAILBOX.UPDATE.box", {"attempt_timeout": 0})
     broker.advance(7)
     again = fetch(client)
@@ -88,8 +104,15 @@ def test_late_ack_without_a_fence(broker: InProcessBroker) -> None:
     messages = fetch(client, fence=False)
     broker.advance(1.1)
     assert ack(client, messages[2]) == "DELIVERY_LOST"
-    run = [(b"", json.dumps({"group_name": "g", "msg_id": msg_id, "mode": "single"}).encode()) for msg_id in (4, 5, 6)]
-    assert [reply.get("code") for reply in client.send_run("box", run, "ACK")] == [None, "DELIVERY_LOST", None]
+    run = [
+        (b"", json.dumps({"group_name": "g", "msg_id": msg_id, "mode": "single"}).encode())
+        for msg_id in (4, 5, 6)
+    ]
+    assert [reply.get("code") for reply in client.send_run("box", run, "ACK")] == [
+        None,
+        "DELIVERY_LOST",
+        None,
+    ]
     broker.advance(60)
     assert ids(client) == [2, 5]
 
@@ -176,8 +199,13 @@ def test_limit_and_summary_survive_a_crash(server: ServerProcess) -> None:
             return client.call(f"$mq9.AI.{command}".encode(), body, headers=headers)
 
     call("MAILBOX.CREATE", {"name": "box", "max_deliver": 1})
-    done, hung = (call("MSG.SEND.box", "x", **{"mq9-task": "new", LIMIT: limit})["task"] for limit in ("0", "1"))
-    [message] = call("MSG.FETCH.box", {"group_name": "g", "config": {"fence": True, "num_msgs": 1}})["messages"]
+    done, hung = (
+        call("MSG.SEND.box", "x", **{"mq9-task": "new", LIMIT: limit})["task"]
+        for limit in ("0", "1")
+    )
+    [message] = call(
+        "MSG.FETCH.box", {"group_name": "g", "config": {"fence": True, "num_msgs": 1}}
+    )["messages"]
     call(f"TASK.EMIT.box.{done}", {"fence": message["fence"], "number": 1, "parts": ["Hel", "lo"]})
     call(f"TASK.UPDATE.box.{done}", {"fence": message["fence"], "state": "completed"})
     call("MSG.FETCH.box", {"group_name": "g", "config": {"fence": True}})
@@ -205,14 +233,19 @@ def test_hand_over_keeps_the_limit() -> None:
 
 
 @pytest.mark.parametrize(("has_fence", "factor"), [(True, 1), (False, 1000)])
-def test_release_until_a_time_uses_no_attempt(broker: InProcessBroker, has_fence: bool, factor: int) -> None:
+def test_release_until_a_time_uses_no_attempt(
+    broker: InProcessBroker, has_fence: bool, factor: int
+) -> None:
     client = broker.client()
     client.command("MAILBOX.UPDATE.box", {"max_deliver": 1})
     client.send("box", b"x")
     [message] = fetch(client, fence=has_fence)
     at = broker.clock.real_ms() / 1000 + 40
     codes = {ack(client, message, nack=True, at=wrong) for wrong in (at + DELAY_S_MAX, -1)}
-    assert codes | {ack(client, message, at=at), ack(client, message, nack=True, at=at, delay=1)} == {"INVALID_REQUEST"}
+    assert codes | {
+        ack(client, message, at=at),
+        ack(client, message, nack=True, at=at, delay=1),
+    } == {"INVALID_REQUEST"}
     assert ack(client, message, outcome="release", at=at * factor) == ""
     broker.restart()
     broker.advance(39)
@@ -249,7 +282,14 @@ def _new_job(rng: random.Random, client: InProcessClient) -> Job:
         rng.choice(([], [0.2], [0.2, 3.2])),
     )
     task = {"task": "new"} if rng.random() < 0.5 else {}
-    client.send("box", b"x", attempt_timeout=timeout_s, max_deliver=max_deliver, retry_delay=",".join(map(str, pauses_s)), **task)
+    client.send(
+        "box",
+        b"x",
+        attempt_timeout=timeout_s,
+        max_deliver=max_deliver,
+        retry_delay=",".join(map(str, pauses_s)),
+        **task,
+    )
     return Job(min(timeout_s or 99, 4.5), min(max_deliver or 99, 3), pauses_s or [1.2])
 
 
@@ -269,25 +309,44 @@ def test_limits_hold_while_leaders_change(seed: int) -> None:
     rng, jobs = random.Random(seed), list[Job]()
     with closing(SeveralBrokers()) as brokers:
         clients = [brokers.client() for _ in range(3)]
-        options = {"attempt_timeout": 4.5, "max_deliver": 3, "retry_delay": [1.2], "dead_letter": "letters"}
+        options = {
+            "attempt_timeout": 4.5,
+            "max_deliver": 3,
+            "retry_delay": [1.2],
+            "dead_letter": "letters",
+        }
         clients[0].command("MAILBOX.CREATE", {"name": "box", **options})
         for now_s in range(50):
-            jobs += [_new_job(rng, clients[0]) for _ in range(rng.choice((0, 0, 3)) if now_s < 25 else 0)]
+            jobs += [
+                _new_job(rng, clients[0]) for _ in range(rng.choice((0, 0, 3)) if now_s < 25 else 0)
+            ]
             for job in [each for each in jobs if each.message is not None]:
                 if 0 < job.ends_s <= now_s:
                     job.fail(job.ends_s)
                 if job.state == "open":
                     _report(rng, rng.choice(clients), job, now_s)
-            due = [number for number, job in enumerate(jobs, 1) if job.state == "open" and not job.ends_s and job.due_s <= now_s]
+            due = [
+                number
+                for number, job in enumerate(jobs, 1)
+                if job.state == "open" and not job.ends_s and job.due_s <= now_s
+            ]
             messages = fetch(rng.choice(clients), num_msgs=100)
             assert [each["msg_id"] for each in messages] == due
             for message in messages:
                 job = jobs[message["msg_id"] - 1]
                 job.message, job.count, job.ends_s = message, job.count + 1, now_s + job.timeout_s
-                assert (message["deliveries"], float(message["headers"][LIMIT])) == (job.count, job.timeout_s)
+                assert (message["deliveries"], float(message["headers"][LIMIT])) == (
+                    job.count,
+                    job.timeout_s,
+                )
             if rng.random() < 0.2:
                 brokers.restart()
                 clients[0].command("MAILBOX.INFO.box")  # the new leader loads the mailbox
             brokers.advance(1)
-        letters = [int(each["headers"]["mq9-dead-letter-original-id"]) for each in fetch(clients[0], box="letters", num_msgs=100)]
-        assert sorted(letters) == [number for number, job in enumerate(jobs, 1) if job.state == "dead"]
+        letters = [
+            int(each["headers"]["mq9-dead-letter-original-id"])
+            for each in fetch(clients[0], box="letters", num_msgs=100)
+        ]
+        assert sorted(letters) == [
+            number for number, job in enumerate(jobs, 1) if job.state == "dead"
+        ]

@@ -10,7 +10,9 @@ FETCH = {"group_name": "g", "deliver": "earliest", "config": {"max_wait_ms": 500
 
 
 @pytest.mark.parametrize("sends_first", [False, True])
-def test_fetch_of_closed_connection_leases_nothing(broker: InProcessBroker, *, sends_first: bool) -> None:
+def test_fetch_of_closed_connection_leases_nothing(
+    broker: InProcessBroker, *, sends_first: bool
+) -> None:
     """The FETCH waits for the start of its group, or for a message that was sent immediately before it."""
     closed, other = broker.client(), broker.client()
     if sends_first:
@@ -20,7 +22,9 @@ def test_fetch_of_closed_connection_leases_nothing(broker: InProcessBroker, *, s
     broker.loop.run()
     if not sends_first:
         other.send("box", b"a")
-    assert [message["payload"] for message in other.command("MSG.FETCH.box", FETCH)["messages"]] == ["a"]
+    assert [
+        message["payload"] for message in other.command("MSG.FETCH.box", FETCH)["messages"]
+    ] == ["a"]
     fetcher = broker.broker.partition.fetcher
     assert not fetcher.deferred
     assert not fetcher.long_poll_count

@@ -45,9 +45,15 @@ class World:
         return reply
 
     def send(self, keys: str = "aaaabc-", priorities: tuple[str, ...] = ("normal",)) -> None:
-        sent = Sent(self.random.choice(keys).strip("-"), self.random.choice(priorities), self.random.choice("xy"))
+        sent = Sent(
+            self.random.choice(keys).strip("-"),
+            self.random.choice(priorities),
+            self.random.choice("xy"),
+        )
         for _ in range(self.random.choice((1, 1, 4))):
-            reply = self.client.send("box", b"m", priority=sent.priority, tags=sent.tag, fair_key=sent.key)
+            reply = self.client.send(
+                "box", b"m", priority=sent.priority, tags=sent.tag, fair_key=sent.key
+            )
             self.open[reply["msg_id"]] = sent
 
     def fetch(self, count: int, tags: tuple[str, ...] = (), **config: Any) -> list[int]:
@@ -61,7 +67,14 @@ class World:
 
     def report(self, msg_id: int, outcome: str = "done", **more: Any) -> None:
         fence = self.held[msg_id] if outcome == "working" else self.held.pop(msg_id)
-        body = {"group_name": "g", "msg_id": msg_id, "mode": "single", "fence": fence, "outcome": outcome, **more}
+        body = {
+            "group_name": "g",
+            "msg_id": msg_id,
+            "mode": "single",
+            "fence": fence,
+            "outcome": outcome,
+            **more,
+        }
         self.command("MSG.ACK.box", body)
         if outcome in ("done", "dead"):
             del self.open[msg_id]
@@ -97,7 +110,9 @@ class World:
         self.client.command("MAILBOX.REMOVE.dead")
         self.broker.advance(1)
         if isinstance(self.broker, CrashingBroker):
-            assert [self.broker.rows(table) for table in (Table.FAIR_KEY, Table.DELIVERY, Table.MESSAGE)] == [0, 0, 0]
+            assert [
+                self.broker.rows(table) for table in (Table.FAIR_KEY, Table.DELIVERY, Table.MESSAGE)
+            ] == [0, 0, 0]
         (self.cluster or self.broker).close()
 
     def steps(self, count: int, **weights: int) -> Iterator[str]:
@@ -118,10 +133,17 @@ class Turns:
         assert len(ids) == min(count, len(waiting))
         for msg_id in ids:
             sent = world.open[msg_id]
-            queues = {(world.open[each].priority, world.open[each].key): each for each in reversed(waiting)}
+            queues = {
+                (world.open[each].priority, world.open[each].key): each
+                for each in reversed(waiting)
+            }
             assert queues[sent.priority, sent.key] == msg_id
             assert sent.priority == max(priority for priority, _ in queues)  # urgent > normal
-            self.passed = {name: self.passed.get(name, set()) for name in queues if name != (sent.priority, sent.key)}
+            self.passed = {
+                name: self.passed.get(name, set())
+                for name in queues
+                if name != (sent.priority, sent.key)
+            }
             for (priority, _), served in self.passed.items():
                 if priority == sent.priority:
                     assert sent.key not in served
@@ -149,7 +171,11 @@ def test_no_key_gets_two_turns_while_another_one_waits(seed: int) -> None:
             for msg_id in world.held:
                 world.report(msg_id, "working")
         elif world.held:
-            world.report(world.random.choice(list(world.held)), step, **({"delay": 0} if step == "retry" else {}))
+            world.report(
+                world.random.choice(list(world.held)),
+                step,
+                **({"delay": 0} if step == "retry" else {}),
+            )
     world.finish()
 
 
@@ -160,7 +186,11 @@ def fetch_within_limit(world: World, limit: int, tags: tuple[str, ...], **config
         sent = world.open[msg_id]
         assert not sent.key or counts[sent.key] <= limit
         if sent.key and limit == 1:
-            same = [each for each, other in world.open.items() if (other.key, other.priority) == (sent.key, sent.priority)]
+            same = [
+                each
+                for each, other in world.open.items()
+                if (other.key, other.priority) == (sent.key, sent.priority)
+            ]
             assert msg_id == same[0]
     return ids
 
@@ -169,7 +199,18 @@ def fetch_within_limit(world: World, limit: int, tags: tuple[str, ...], **config
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_key_limit_holds_while_leaders_change(seed: int, limit: int) -> None:
     world = World(seed, key_limit=limit, dead_letter="dead", overtake_limit=3)
-    weights = {"send": 5, "fetch": 8, "tags": 2, "lose": 1, "done": 9, "retry": 2, "dead": 1, "delete": 1, "time": 2, "leader": 2}
+    weights = {
+        "send": 5,
+        "fetch": 8,
+        "tags": 2,
+        "lose": 1,
+        "done": 9,
+        "retry": 2,
+        "dead": 1,
+        "delete": 1,
+        "time": 2,
+        "leader": 2,
+    }
     for step in world.steps(250, **weights):
         if step == "send":
             world.send("aaabcccd-", ("normal", "normal", "urgent"))
@@ -204,11 +245,18 @@ def test_changes_of_the_key_limit_lose_no_message(seed: int) -> None:
             limit = world.random.randint(0, 3)
             world.command("MAILBOX.UPDATE.box", {"key_limit": limit})
         elif step in ("fetch", "tags"):
-            keys = {world.open[msg_id].key for msg_id in world.fetch(3, ("x",) if step == "tags" else ())} - {""}
+            keys = {
+                world.open[msg_id].key
+                for msg_id in world.fetch(3, ("x",) if step == "tags" else ())
+            } - {""}
             counts = Counter(world.open[msg_id].key for msg_id in world.held)
             assert not limit or all(counts[key] <= limit for key in keys)
         elif world.held:
-            world.report(world.random.choice(list(world.held)), step, **({"delay": 0} if step == "retry" else {}))
+            world.report(
+                world.random.choice(list(world.held)),
+                step,
+                **({"delay": 0} if step == "retry" else {}),
+            )
     world.finish()
 
 
@@ -247,7 +295,10 @@ def test_a_waiting_priority_is_overtaken_only_so_often(seed: int) -> None:
             served = world.open[msg_id].priority
             world.report(msg_id)
             passed[served] = 0
-            passed.update({sent.priority for sent in world.open.values()} & set(priorities[priorities.index(served) + 1 :]))
+            passed.update(
+                {sent.priority for sent in world.open.values()}
+                & set(priorities[priorities.index(served) + 1 :])
+            )
             assert passed["urgent"] <= 4
             assert passed["normal"] <= 4 + 1  # each priority between may have its turn first
             assert passed["low"] <= 4 + 2

@@ -38,14 +38,19 @@ class Box:
         """One message for each key; `-` has none."""
         for key in keys:
             self.client.publish(
-                "MSG.SEND.box", key.encode(), header_block(**headers, **({} if key == "-" else {"fair_key": key}))
+                "MSG.SEND.box",
+                key.encode(),
+                header_block(**headers, **({} if key == "-" else {"fair_key": key})),
             )
         self.broker.loop.run()
         self.client.received.clear()
 
     def fetch(self, count: int = 100, **config: Any) -> list[int]:
         config |= {"num_msgs": count, "max_wait_ms": 0, "hold": True}
-        return [each["msg_id"] for each in self.command("MSG.FETCH.box", group_name="g", config=config)["messages"]]
+        return [
+            each["msg_id"]
+            for each in self.command("MSG.FETCH.box", group_name="g", config=config)["messages"]
+        ]
 
     def ack(self, *msg_ids: int) -> None:
         self.command("MSG.ACK.box", group_name="g", msg_ids=msg_ids, mode="single")
@@ -91,10 +96,15 @@ def test_the_same_with_100000_messages(box: Box) -> None:
 def test_other_requests_run_while_the_keys_are_searched(box: Box) -> None:
     box.fetch()
     box.send("a" * 7 * SCAN_ROWS + "b")
-    fetch = box.client.publish("MSG.FETCH.box", {"group_name": "g", "config": {"num_msgs": 2, "max_wait_ms": 0}})
+    fetch = box.client.publish(
+        "MSG.FETCH.box", {"group_name": "g", "config": {"num_msgs": 2, "max_wait_ms": 0}}
+    )
     assert not box.client.received
     box.broker.loop.run()
-    assert [each["msg_id"] for each in box.client.decode(fetch)["messages"]] == [1, 7 * SCAN_ROWS + 1]
+    assert [each["msg_id"] for each in box.client.decode(fetch)["messages"]] == [
+        1,
+        7 * SCAN_ROWS + 1,
+    ]
 
 
 @pytest.mark.long
@@ -123,7 +133,9 @@ def test_delayed_messages_tasks_and_schedules_take_turns(box: Box) -> None:
     box.send("c", task="new")
     box.send("d", task="new", delay=2)
     at = box.broker.clock.wall_ms() / 1000 + 3
-    box.command("SCHEDULE.SET.box", at=at, message={"payload": "x", "headers": {"mq9-fair-key": "e"}})
+    box.command(
+        "SCHEDULE.SET.box", at=at, message={"payload": "x", "headers": {"mq9-fair-key": "e"}}
+    )
     box.broker.advance(4)
     assert box.fetch() == [1, 5, 6, 7, 8, 2, 3, 4]
 
@@ -137,9 +149,16 @@ def test_messages_from_another_slot_take_turns() -> None:
     fetch = {"group_name": "g", "config": {"max_wait_ms": 0, "fence": True}}
     fence = client.command(f"MSG.FETCH.{source}", fetch)["messages"][0]["fence"]
     sends = [{"to": target, "payload": "x", "headers": {"mq9-fair-key": key}} for key in "aaab"]
-    assert client.command(f"MSG.ACK.{source}", {"group_name": "g", "msg_id": 1, "fence": fence, "sends": sends})["error"] == ""
+    assert (
+        client.command(
+            f"MSG.ACK.{source}", {"group_name": "g", "msg_id": 1, "fence": fence, "sends": sends}
+        )["error"]
+        == ""
+    )
     cluster.advance(1)
-    assert [each["msg_id"] for each in client.command(f"MSG.FETCH.{target}", fetch)["messages"]] == [1, 4, 2, 3]
+    assert [
+        each["msg_id"] for each in client.command(f"MSG.FETCH.{target}", fetch)["messages"]
+    ] == [1, 4, 2, 3]
     cluster.close()
 
 

@@ -25,7 +25,14 @@ def create(client: InProcessClient, **options: Any) -> None:
 
 
 def fetch(client: InProcessClient, count: int = 1, **config: Any) -> list[dict[str, Any]]:
-    config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True, "ack_wait_ms": 30_000, **config}
+    config = {
+        "num_msgs": count,
+        "max_wait_ms": 0,
+        "hold": True,
+        "fence": True,
+        "ack_wait_ms": 30_000,
+        **config,
+    }
     body = {"group_name": "g", "deliver": "earliest", "config": config}
     messages: list[dict[str, Any]] = client.command("MSG.FETCH.box", body)["messages"]
     return messages
@@ -102,7 +109,9 @@ def test_outdated_worker_cannot_acknowledge(broker: InProcessBroker) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"retry_delay": [60]}])
-def test_late_worker_counts_until_another_has_the_message(broker: InProcessBroker, options: dict[str, Any]) -> None:
+def test_late_worker_counts_until_another_has_the_message(
+    broker: InProcessBroker, options: dict[str, Any]
+) -> None:
     """Its lease has expired, for example because the machine stood still."""
     slow, other = broker.client(), broker.client()
     create(slow, **options)
@@ -158,7 +167,11 @@ def test_reply_contains_the_length_of_the_lease(broker: InProcessBroker) -> None
     client = broker.client()
     create(client, ack_wait=3)
     client.send("box", b"job")
-    body: dict[str, Any] = {"group_name": "g", "deliver": "earliest", "config": {"fence": True, "max_wait_ms": 0}}
+    body: dict[str, Any] = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {"fence": True, "max_wait_ms": 0},
+    }
     assert client.command("MSG.FETCH.box", body)["ack_wait_ms"] == 3000
     body["config"]["stream"] = True
     reply = client.publish("MSG.FETCH.box", body)
@@ -216,4 +229,7 @@ def test_invalid_requests_are_rejected(broker: InProcessBroker) -> None:
     body = {"config": {"fence": True}}
     assert client.command("MSG.FETCH.box", body)["code"] == "INVALID_REQUEST"
     for delays in ([-1], [1e308], [1] * 33):
-        assert client.command("MAILBOX.CREATE", {"name": "a", "retry_delay": delays})["code"] == "INVALID_REQUEST"
+        assert (
+            client.command("MAILBOX.CREATE", {"name": "a", "retry_delay": delays})["code"]
+            == "INVALID_REQUEST"
+        )

@@ -16,7 +16,9 @@ def fetch(group: Group, owner: int, count: int) -> list[Delivery]:
     """What a FETCH of a connection gets in a tier with the messages 1 to 5."""
     lease = Lease(owner)
     while len(lease.deliveries) < count:
-        delivery = group.pop_ready(NORMAL) or group.track(NORMAL, group.tiers[NORMAL].last_delivered_id + 1)
+        delivery = group.pop_ready(NORMAL) or group.track(
+            NORMAL, group.tiers[NORMAL].last_delivered_id + 1
+        )
         group.lease(lease, delivery)
     group.begin_lease(lease)
     return lease.deliveries

@@ -22,7 +22,9 @@ def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
     broker.close()
 
 
-def fetch(broker: InProcessBroker, client: InProcessClient, reply: bytes, **config: Any) -> list[dict[str, Any]]:
+def fetch(
+    broker: InProcessBroker, client: InProcessClient, reply: bytes, **config: Any
+) -> list[dict[str, Any]]:
     """The messages in the reply, or none if there is no reply yet."""
     config = {"num_msgs": 1, "max_wait_ms": 30_000, "hold": True, "fence": True, **config}
     body = msgspec.json.encode({"group_name": "g", "deliver": "earliest", "config": config})
@@ -33,7 +35,9 @@ def fetch(broker: InProcessBroker, client: InProcessClient, reply: bytes, **conf
 
 
 @pytest.mark.parametrize("end", ["closed", "silent", "restart"])
-def test_repeated_fetch_gets_the_messages_of_the_lost_reply(broker: InProcessBroker, end: str) -> None:
+def test_repeated_fetch_gets_the_messages_of_the_lost_reply(
+    broker: InProcessBroker, end: str
+) -> None:
     """Also if the broker does not know yet that the former connection is dead, or has restarted."""
     former = broker.client()
     former.send("box", b"job")
@@ -45,7 +49,9 @@ def test_repeated_fetch_gets_the_messages_of_the_lost_reply(broker: InProcessBro
     other, worker = broker.client(), broker.client()
     assert not fetch(broker, other, b"_INBOX.other.1", max_wait_ms=0)
     (message,) = fetch(broker, worker, REPLY)
-    assert (message["payload"], message["deliveries"]) == ("job", 1), "the lost delivery was no attempt"
+    assert (message["payload"], message["deliveries"]) == ("job", 1), (
+        "the lost delivery was no attempt"
+    )
     body = {"group_name": "g", "msg_id": 1}
     assert other.command("MSG.ACK.box", {**body, "fence": lost["fence"]})["code"] == "DELIVERY_LOST"
     assert worker.command("MSG.ACK.box", {**body, "fence": message["fence"]})["error"] == ""
@@ -89,7 +95,9 @@ def test_request_with_one_reply_subject_for_all_keeps_its_leases(broker: InProce
 
 
 @pytest.mark.parametrize("has_message", [False, True])
-def test_client_that_repeats_with_another_reply_subject(broker: InProcessBroker, *, has_message: bool) -> None:
+def test_client_that_repeats_with_another_reply_subject(
+    broker: InProcessBroker, *, has_message: bool
+) -> None:
     """It has missed some reply. If it has the message of this lease, it renews the lease, and keeps the message."""
     former = broker.client()
     former.send("box", b"job")

@@ -48,14 +48,19 @@ class Worker:
     def wait(self, box: str = "", **config: Any) -> Worker:
         """Open a window, or without `window`, send a FETCH that waits."""
         config |= {"hold": True, "stream": True, "num_msgs": 1, "max_wait_ms": 60_000}
-        self.client.publish(f"MSG.FETCH.{box or self.site.box}", {"group_name": "g", "config": config})
+        self.client.publish(
+            f"MSG.FETCH.{box or self.site.box}", {"group_name": "g", "config": config}
+        )
         self.site.cluster.run()
         return self
 
     def take(self) -> list[tuple[int, int]]:
         """The new messages: id and deliveries."""
         received, self.client.received = self.client.received, []
-        found = [re.search(rb"(?s)mq9-msg-id: (\d+).*mq9-deliveries: (\d+)", header) for _, header, _ in received]
+        found = [
+            re.search(rb"(?s)mq9-msg-id: (\d+).*mq9-deliveries: (\d+)", header)
+            for _, header, _ in received
+        ]
         return [(int(each[1]), int(each[2])) for each in found if each]
 
 
@@ -66,17 +71,27 @@ def site(request: pytest.FixtureRequest) -> Iterator[Site]:
     site.cluster.close()
 
 
-@pytest.mark.parametrize("headers", [{}, {"task": "new"}, {"priority": "urgent"}, {"fair_key": "k"}], ids=str)
+@pytest.mark.parametrize(
+    "headers", [{}, {"task": "new"}, {"priority": "urgent"}, {"fair_key": "k"}], ids=str
+)
 @pytest.mark.parametrize("second", [{"window": 9}, {}], ids=["window", "fetch"])
-def test_waiting_workers_take_turns(site: Site, headers: dict[str, str], second: dict[str, Any]) -> None:
-    workers = [Worker(site).wait(window=9), Worker(site).wait(**second), Worker(site).wait(window=9)]
+def test_waiting_workers_take_turns(
+    site: Site, headers: dict[str, str], second: dict[str, Any]
+) -> None:
+    workers = [
+        Worker(site).wait(window=9),
+        Worker(site).wait(**second),
+        Worker(site).wait(window=9),
+    ]
     site.send(4, **headers)
     assert [worker.take() for worker in workers] == [[(1, 1), (4, 1)], [(2, 1)], [(3, 1)]]
 
 
 @pytest.mark.parametrize("headers", [{}, {"task": "new"}, {"attempt_timeout": 1}], ids=str)
 @pytest.mark.parametrize("config", [{"window": 1}, {"fence": True}, {}], ids=str)
-def test_a_frozen_worker_takes_one_attempt(site: Site, headers: dict[str, Any], config: dict[str, Any]) -> None:
+def test_a_frozen_worker_takes_one_attempt(
+    site: Site, headers: dict[str, Any], config: dict[str, Any]
+) -> None:
     frozen = Worker(site, is_frozen=True).wait(**config).wait(**config).wait(**config)
     site.send(**headers)
     site.cluster.advance(4 * LEASE_S)
@@ -113,7 +128,9 @@ def test_a_silent_worker_gets_nothing_of_other_mailboxes(site: Site) -> None:
 def test_a_report_over_a_second_connection_hides_nothing(site: Site) -> None:
     frozen, second = Worker(site, is_frozen=True).wait(window=1), Worker(site, is_frozen=True)
     site.send()
-    assert not second.client.command(frozen.client.outcomes[0].decode().removeprefix("$mq9.AI."), b"+WPI")["error"]
+    assert not second.client.command(
+        frozen.client.outcomes[0].decode().removeprefix("$mq9.AI."), b"+WPI"
+    )["error"]
     site.cluster.advance(4 * LEASE_S)
     assert frozen.take() == [(1, 1)]
 
@@ -148,10 +165,16 @@ def test_the_broker_pings_a_plain_nats_client(server: ServerProcess) -> None:
     sender.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box", "ack_wait": 0.1})
     sender.call(b"$mq9.AI.MSG.SEND.box", b"x")
     worker.sub(b"_INBOX.worker")
-    worker.pub(b"$mq9.AI.MSG.FETCH.box", b'{"group_name": "g", "config": {"window": 1}}', reply=b"_INBOX.worker")
+    worker.pub(
+        b"$mq9.AI.MSG.FETCH.box",
+        b'{"group_name": "g", "config": {"window": 1}}',
+        reply=b"_INBOX.worker",
+    )
     worker.expect(b"HMSG")
     worker.expect(b"PING")
     body = {"group_name": "g", "config": {"max_wait_ms": 0}}
-    assert [each["deliveries"] for each in sender.call(b"$mq9.AI.MSG.FETCH.box", body)["messages"]] == [2]
+    assert [
+        each["deliveries"] for each in sender.call(b"$mq9.AI.MSG.FETCH.box", body)["messages"]
+    ] == [2]
     worker.send(b"PONG\r\n")
     assert b"mq9-deliveries: 3" in worker.expect(b"HMSG").header

@@ -12,17 +12,23 @@ import pytest
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.fuzz.seeds import seeds
 
-_IDS = re.compile(rb"mq9-msg-id: (\d+)\r\n.*mq9-deliveries: (\d+)\r\n.*mq9-fence: ([0-9a-f]+)", re.DOTALL)
+_IDS = re.compile(
+    rb"mq9-msg-id: (\d+)\r\n.*mq9-deliveries: (\d+)\r\n.*mq9-fence: ([0-9a-f]+)", re.DOTALL
+)
 
 
 class Worker:
     """A client with an open window, which knows the subject for the outcome of each message."""
 
-    def __init__(self, broker: InProcessBroker, size: int = 4, group: str = "g", **config: Any) -> None:
+    def __init__(
+        self, broker: InProcessBroker, size: int = 4, group: str = "g", **config: Any
+    ) -> None:
         self.broker, self.client = broker, broker.client()
         self.subjects: dict[int, bytes] = {}
         self.group = group
-        self.reply = self.client.publish("MSG.FETCH.box", {"group_name": group, "config": {"window": size, **config}})
+        self.reply = self.client.publish(
+            "MSG.FETCH.box", {"group_name": group, "config": {"window": size, **config}}
+        )
         broker.loop.run()
 
     def take(self) -> list[tuple[int, int, bytes]]:
@@ -38,14 +44,22 @@ class Worker:
     def ids(self) -> list[int]:
         return [msg_id for msg_id, _, _ in self.take()]
 
-    def report(self, msg_id: int, payload: bytes = b"", *, client: InProcessClient | None = None) -> None:
+    def report(
+        self, msg_id: int, payload: bytes = b"", *, client: InProcessClient | None = None
+    ) -> None:
         """Publish to the reply subject of a message, without a reply."""
-        self.broker.broker.on_command(client or self.client, self.subjects[msg_id], b"", b"", payload)
+        self.broker.broker.on_command(
+            client or self.client, self.subjects[msg_id], b"", b"", payload
+        )
         self.broker.loop.run()
 
-    def request(self, msg_id: int, payload: bytes = b"", *, client: InProcessClient | None = None) -> dict[str, Any]:
+    def request(
+        self, msg_id: int, payload: bytes = b"", *, client: InProcessClient | None = None
+    ) -> dict[str, Any]:
         """The same with a reply."""
-        return (client or self.client).command(self.subjects[msg_id].decode().removeprefix("$mq9.AI."), payload)
+        return (client or self.client).command(
+            self.subjects[msg_id].decode().removeprefix("$mq9.AI."), payload
+        )
 
 
 @pytest.fixture
@@ -65,7 +79,9 @@ def send(sender: InProcessClient, *payloads: bytes) -> None:
         assert sender.send("box", payload)["error"] == ""
 
 
-def test_a_window_limits_unacknowledged_messages(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_a_window_limits_unacknowledged_messages(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     send(sender, b"a")
     worker = Worker(broker, 2)
     send(sender, b"b", b"c", b"d")
@@ -80,7 +96,9 @@ def test_a_window_limits_unacknowledged_messages(broker: InProcessBroker, sender
     assert worker.take() == [(5, 1, b"e")]
 
 
-def test_acknowledged_messages_stay_acknowledged(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_acknowledged_messages_stay_acknowledged(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker)
     send(sender, b"a", b"b", b"c")
     assert worker.ids() == [1, 2, 3]
@@ -92,7 +110,9 @@ def test_acknowledged_messages_stay_acknowledged(broker: InProcessBroker, sender
     assert other.ids() == [3]
 
 
-def test_an_acknowledgement_without_a_reply_is_soon_durable(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_an_acknowledgement_without_a_reply_is_soon_durable(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker)
     send(sender, b"a")
     worker.take()
@@ -104,7 +124,9 @@ def test_an_acknowledgement_without_a_reply_is_soon_durable(broker: InProcessBro
 
 
 @pytest.mark.parametrize("wait_s", [0, 1.5])
-def test_the_messages_of_a_closed_connection_return(broker: InProcessBroker, sender: InProcessClient, wait_s: float) -> None:
+def test_the_messages_of_a_closed_connection_return(
+    broker: InProcessBroker, sender: InProcessClient, wait_s: float
+) -> None:
     worker = Worker(broker)
     send(sender, b"a")
     broker.advance(wait_s)
@@ -115,7 +137,9 @@ def test_the_messages_of_a_closed_connection_return(broker: InProcessBroker, sen
     assert other.take() == [(1, 2, b"a")]
 
 
-def test_a_worker_reports_over_its_next_connection(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_a_worker_reports_over_its_next_connection(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker)
     send(sender, b"a")
     worker.take()
@@ -125,7 +149,9 @@ def test_a_worker_reports_over_its_next_connection(broker: InProcessBroker, send
     assert Worker(broker).ids() == []
 
 
-def test_each_delivery_has_a_token_of_its_own(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_each_delivery_has_a_token_of_its_own(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     """The acknowledgement of an expired delivery must not count for the next one."""
     worker = Worker(broker, 1)
     send(sender, b"a", b"b")
@@ -180,7 +206,9 @@ def test_urgent_messages_come_first(broker: InProcessBroker, sender: InProcessCl
 def repeat(worker: Worker, size: int) -> None:
     """Send the request of the window again, with another size."""
     body = b'{"group_name": "g", "config": {"window": %d}}' % size
-    worker.broker.broker.on_command(worker.client, b"$mq9.AI.MSG.FETCH.box", worker.reply, b"", body)
+    worker.broker.broker.on_command(
+        worker.client, b"$mq9.AI.MSG.FETCH.box", worker.reply, b"", body
+    )
     worker.broker.loop.run()
 
 
@@ -197,7 +225,9 @@ def test_the_end_of_a_window(broker: InProcessBroker, sender: InProcessClient) -
     assert Worker(broker).ids() == [3]
 
 
-def test_a_repeated_request_replaces_the_window(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_a_repeated_request_replaces_the_window(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker, 1)
     send(sender, b"a", b"b", b"c", b"d")
     assert worker.ids() == [1]
@@ -206,7 +236,9 @@ def test_a_repeated_request_replaces_the_window(broker: InProcessBroker, sender:
     assert worker.ids() == [2, 3]
 
 
-def test_windows_of_one_connection_do_not_share_their_room(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_windows_of_one_connection_do_not_share_their_room(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     """Two workers of a program can have different speeds."""
     worker = Worker(broker, 1)
     second = worker.client.publish("MSG.FETCH.box", {"group_name": "g", "config": {"window": 1}})
@@ -215,7 +247,9 @@ def test_windows_of_one_connection_do_not_share_their_room(broker: InProcessBrok
     assert [payload for _, payload in worker.client.replies(second)] == [b"b"]
 
 
-def test_a_client_that_has_unsubscribed_loses_no_message(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_a_client_that_has_unsubscribed_loses_no_message(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker, other = Worker(broker), Worker(broker)
     worker.client.unsubscribed.add(worker.reply)
     send(sender, b"a", b"b")
@@ -223,7 +257,9 @@ def test_a_client_that_has_unsubscribed_loses_no_message(broker: InProcessBroker
     assert broker.broker.partition.fetcher.long_poll_count == 1
 
 
-def test_a_slow_client_gets_no_more_messages(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_a_slow_client_gets_no_more_messages(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker, other = Worker(broker, 100), Worker(broker)
     worker.client.stall()
     send(sender, b"a", b"b")
@@ -249,7 +285,9 @@ def test_the_group_is_removed(broker: InProcessBroker, sender: InProcessClient) 
     assert Worker(broker).ids() == [1]
 
 
-def test_the_payload_is_the_result_of_a_task(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_the_payload_is_the_result_of_a_task(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker)
     results = {b'{"n": 1}': {"n": 1}, b"text": "text", b"": None, b"{half": "{half"}
     for payload, result in results.items():
@@ -263,9 +301,14 @@ def test_the_payload_is_the_result_of_a_task(broker: InProcessBroker, sender: In
 
 @pytest.mark.parametrize(
     ("body", "reason"),
-    [({"config": {"window": 1}}, "group_name"), ({"group_name": "g", "config": {"window": -1}}, "at least 0")],
+    [
+        ({"config": {"window": 1}}, "group_name"),
+        ({"group_name": "g", "config": {"window": -1}}, "at least 0"),
+    ],
 )
-def test_wrong_requests(sender: InProcessClient, body: dict[str, Any], reason: str, broker: InProcessBroker) -> None:
+def test_wrong_requests(
+    sender: InProcessClient, body: dict[str, Any], reason: str, broker: InProcessBroker
+) -> None:
     reply = sender.command("MSG.FETCH.box", body)
     assert reply["code"] == "INVALID_REQUEST"
     assert reason in reply["error"]
@@ -277,7 +320,15 @@ class RandomSteps:
     """Clients that do anything, in any order. Each message is delivered until it is acknowledged, and never afterwards."""
 
     weights: ClassVar = {
-        "send": 9, "send_run": 2, "ack": 12, "nack": 2, "open": 1, "close": 1, "unsubscribe": 0.5, "wait": 1, "fetch": 1,
+        "send": 9,
+        "send_run": 2,
+        "ack": 12,
+        "nack": 2,
+        "open": 1,
+        "close": 1,
+        "unsubscribe": 0.5,
+        "wait": 1,
+        "fetch": 1,
         "restart": 0.4,
     }
 
@@ -320,7 +371,9 @@ class RandomSteps:
         return b"%d" % self.sent
 
     def send(self) -> None:
-        headers: dict[str, str] = self.random.choice([{}, {}, {"priority": "urgent"}, {"msg_id": str(self.sent)}])
+        headers: dict[str, str] = self.random.choice(
+            [{}, {}, {"priority": "urgent"}, {"msg_id": str(self.sent)}]
+        )
         self.sender.send("box", self.next_payload(), **headers)
 
     def send_run(self) -> None:
@@ -362,7 +415,9 @@ class RandomSteps:
         body = {"group_name": "g", "config": {"num_msgs": 2, "max_wait_ms": 0}}
         for message in self.sender.command("MSG.FETCH.box", body)["messages"]:
             assert message["msg_id"] not in self.acked
-            self.sender.command("MSG.ACK.box", {"group_name": "g", "msg_id": message["msg_id"], "mode": "single"})
+            self.sender.command(
+                "MSG.ACK.box", {"group_name": "g", "msg_id": message["msg_id"], "mode": "single"}
+            )
             self.acked.add(message["msg_id"])
 
     def restart(self) -> None:
@@ -377,7 +432,9 @@ def test_random_steps(broker: InProcessBroker, seed: int) -> None:
     steps.finish()
 
 
-def test_end_does_not_overtake_a_waiting_request(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_end_does_not_overtake_a_waiting_request(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     """A change of the size waits for the commit of an earlier message."""
     worker = Worker(broker)
     sender.publish("MSG.SEND.box", b"a")
@@ -390,7 +447,9 @@ def test_end_does_not_overtake_a_waiting_request(broker: InProcessBroker, sender
     assert worker.ids() == []
 
 
-def test_last_of_several_waiting_requests_counts(broker: InProcessBroker, sender: InProcessClient) -> None:
+def test_last_of_several_waiting_requests_counts(
+    broker: InProcessBroker, sender: InProcessClient
+) -> None:
     worker = Worker(broker)
     for payload in (b"a", b"b", b"c"):
         sender.publish("MSG.SEND.box", payload)
@@ -398,4 +457,7 @@ def test_last_of_several_waiting_requests_counts(broker: InProcessBroker, sender
         body = b'{"group_name": "g", "config": {"window": %b}}' % size
         broker.broker.on_command(worker.client, b"$mq9.AI.MSG.FETCH.box", worker.reply, b"", body)
     broker.loop.run()
-    assert [payload for _, payload in worker.client.replies(worker.reply) if payload] == [b"a", b"b"]
+    assert [payload for _, payload in worker.client.replies(worker.reply) if payload] == [
+        b"a",
+        b"b",
+    ]

@@ -9,7 +9,9 @@ import pytest
 from tests.support.later import PLACES, Scene, open_scene
 
 
-@pytest.fixture(params=[PLACES[0], *(pytest.param(each, marks=pytest.mark.slow) for each in PLACES[1:])])
+@pytest.fixture(
+    params=[PLACES[0], *(pytest.param(each, marks=pytest.mark.slow) for each in PLACES[1:])]
+)
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
     with open_scene(request.param) as scene:
         yield scene

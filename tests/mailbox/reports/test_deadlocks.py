@@ -39,7 +39,8 @@ def test_two_agents_block_each_other_until_one_has_a_free_worker(scene: Scene, r
     assert deadlocks(scene) == [{b"acme.writer", b"acme.critic"}]
     if remedy == "wait":
         client.command(
-            f"TASK.UPDATE.acme.writer.{parent['task']}", {"fence": parent["fence"], "wait": {"children": [parent["node"]]}}
+            f"TASK.UPDATE.acme.writer.{parent['task']}",
+            {"fence": parent["fence"], "wait": {"children": [parent["node"]]}},
         )
     else:
         fetch(client, box="acme.writer", num_msgs=1)
@@ -59,7 +60,9 @@ def test_two_agents_block_each_other_until_one_has_a_free_worker(scene: Scene, r
 )
 def test_cycles_of_any_length(waits: str, expected: list[str]) -> None:
     holdings = {
-        ord(name): Holding(name.encode(), [[each.encode() for each in parent] for parent in parents.split(",")])
+        ord(name): Holding(
+            name.encode(), [[each.encode() for each in parent] for parent in parents.split(",")]
+        )
         for name, parents in (each.split(":") for each in waits.split())
     }
     assert ["".join(map(chr, each)) for each in find_deadlocks(holdings)] == expected

@@ -23,7 +23,9 @@ PIECES = 18  # 90 %
 
 @pytest.fixture(params=["server", "a"])
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
-    with open_scene(request.param, max_mailbox_bytes=LIMIT_BYTES, max_mailbox_messages=LIMIT_MESSAGES) as scene:
+    with open_scene(
+        request.param, max_mailbox_bytes=LIMIT_BYTES, max_mailbox_messages=LIMIT_MESSAGES
+    ) as scene:
         scene.grant(*tenant_lines("acme"))
         yield scene
 
@@ -46,7 +48,9 @@ def send(client: NatsClient, box: str, count: int, payload: bytes = PIECE) -> No
 
 def process(client: NatsClient, box: str, count: int) -> None:
     for _ in range(count):
-        (message,) = call(client, f"MSG.FETCH.{box}", group_name="g", deliver="earliest", config={"num_msgs": 1})["messages"]
+        (message,) = call(
+            client, f"MSG.FETCH.{box}", group_name="g", deliver="earliest", config={"num_msgs": 1}
+        )["messages"]
         good(call(client, f"MSG.ACK.{box}", group_name="g", msg_id=message["msg_id"]))
 
 
@@ -57,7 +61,9 @@ def test_backlog_counts_until_it_is_processed(scene: Scene) -> None:
     send(acme, "jobs", 2)
     assert list(report(scene).almost_full.values()) == [90]
     process(acme, "jobs", 1)
-    assert list(report(scene).almost_full.values()) == [85], "a slow consumer does not hide its backlog"
+    assert list(report(scene).almost_full.values()) == [85], (
+        "a slow consumer does not hide its backlog"
+    )
     process(acme, "jobs", PIECES - 1)
     assert report(scene).almost_full == {}
 
@@ -70,14 +76,19 @@ def test_limit_of_messages(scene: Scene) -> None:
     assert report(scene).almost_full == {}
 
 
-@pytest.mark.parametrize(("limited", "owner"), [("group:tenant:acme", "tenant acme"), ("acme", "user acme")])
+@pytest.mark.parametrize(
+    ("limited", "owner"), [("group:tenant:acme", "tenant acme"), ("acme", "user acme")]
+)
 def test_quota_is_the_sum_of_all_brokers(scene: Scene, limited: str, owner: str) -> None:
     scene.grant(*tenant_lines("acme"), f"limit {limited} bytes={LIMIT_BYTES}")
     acme, boxes = enter(scene, "acme"), [f"box{number}" for number in range(6)]
     for box in boxes:
         send(acme, box, PIECES // len(boxes))
     found = report(scene)
-    assert ({name: need.percent for name, need in found.almost_full_quotas.items()}, found.almost_full) == ({owner: 90}, {})
+    assert (
+        {name: need.percent for name, need in found.almost_full_quotas.items()},
+        found.almost_full,
+    ) == ({owner: 90}, {})
     assert all(host.broker.report().quotas[owner].needed_bytes for host in scene.brokers)
     process(acme, boxes[0], PIECES // len(boxes))
     assert report(scene).almost_full_quotas == {}

@@ -9,7 +9,12 @@ from typing import Any
 import pytest
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, REREAD_S, ROUND_S, LagReporter
+from broker_node.mailbox.reports.lag_reporter import (
+    REPORTED_GROUPS_MAX,
+    REREAD_S,
+    ROUND_S,
+    LagReporter,
+)
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import mailbox_id, slot_of
 from broker_node.storage.memory_store import MemoryStore
@@ -36,7 +41,9 @@ class CountingStore(MemoryStore):
         return keys
 
 
-def complete_round(reporter: LagReporter, broker: InProcessBroker, served: Collection[int] = range(SLOTS)) -> int:
+def complete_round(
+    reporter: LagReporter, broker: InProcessBroker, served: Collection[int] = range(SLOTS)
+) -> int:
     """Run one round. Returns the number of its steps."""
     broker.clock.advance(ROUND_S)
     steps = 1
@@ -67,15 +74,26 @@ class Traffic:
         rng, command = self.rng, self.client.command
         for _ in range(60):
             box = rng.choice(list(self.boxes))
-            self.boxes[box].add(self.client.send(box, b"x", priority=rng.choice(PRIORITIES))["msg_id"])
+            self.boxes[box].add(
+                self.client.send(box, b"x", priority=rng.choice(PRIORITIES))["msg_id"]
+            )
         for _ in range(12):
             box, group = rng.choice(list(self.boxes)), rng.choice(["g", "h", "i"])
-            body = {"group_name": group, "deliver": "earliest", "config": {**NOW, "num_msgs": rng.randint(1, 20)}}
-            fetched = [message["msg_id"] for message in command(f"MSG.FETCH.{box}", body)["messages"]]
+            body = {
+                "group_name": group,
+                "deliver": "earliest",
+                "config": {**NOW, "num_msgs": rng.randint(1, 20)},
+            }
+            fetched = [
+                message["msg_id"] for message in command(f"MSG.FETCH.{box}", body)["messages"]
+            ]
             acked = rng.sample(fetched, rng.randint(0, len(fetched)))
             self.acked.setdefault((box, group), set()).update(acked)
             if acked:
-                command(f"MSG.ACK.{box}", {"group_name": group, "msg_ids": acked, "msg_id": acked[-1], "mode": "single"})
+                command(
+                    f"MSG.ACK.{box}",
+                    {"group_name": group, "msg_ids": acked, "msg_id": acked[-1], "mode": "single"},
+                )
         for _ in range(5):
             box = rng.choice(list(self.boxes))
             msg_id = rng.choice(sorted(self.boxes[box]) or [1])
@@ -83,7 +101,9 @@ class Traffic:
                 self.boxes[box].discard(msg_id)
 
     def lags(self) -> dict[tuple[str, str], int]:
-        return {(box, group): len(self.boxes[box] - ids) for (box, group), ids in self.acked.items()}
+        return {
+            (box, group): len(self.boxes[box] - ids) for (box, group), ids in self.acked.items()
+        }
 
 
 @pytest.mark.parametrize("seeds", [5, pytest.param(100, marks=pytest.mark.long)])
@@ -110,11 +130,16 @@ def test_largest_lags_of_served_slots_are_reported() -> None:
         client.command("MAILBOX.CREATE", {"name": box})
         for _ in range(number + 1):
             client.send(box, b"x")
-        client.command(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}})
+        client.command(
+            f"MSG.FETCH.{box}",
+            {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}},
+        )
     served = set(range(SLOTS))
     reporter = LagReporter(store, broker.clock)
     complete_round(reporter, broker, served)
-    assert [each.lag for each in reporter.worst()] == list(range(2 * REPORTED_GROUPS_MAX, REPORTED_GROUPS_MAX, -1))
+    assert [each.lag for each in reporter.worst()] == list(
+        range(2 * REPORTED_GROUPS_MAX, REPORTED_GROUPS_MAX, -1)
+    )
     served.discard(slot_of(f"box{2 * REPORTED_GROUPS_MAX - 1}".encode()))
     assert 2 * REPORTED_GROUPS_MAX not in [each.lag for each in reporter.worst()]
     broker.close()
@@ -130,7 +155,10 @@ def test_private_address_is_hidden_and_age_is_of_the_oldest() -> None:
         client.send(box, b"first")
         broker.advance(10)
         client.send(box, b"second")
-        client.command(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}})
+        client.command(
+            f"MSG.FETCH.{box}",
+            {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}},
+        )
         client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 1})
         broker.advance(10)
     reporter = LagReporter(store, broker.clock)
@@ -197,7 +225,10 @@ def test_damaged_group_is_skipped_and_reported(table: Table) -> None:
     for box in ("one", "two"):
         client.command("MAILBOX.CREATE", {"name": box})
         client.send(box, b"x")
-        client.command(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}})
+        client.command(
+            f"MSG.FETCH.{box}",
+            {"group_name": "g", "deliver": "earliest", "config": {**NOW, "num_msgs": 1}},
+        )
     first = store.keys(table, b"", b"\xff" * 9, 1)[0]
     batch = Batch()
     batch.put(table, first, b"damaged")
@@ -227,7 +258,10 @@ def test_backlog_sums_all_groups(broker: InProcessBroker) -> None:
     for _ in range(3):
         client.command("MSG.SEND.box", b"x")
         broker.clock.advance(10)
-    leased = client.command("MSG.FETCH.box", {"group_name": "a", "deliver": "earliest", "config": {"num_msgs": 2, **NOW}})
+    leased = client.command(
+        "MSG.FETCH.box",
+        {"group_name": "a", "deliver": "earliest", "config": {"num_msgs": 2, **NOW}},
+    )
     client.command("MSG.FETCH.box", {"group_name": "b", "deliver": "earliest", "config": NOW})
     broker.clock.advance(5)
     client.command("MSG.ACK.box", {"group_name": "b", "msg_id": 3})

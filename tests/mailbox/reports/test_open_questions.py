@@ -20,7 +20,10 @@ def test_wait_ends_when_a_question_opens_or_closes(scene: Scene) -> None:
         lambda: client.command(f"TASK.ANSWER.box.{task}", {"answer": "so"}),
     ):
         caller = scene.host.client()
-        waiting = caller.publish(f"TASK.GET.box.{task}", {"after": 2, "limit": 0, "max_wait_ms": 60_000, "questions_mark": mark})
+        waiting = caller.publish(
+            f"TASK.GET.box.{task}",
+            {"after": 2, "limit": 0, "max_wait_ms": 60_000, "questions_mark": mark},
+        )
         scene.host.advance(1)
         assert not caller.replies(waiting)
         change()

@@ -30,7 +30,12 @@ def test_tasks_are_found_by_id_time_agent_and_key(scene: Scene) -> None:
     scene.host.advance(2)
     new = send(boss, to="other")["task"]
     assert find(boss, id=old[:-1]) == find(boss, until=between_s) == find(boss, key="acme") == [old]
-    assert find(boss, agent="billing") == find(boss, since=between_s) == find(boss, state="open") == [new]
+    assert (
+        find(boss, agent="billing")
+        == find(boss, since=between_s)
+        == find(boss, state="open")
+        == [new]
+    )
     assert boss.command("TASK.FIND", {"after": "nonsense"})["code"] == "INVALID_REQUEST"
     assert boss.command("TASK.FIND", {"until": 1e300})["code"] == "INVALID_REQUEST"
 
@@ -39,24 +44,35 @@ def test_pages_have_each_permitted_task_once(scene: Scene) -> None:
     scene.grant(OPERATOR, "eve may receive $mailboxes")
     boss = scene.client("boss")
     boxes = [f"box{number}" for number in range(TASK_FIND_MAILBOXES + 2)]
-    tasks = [send(create(boss, box, exist_ok=True), to=box)["task"] for box in boxes for _ in range(2)]
+    tasks = [
+        send(create(boss, box, exist_ok=True), to=box)["task"] for box in boxes for _ in range(2)
+    ]
     assert find(boss, limit=7) == find(boss) == sorted(tasks)
-    assert {scene.client().command(each)["code"] for each in ("TASK.FIND", "TASK.FLOWS")} == {"FORBIDDEN"}
+    assert {scene.client().command(each)["code"] for each in ("TASK.FIND", "TASK.FLOWS")} == {
+        "FORBIDDEN"
+    }
     scene.grant("eve may receive $mailboxes", "eve may manage $mailboxes.>", "eve may receive box0")
     assert find(scene.client()) == sorted(tasks[:2])
 
 
 def test_flows_and_counters_have_each_outcome(scene: Scene) -> None:
     scene.grant(OPERATOR, "eve may send box")
-    boss, outcomes = create(scene.client("boss"), agent="Box"), {"completed": 2, "failed": 1, "rejected": 1, "canceled": 1}
+    boss, outcomes = (
+        create(scene.client("boss"), agent="Box"),
+        {"completed": 2, "failed": 1, "rejected": 1, "canceled": 1},
+    )
     for state in ("completed", "completed", "failed", "rejected"):
         send(scene.client())
         update(boss, fetch(boss)[0], state=state)
     boss.command(f"TASK.CANCEL.box.{send(scene.client())['task']}")
     ends = {"from": {"user": "eve"}, "to": {"mail_address": "box", "agent": "Box"}}
-    assert boss.command("TASK.FLOWS")["flows"] == [{**ends, **outcomes, "submitted": 5, "per_minute": 5}]
+    assert boss.command("TASK.FLOWS")["flows"] == [
+        {**ends, **outcomes, "submitted": 5, "per_minute": 5}
+    ]
     for state, count in outcomes.items():
-        assert sum(getattr(each.broker.counters, f"tasks_{state}") for each in scene.brokers) == count
+        assert (
+            sum(getattr(each.broker.counters, f"tasks_{state}") for each in scene.brokers) == count
+        )
 
 
 def test_failed_task_has_its_input_and_hides_its_traceback(scene: Scene) -> None:
@@ -65,8 +81,15 @@ def test_failed_task_has_its_input_and_hides_its_traceback(scene: Scene) -> None
     task = send(eve, b"a bad ticket")["task"]
     fail(boss, fetch(boss)[0], traceback="line 7")
     own, other = get(boss, task, details=True), get(eve, task, details=True)
-    assert other["input"]["payload"] == get(eve, task)["events"][0]["message"]["payload"] == "a bad ticket"
-    assert (own["attempts"][0]["traceback"], own["dead_letter"]["mail_address"]) == ("line 7", "letters")
+    assert (
+        other["input"]["payload"]
+        == get(eve, task)["events"][0]["message"]["payload"]
+        == "a bad ticket"
+    )
+    assert (own["attempts"][0]["traceback"], own["dead_letter"]["mail_address"]) == (
+        "line 7",
+        "letters",
+    )
     assert not {"traceback", "dead_letter"} & {*other, *other["attempts"][0]}
     found = backlog(scene)
     assert [found.task_letters[each] for each in found.dead_letters] == [1]
@@ -76,12 +99,23 @@ def test_subtask_has_a_parent_and_a_flow(scene: Scene) -> None:
     scene.grant(OPERATOR, "eve may receive other")
     boss = create(create(scene.client("boss"), agent="Box"), "other")
     parent = send(boss)["task"]
-    body = {"fence": fetch(boss)[0]["fence"], "key": "k", "sends": [{"to": "other", "payload": "part"}]}
+    body = {
+        "fence": fetch(boss)[0]["fence"],
+        "key": "k",
+        "sends": [{"to": "other", "payload": "part"}],
+    }
     child = boss.command(f"TASK.SUBMIT.box.{parent}", body)["task"]
     assert why(boss, parent)["children"] == get(boss, parent, details=True)["children"] == 1
-    assert get(boss, child, "other", details=True)["parent"] == {"mail_address": "box", "task": parent}
-    assert get(scene.client(), child, "other", details=True).keys() & {"parent", "input"} == {"input"}
-    sources = {each["to"]["mail_address"]: each["from"] for each in boss.command("TASK.FLOWS")["flows"]}
+    assert get(boss, child, "other", details=True)["parent"] == {
+        "mail_address": "box",
+        "task": parent,
+    }
+    assert get(scene.client(), child, "other", details=True).keys() & {"parent", "input"} == {
+        "input"
+    }
+    sources = {
+        each["to"]["mail_address"]: each["from"] for each in boss.command("TASK.FLOWS")["flows"]
+    }
     assert sources == {"box": {"user": "boss"}, "other": {"mail_address": "box", "agent": "Box"}}
 
 

@@ -24,7 +24,13 @@ def why(client: InProcessClient, task: str, box: str = "box") -> dict[str, Any]:
 
 
 def fail(client: InProcessClient, message: dict[str, Any], **fields: Any) -> None:
-    body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "outcome": "retry", "reason": "boom"}
+    body = {
+        "group_name": "g",
+        "msg_id": message["msg_id"],
+        "fence": message["fence"],
+        "outcome": "retry",
+        "reason": "boom",
+    }
     assert not client.command("MSG.ACK.box", body | fields)["error"]
 
 
@@ -33,7 +39,9 @@ def backlog(scene: Scene) -> Backlog:
     reports = []
     for broker in (each.broker for each in scene.brokers):
         reporter = LagReporter(broker.store, broker.clock, broker.cluster.partitions)
-        reporter.step([slot for each in broker.cluster.partitions() for slot in each.shard or range(SLOTS)])
+        reporter.step(
+            [slot for each in broker.cluster.partitions() for slot in each.shard or range(SLOTS)]
+        )
         reports.append(reporter.report())
     return total_backlog(reports)
 
@@ -50,13 +58,20 @@ def test_reason_follows_the_life_of_a_task(scene: Scene) -> None:
     assert why(client, first)["code"] == "no_worker"
     (message,) = fetch(client, num_msgs=1)
     assert "waiting" not in get(client, first, why=True)
-    assert why(client, second) == {"code": "workers_busy", "text": "all workers are busy (1 in process)", "working": 1}
+    assert why(client, second) == {
+        "code": "workers_busy",
+        "text": "all workers are busy (1 in process)",
+        "working": 1,
+    }
     fail(client, message)
     assert why(client, first)["at_ms"] == scene.host.clock.wall_ms() + 60_000
     assert why(client, first)["text"].startswith("attempt 1 has failed (boom); next attempt at 20")
     update(client, fetch(client)[0], state="input-required")
     third = send(client, delay=60)["task"]
-    listed = {each["task"]: each["waiting"]["code"] for each in client.command("TASK.LIST.box", {"why": True})["tasks"]}
+    listed = {
+        each["task"]: each["waiting"]["code"]
+        for each in client.command("TASK.LIST.box", {"why": True})["tasks"]
+    }
     assert listed == {first: "retry", second: "answer", third: "delayed"}
     scene.host.advance(3)
     assert stuck(scene) == [("retry", 1)]
@@ -68,7 +83,11 @@ def test_only_receivers_learn_which_task_has_the_key(scene: Scene) -> None:
     holder, task = send(boss, fair_key="acme")["task"], send(eve, fair_key="acme")["task"]
     fetch(boss)
     assert why(boss, task)["text"] == f"its key acme is in use by task {holder}"
-    assert why(eve, task) == {"code": "key_in_use", "text": "its key acme is in use by other work", "key": "acme"}
+    assert why(eve, task) == {
+        "code": "key_in_use",
+        "text": "its key acme is in use by other work",
+        "key": "acme",
+    }
     scene.host.advance(3)
     assert stuck(scene) == [("key_in_use", 1)]
 
@@ -115,7 +134,10 @@ def test_dead_letter_without_a_grant_is_a_reason(scene: Scene) -> None:
     send(boss, task=task)
     fail(boss, fetch(boss)[0])
     assert "eve may not" in why(boss, task)["text"]
-    assert why(scene.client(), task) == {"code": "missing_grant", "text": "it has failed, and its dead letter lacks a grant"}
+    assert why(scene.client(), task) == {
+        "code": "missing_grant",
+        "text": "it has failed, and its dead letter lacks a grant",
+    }
     scene.host.advance(3)
     assert stuck(scene) == [("missing_grant", 1)]
 
@@ -128,9 +150,16 @@ def test_task_that_waits_as_planned_needs_no_attention(scene: Scene) -> None:
     update(client, second, wait={"until_ms": scene.host.clock.wall_ms() + 3_600_000})
     update(client, third, wait={"signals": ["paid"]})
     scene.host.advance(60)
-    assert [why(client, each)["code"] for each in (later, sleeping, listening)] == ["sleep", "sleep", "signal"]
+    assert [why(client, each)["code"] for each in (later, sleeping, listening)] == [
+        "sleep",
+        "sleep",
+        "signal",
+    ]
     assert why(client, later)["text"].startswith("waits (the bank is closed) until 20")
-    assert [get(client, each, details=True)["attempts"][0]["outcome"] for each in (later, sleeping, listening)] == ["waiting"] * 3
+    assert [
+        get(client, each, details=True)["attempts"][0]["outcome"]
+        for each in (later, sleeping, listening)
+    ] == ["waiting"] * 3
     assert (stuck(scene), backlog(scene).oldest_ms) == ([], 0)
     scene.host.advance(3600)
     assert backlog(scene).oldest_ms
@@ -143,12 +172,17 @@ def test_task_that_waits_as_planned_needs_no_attention(scene: Scene) -> None:
     [
         (lambda _: {}, True),
         (lambda number: {"steps": [{"kind": "answer", "name": f"question {number}"}]}, True),
-        (lambda number: {"steps": [{"kind": "step", "name": "pay"}] if number == 2 else None}, False),
+        (
+            lambda number: {"steps": [{"kind": "step", "name": "pay"}] if number == 2 else None},
+            False,
+        ),
         (lambda number: {"event": f"Pay {number // 3}?"}, False),
     ],
     ids=["same", "only answers", "a step", "another question"],
 )
-def test_same_question_after_each_answer_is_a_problem(scene: Scene, change: Any, is_problem: bool) -> None:
+def test_same_question_after_each_answer_is_a_problem(
+    scene: Scene, change: Any, is_problem: bool
+) -> None:
     client = create(scene.host.client())
     task = send(client)["task"]
     for number in range(4):
@@ -156,5 +190,12 @@ def test_same_question_after_each_answer_is_a_problem(scene: Scene, change: Any,
         if number:
             send(client, b"yes", task=task)
         scene.host.advance(1)
-        assert not update(client, fetch(client)[0], **{"state": "input-required", "event": "Pay?", **change(number)})["error"]
-    assert ("repeated" in why(client, task), stuck(scene)) == (is_problem, [("repeated_question", 1)] * is_problem)
+        assert not update(
+            client,
+            fetch(client)[0],
+            **{"state": "input-required", "event": "Pay?", **change(number)},
+        )["error"]
+    assert ("repeated" in why(client, task), stuck(scene)) == (
+        is_problem,
+        [("repeated_question", 1)] * is_problem,
+    )

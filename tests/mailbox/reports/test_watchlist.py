@@ -11,7 +11,13 @@ import msgspec
 import pytest
 
 from broker_node.mailbox.reports import unread
-from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, REREAD_S, ROUND_S, Backlog, LagReporter
+from broker_node.mailbox.reports.lag_reporter import (
+    REPORTED_GROUPS_MAX,
+    REREAD_S,
+    ROUND_S,
+    Backlog,
+    LagReporter,
+)
 from broker_node.mailbox.reports.watchlist import MAILBOXES_MAX, ChangedRows, Watchlist
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
@@ -46,7 +52,11 @@ class WatchedStore(MemoryStore):
 def add_idle(client: InProcessClient, count: int) -> None:
     """As running agents have them."""
     for box in (f"idle{number}" for number in range(count)):
-        good(client.command("MAILBOX.CREATE", {"name": box, "max_deliver": 3, "dead_letter": f"{box}.dead"}))
+        good(
+            client.command(
+                "MAILBOX.CREATE", {"name": box, "max_deliver": 3, "dead_letter": f"{box}.dead"}
+            )
+        )
         good(client.command(f"MSG.FETCH.{box}", FETCH))
 
 
@@ -60,7 +70,10 @@ def finish_round(reporter: LagReporter, served: Collection[int]) -> Backlog:
 
 def assert_right(broker: InProcessBroker, served: Collection[int] = range(SLOTS)) -> Backlog:
     """Compare the reporter of the broker with a new one, which reads all rows."""
-    reporters = broker.broker.lag_reporter, LagReporter(broker.broker.store, broker.clock, broker.broker.cluster.partitions)
+    reporters = (
+        broker.broker.lag_reporter,
+        LagReporter(broker.broker.store, broker.clock, broker.broker.cluster.partitions),
+    )
     # for the changes, for the unread mailboxes among them, and for the report with these
     for _ in range(3):
         broker.clock.advance(ROUND_S)
@@ -73,7 +86,10 @@ def assert_right(broker: InProcessBroker, served: Collection[int] = range(SLOTS)
 
 def comparable(backlog: Backlog) -> dict[str, object]:
     """Without the choice among groups that have no lag, and their addresses."""
-    return msgspec.structs.asdict(backlog) | {"groups": [each for each in backlog.groups if each.lag], "public": {}}
+    return msgspec.structs.asdict(backlog) | {
+        "groups": [each for each in backlog.groups if each.lag],
+        "public": {},
+    }
 
 
 def test_idle_mailboxes_are_not_read() -> None:
@@ -91,7 +107,9 @@ def test_idle_mailboxes_are_not_read() -> None:
     assert (report.lag, report.leased, len(report.groups)) == (1, 1, REPORTED_GROUPS_MAX)
     by_id = {int.from_bytes(key[:8]) for key in store.read}
     by_address = {key[2:].removesuffix(b".dead") for key in store.read}
-    visited = [each for each in mailboxes.active.values() if each.id in by_id or each.address in by_address]
+    visited = [
+        each for each in mailboxes.active.values() if each.id in by_id or each.address in by_address
+    ]
     assert len(visited) == REPORTED_GROUPS_MAX + 1, "the busy one, and those in the list of groups"
     assert not mailboxes.durable.large
     broker.close()
@@ -99,12 +117,21 @@ def test_idle_mailboxes_are_not_read() -> None:
 
 def change_something(rng: random.Random, broker: InProcessBroker, client: InProcessClient) -> None:
     """Many of these requests fail."""
-    box, group, task = rng.choice(BOXES), rng.choice(["g", "g", "mq9-redrive"]), f"task{rng.randrange(2)}"
+    box, group, task = (
+        rng.choice(BOXES),
+        rng.choice(["g", "g", "mq9-redrive"]),
+        f"task{rng.randrange(2)}",
+    )
     match rng.randrange(12):
         case 0:
-            client.command("MAILBOX.CREATE", {"name": box, "public": True, "ttl": rng.choice([0, 30])})
+            client.command(
+                "MAILBOX.CREATE", {"name": box, "public": True, "ttl": rng.choice([0, 30])}
+            )
         case 1:
-            client.command(f"MAILBOX.UPDATE.{box}", {"max_deliver": 1, "dead_letter": rng.choice(["dead", "idle0.dead"])})
+            client.command(
+                f"MAILBOX.UPDATE.{box}",
+                {"max_deliver": 1, "dead_letter": rng.choice(["dead", "idle0.dead"])},
+            )
         case 2 | 3:
             client.send(box, b"x", **rng.choice([{}, {"ttl": 10}, {"delay": 5}]))
         case 4:
@@ -112,12 +139,22 @@ def change_something(rng: random.Random, broker: InProcessBroker, client: InProc
         case 5 | 6:
             for message in client.command(f"MSG.FETCH.{box}", FETCH).get("messages", ()):
                 outcome = rng.choice([{}, {"outcome": "dead"}])
-                client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": message["msg_id"], **outcome})
+                client.command(
+                    f"MSG.ACK.{box}", {"group_name": "g", "msg_id": message["msg_id"], **outcome}
+                )
         case 7:
             state = rng.choice(["working", "input-required", "completed", "failed"])
             client.command(f"TASK.UPDATE.{box}.{task}", {"if_generation": 0, "state": state})
         case 8:
-            client.command(rng.choice([f"TASK.CANCEL.{box}.{task}", f"TASK.DELETE.{box}.{task}", f"MAILBOX.PURGE.{box}"]))
+            client.command(
+                rng.choice(
+                    [
+                        f"TASK.CANCEL.{box}.{task}",
+                        f"TASK.DELETE.{box}.{task}",
+                        f"MAILBOX.PURGE.{box}",
+                    ]
+                )
+            )
         case 9:
             client.command(f"GROUP.REMOVE.{box}", {"group_name": group})
         case 10:
@@ -213,7 +250,10 @@ def test_new_leader_reports_what_has_not_changed() -> None:
     good(client.send(box, b"x"))
     for leader, lags in (("a", [1, 0]), ("b", [0, 1]), ("a", [1, 0])):
         cluster.move(cluster.slot(box), leader)
-        assert [assert_right(each, each.router.partitions_here.slots).lag for each in cluster.brokers.values()] == lags
+        assert [
+            assert_right(each, each.router.partitions_here.slots).lag
+            for each in cluster.brokers.values()
+        ] == lags
     cluster.close()
 
 
@@ -226,7 +266,9 @@ def test_damage_in_an_idle_mailbox_is_found() -> None:
     batch.put(Table.GROUP, key, b"damaged")
     store.commit(batch)
     broker.clock.advance(REREAD_S)
-    assert [slot for slot, _ in broker.broker.lag_reporter.step(range(SLOTS))] == [int.from_bytes(key[:2])]
+    assert [slot for slot, _ in broker.broker.lag_reporter.step(range(SLOTS))] == [
+        int.from_bytes(key[:2])
+    ]
     broker.close()
 
 

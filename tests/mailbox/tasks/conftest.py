@@ -9,7 +9,9 @@ import pytest
 from tests.mailbox.tasks.desk import Desk
 
 
-@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["server", "cluster"])
+@pytest.fixture(
+    params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["server", "cluster"]
+)
 def desk(request: pytest.FixtureRequest) -> Iterator[Desk]:
     with Desk(request.param) as desk:
         yield desk

@@ -33,8 +33,12 @@ class Desk(Office):
         (message,) = fetch(self.boss, box=box, num_msgs=1, ack_wait_ms=600_000, **config)
         return message | {"mail_address": box}
 
-    def call(self, verb: str, task: Reply, user: str = "eve", header: bytes = b"", **body: Any) -> Reply:
-        return self.client(user).command(f"TASK.{verb}.{task['mail_address']}.{task['task']}", body, header)
+    def call(
+        self, verb: str, task: Reply, user: str = "eve", header: bytes = b"", **body: Any
+    ) -> Reply:
+        return self.client(user).command(
+            f"TASK.{verb}.{task['mail_address']}.{task['task']}", body, header
+        )
 
     def update(self, run: Reply, state: str, header: bytes = b"", **body: Any) -> Reply:
         return self.call("UPDATE", run, "boss", header, fence=run["fence"], state=state, **body)
@@ -44,7 +48,12 @@ class Desk(Office):
 
     def store(self, run: Reply, *steps: str | Reply, header: bytes = b"", **body: Any) -> Reply:
         """A text is the name of an ordinary step."""
-        rows = [{"kind": "step", "name": each, "value": {"result": each}} if isinstance(each, str) else each for each in steps]
+        rows = [
+            {"kind": "step", "name": each, "value": {"result": each}}
+            if isinstance(each, str)
+            else each
+            for each in steps
+        ]
         return self.call("UPDATE", run, "boss", header, fence=run["fence"], steps=rows, **body)
 
     def steps(self, task: Reply, **body: Any) -> Reply:
@@ -54,21 +63,43 @@ class Desk(Office):
         return self.call("UPDATE", run, "boss", fence=run["fence"], wait=wait)
 
     def park_for(self, run: Reply, seconds: float, **wait: Any) -> Reply:
-        return good(self.park(run, until_ms=self.steps(run, limit=1)["now_ms"] + round(seconds * 1000), **wait))
+        return good(
+            self.park(
+                run, until_ms=self.steps(run, limit=1)["now_ms"] + round(seconds * 1000), **wait
+            )
+        )
 
     def signal(self, task: Reply, name: str, msg_id: str = "", **body: Any) -> Reply:
         return self.call("SIGNAL", task, header=header_block(msg_id=msg_id), name=name, **body)
 
     def ready(self, box: str = "box", count: int = 100, **config: Any) -> list[Reply]:
         """The runs that a worker gets now."""
-        return [each | {"mail_address": box} for each in fetch(self.boss, box=box, num_msgs=count, ack_wait_ms=600_000, **config)]
+        return [
+            each | {"mail_address": box}
+            for each in fetch(self.boss, box=box, num_msgs=count, ack_wait_ms=600_000, **config)
+        ]
 
     def ack(self, run: Reply, outcome: str, **body: Any) -> Reply:
-        body |= {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": outcome, "delay": 0}
+        body |= {
+            "group_name": "g",
+            "msg_id": run["msg_id"],
+            "fence": run["fence"],
+            "outcome": outcome,
+            "delay": 0,
+        }
         return self.boss.command(f"MSG.ACK.{run['mail_address']}", body)
 
-    def submit(self, run: Reply, to: str = "talk", key: str = "k", user: str = "boss", **item: Any) -> Reply:
-        return self.call("SUBMIT", run, user, fence=run["fence"], key=key, sends=[{"to": to, "payload": "part", **item}])
+    def submit(
+        self, run: Reply, to: str = "talk", key: str = "k", user: str = "boss", **item: Any
+    ) -> Reply:
+        return self.call(
+            "SUBMIT",
+            run,
+            user,
+            fence=run["fence"],
+            key=key,
+            sends=[{"to": to, "payload": "part", **item}],
+        )
 
     def child(self, run: Reply, to: str = "talk", key: str = "k", **item: Any) -> Reply:
         good(self.submit(run, to, key, **item))
@@ -92,7 +123,9 @@ class Desk(Office):
         self.wait(8 * 86_400)
         self.wait(8 * SUBTASK_CHECK_S)
         for box in (*BOXES, "letters"):
-            for message in self.boss.command(f"MSG.QUERY.{box}", {"limit": 1000}).get("messages", ()):
+            for message in self.boss.command(f"MSG.QUERY.{box}", {"limit": 1000}).get(
+                "messages", ()
+            ):
                 good(self.boss.command(f"MSG.DELETE.{box}.{message['msg_id']}"))
             assert self.info(box).get("code") or self.info(box)["bytes"] == 0
         self.wait(4)

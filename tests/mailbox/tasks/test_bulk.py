@@ -36,23 +36,43 @@ def test_lists_and_totals_agree_with_a_model(desk):
     rng, model = random.Random(5), {}
     for number in range(300):
         tags = [tag for tag, share in (("a", 0.9), ("b", 0.6), ("c", 0.05)) if rng.random() < share]
-        run, fate = desk.start(tags=",".join(tags)), rng.choice(["signal", "declined", "timeout", "completed"])
+        run, fate = (
+            desk.start(tags=",".join(tags)),
+            rng.choice(["signal", "declined", "timeout", "completed"]),
+        )
         if fate == "signal":
             good(desk.park(run, signals=["paid"]))
         else:
-            good(desk.update(run, fate if fate == "completed" else "failed", reason=f"order {number}: {fate}"))
+            good(
+                desk.update(
+                    run, fate if fate == "completed" else "failed", reason=f"order {number}: {fate}"
+                )
+            )
         model[run["task"]] = set(tags), fate
-    conditions = {"signal": {"waiting": "signal"}, "declined": {"error": " DECLINED"}, "completed": {"state": "completed"}}
+    conditions = {
+        "signal": {"waiting": "signal"},
+        "declined": {"error": " DECLINED"},
+        "completed": {"state": "completed"},
+    }
     conditions |= {"timeout": {"error_group": "order *: timeout"}, "": {}}
     for tags in ([], ["a"], ["a", "b"], ["c", "a"], ["d"]):
         for fate, condition in conditions.items():
             wanted = {"tags": tags, **condition}
-            expected = sorted(task for task, (has, own) in model.items() if has >= set(tags) and fate in ("", own))
+            expected = sorted(
+                task for task, (has, own) in model.items() if has >= set(tags) and fate in ("", own)
+            )
             pages = replies(desk, "LIST", limit=rng.randint(5, 150), why=True, **wanted)
             assert sorted(each["task"] for page in pages for each in page["tasks"]) == expected
             *_, count = replies(desk, "COUNT", filter=wanted)
-            errors = Counter(f"order *: {model[task][1]}" for task in expected if model[task][1] in ("declined", "timeout"))
-            assert (count["total"], {each["group"]: each["count"] for each in count["errors"]}) == (len(expected), errors)
+            errors = Counter(
+                f"order *: {model[task][1]}"
+                for task in expected
+                if model[task][1] in ("declined", "timeout")
+            )
+            assert (count["total"], {each["group"]: each["count"] for each in count["errors"]}) == (
+                len(expected),
+                errors,
+            )
 
 
 def test_error_groups_ignore_ids_but_not_status_codes():
@@ -62,7 +82,10 @@ def test_error_groups_ignore_ids_but_not_status_codes():
     )
 
 
-@pytest.mark.parametrize("reason", ["status_code: 503, model: x", "HTTPError: 503 for url", "HTTP/1.1 503", '{"statusCode":503}'])
+@pytest.mark.parametrize(
+    "reason",
+    ["status_code: 503, model: x", "HTTPError: 503 for url", "HTTP/1.1 503", '{"statusCode":503}'],
+)
 def test_error_groups_keep_each_spelling_of_a_status(reason):
     assert error_group(reason) == reason
 
@@ -75,7 +98,11 @@ def test_tasks_without_a_reason_have_a_group_that_is_not_empty(desk):
 
 
 def test_list_shows_the_start_of_the_input(desk):
-    for payload, preview in ((b'{"a":\r\n 1}', '{"a": 1}'), ("€".encode() * 999, "€" * 119 + "…"), (b"\xff\0", None)):
+    for payload, preview in (
+        (b'{"a":\r\n 1}', '{"a": 1}'),
+        ("€".encode() * 999, "€" * 119 + "…"),
+        (b"\xff\0", None),
+    ):
         [page] = replies(desk, "LIST", id=send(desk.eve, payload)["task"], why=True)
         assert page["tasks"][0].get("input_preview") == preview
 
@@ -92,12 +119,16 @@ def test_task_shows_its_running_steps(desk):
 
 def test_retry_starts_at_a_step_by_its_number(desk):
     [run] = failed(desk, 1)
-    assert {desk.call("RETRY", run, from_step=number)["code"] for number in (0, 4)} == {"INVALID_REQUEST"}
+    assert {desk.call("RETRY", run, from_step=number)["code"] for number in (0, 4)} == {
+        "INVALID_REQUEST"
+    }
     good(desk.call("RETRY", run, from_step=2))
     assert desk.steps(run)["count"] == 1
 
 
-@pytest.mark.parametrize("wanted", [{"error": "bank"}, {"error": "bank", "tags": "shop"}], ids=["scan", "index"])
+@pytest.mark.parametrize(
+    "wanted", [{"error": "bank"}, {"error": "bank", "tags": "shop"}], ids=["scan", "index"]
+)
 def test_each_task_is_retried_once_although_replies_get_lost(desk, wanted):
     runs, retried = failed(desk, 5), Counter()
     failed(desk, 1, "another error")
@@ -106,7 +137,9 @@ def test_each_task_is_retried_once_although_replies_get_lost(desk, wanted):
     for reply in replies(desk, "BULK", **body):
         desk.wait(1)
         if "next" in reply:
-            assert good(desk.boss.command("TASK.BULK.box", {**body, "after": reply["next"]}))["pause_ms"] in (0, 100)
+            assert good(desk.boss.command("TASK.BULK.box", {**body, "after": reply["next"]}))[
+                "pause_ms"
+            ] in (0, 100)
         for run in desk.ready():
             retried[run["task"], desk.steps(run)["count"]] += 1
             good(desk.update(run, "failed", reason="the bank is still down"))
@@ -114,7 +147,9 @@ def test_each_task_is_retried_once_although_replies_get_lost(desk, wanted):
     assert retried == {(run["task"], 2): 1 for run in runs}
 
 
-@pytest.mark.parametrize("wanted", [{"state": "canceled"}, {"state": "canceled", "tags": "shop"}], ids=["scan", "index"])
+@pytest.mark.parametrize(
+    "wanted", [{"state": "canceled"}, {"state": "canceled", "tags": "shop"}], ids=["scan", "index"]
+)
 def test_retry_keeps_the_order_of_a_fair_key(wanted):
     with Desk(max_payload=1024) as desk:  # the cursor holds five tasks
         good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1}))
@@ -140,13 +175,20 @@ def test_ordered_retry_passes_tasks_that_it_cannot_change():
 def test_retry_spares_canceled_tasks_unless_it_names_them(desk):
     failed(desk, 1)
     good(desk.call("CANCEL", desk.start(tags="shop", msg_id="order-1")))
-    filters = ({"tags": "shop"}, {"since": 0}, {"state": ["failed", "canceled"]}, {"msg_id": "order-1"})
+    filters = (
+        {"tags": "shop"},
+        {"since": 0},
+        {"state": ["failed", "canceled"]},
+        {"msg_id": "order-1"},
+    )
     assert [bulk(desk, "retry", each, dry_run=True)[0] for each in filters] == [1, 1, 2, 1]
 
 
 def test_cancel_finds_tasks_that_change_but_no_newer_ones(desk):
     runs = [desk.start() for _ in range(4)]
-    for _ in replies(desk, "BULK", action="cancel", filter={"state": "open"}, rate=10, reason="recall"):
+    for _ in replies(
+        desk, "BULK", action="cancel", filter={"state": "open"}, rate=10, reason="recall"
+    ):
         desk.wait(1)
         good(send(desk.eve))
         for run in runs:
@@ -178,11 +220,27 @@ def test_delete_reports_open_tasks(desk):
 
 def test_bulk_needs_a_sound_filter_and_the_grant(desk):
     [run] = failed(desk, 1)
-    for wanted in ({}, {"tag": "x"}, {"tags": []}, {"tags": ","}, {"tags": ["shop", ""]}, {"id": " "}, {"waiting": "pause"}):
-        assert desk.boss.command("TASK.BULK.box", {"action": "delete", "filter": wanted})["code"] == "INVALID_REQUEST"
+    for wanted in (
+        {},
+        {"tag": "x"},
+        {"tags": []},
+        {"tags": ","},
+        {"tags": ["shop", ""]},
+        {"id": " "},
+        {"waiting": "pause"},
+    ):
+        assert (
+            desk.boss.command("TASK.BULK.box", {"action": "delete", "filter": wanted})["code"]
+            == "INVALID_REQUEST"
+        )
     desk.grant("eve may receive box")
     for action in ("retry", "cancel", "resume", "delete"):
-        assert desk.eve.command("TASK.BULK.box", {"action": action, "filter": {"tags": "shop"}})["code"] == "FORBIDDEN"
+        assert (
+            desk.eve.command("TASK.BULK.box", {"action": action, "filter": {"tags": "shop"}})[
+                "code"
+            ]
+            == "FORBIDDEN"
+        )
     assert desk.status(run)["state"] == "failed"
 
 
@@ -209,16 +267,29 @@ def test_total_includes_tasks_that_change_between_requests():
 
 
 def test_mistaken_filter_is_an_error_and_no_total(desk):
-    for wanted in ({"tags": [""]}, {"tags": " "}, {"since": 3600}, {"until": 86_400}, {"since": 2e9, "until": 1.9e9}):
+    for wanted in (
+        {"tags": [""]},
+        {"tags": " "},
+        {"since": 3600},
+        {"until": 86_400},
+        {"since": 2e9, "until": 1.9e9},
+    ):
         assert desk.boss.command("TASK.COUNT.box", {"filter": wanted})["code"] == "INVALID_REQUEST"
-        assert desk.boss.command("TASK.BULK.box", {"action": "delete", "filter": wanted})["code"] == "INVALID_REQUEST"
+        assert (
+            desk.boss.command("TASK.BULK.box", {"action": "delete", "filter": wanted})["code"]
+            == "INVALID_REQUEST"
+        )
     assert desk.boss.command("TASK.LIST.box", {"tags": ["shop", ""]})["code"] == "INVALID_REQUEST"
 
 
 def test_missing_order_selects_no_other_task(desk):
     task = desk.start(msg_id="order-1")["task"]
-    assert [bulk(desk, "cancel", {"id": each}, dry_run=True)[0] for each in (task[:2], task, "order-1")] == [0, 1, 1]
-    reply = desk.boss.command("TASK.BULK.box", {"action": "cancel", "filter": {"state": "open", "msg_id": None}})
+    assert [
+        bulk(desk, "cancel", {"id": each}, dry_run=True)[0] for each in (task[:2], task, "order-1")
+    ] == [0, 1, 1]
+    reply = desk.boss.command(
+        "TASK.BULK.box", {"action": "cancel", "filter": {"state": "open", "msg_id": None}}
+    )
     assert "msg_id is empty" in reply["error"]
 
 

@@ -19,7 +19,10 @@ ENDS: dict[str, Callable[[Desk, Reply], object]] = {
     "deadline": lambda desk, _: desk.wait(100),
     "question": lambda desk, run: (desk.ask(run, timeout_ms=1000), desk.wait(1)),
     "cancellation": lambda desk, run: (desk.park_for(run, 50), desk.call("CANCEL", run)),
-    "purge": lambda desk, run: (desk.park_for(run, 50), desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"})),
+    "purge": lambda desk, run: (
+        desk.park_for(run, 50),
+        desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"}),
+    ),
 }
 
 
@@ -70,7 +73,9 @@ def test_steps_stay_for_the_cleanup_and_a_retry_drops_them(desk: Desk) -> None:
     run = desk.start()
     good(desk.store(run, "pay", REFUND, state="failed"))
     desk.park_for(cleanup_of(desk, run), 8 * 86_400)
-    assert [desk.call(verb, run, "boss")["code"] for verb in ("RETRY", "DELETE")] == ["UNAVAILABLE"] * 2
+    assert [desk.call(verb, run, "boss")["code"] for verb in ("RETRY", "DELETE")] == [
+        "UNAVAILABLE"
+    ] * 2
     desk.wait(8 * 86_400)
     assert desk.steps(run)["count"] == 2
     cleanup = cleanup_of(desk, run)
@@ -139,7 +144,9 @@ def test_dead_letter_of_a_cleanup_returns_only_as_a_retry(desk: Desk) -> None:
     good(desk.ack(cleanup := cleanup_of(desk, run), "dead"))
     letter = desk.take("letters")
     for headers in ({"mq9-task": "new"}, {"mq9-cleanup": run["task"]}):
-        reply = desk.ack(letter, "done", sends=[{"to": "box", "payload": letter["payload"], "headers": headers}])
+        reply = desk.ack(
+            letter, "done", sends=[{"to": "box", "payload": letter["payload"], "headers": headers}]
+        )
         assert cleanup["task"] in reply["error"]
     good(desk.call("RETRY", cleanup, "boss"))
     cleanup_of(desk, run)

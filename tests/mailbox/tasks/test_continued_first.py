@@ -35,7 +35,14 @@ def test_continued_tasks_pass_new_ones_of_their_priority(desk: Desk, restarts: b
     if restarts:
         desk.restart()
     assert drain(desk) == ["urgent", "sleeper", "7", "new 1", "new 2"]
-    assert payloads(fetch(desk.boss, "audit")) == ["urgent", "sleeper", "work", "new 1", "new 2", "7"]
+    assert payloads(fetch(desk.boss, "audit")) == [
+        "urgent",
+        "sleeper",
+        "work",
+        "new 1",
+        "new 2",
+        "7",
+    ]
     desk.check_nothing_stays()
 
 
@@ -72,14 +79,33 @@ def test_each_run_is_delivered_once_in_any_order_of_events(seed: int) -> None:
     held: list[Reply] = []
     ready: set[str] = set()
     with Desk() as desk:
-        good(desk.boss.command("MAILBOX.UPDATE.box", {"max_deliver": 0, "rate_limit": 1e6 if seed == 3 else 0}))
+        good(
+            desk.boss.command(
+                "MAILBOX.UPDATE.box", {"max_deliver": 0, "rate_limit": 1e6 if seed == 3 else 0}
+            )
+        )
         for _ in range(150):
             choice = rng.random()
             if choice < 0.25:
-                ready.add(good(send(desk.eve, tags="t", priority=rng.choice(["normal", "normal", "low"])))["task"])
+                ready.add(
+                    good(
+                        send(desk.eve, tags="t", priority=rng.choice(["normal", "normal", "low"]))
+                    )["task"]
+                )
             elif choice < 0.55:
-                config = {"num_msgs": rng.randint(1, 2), "max_wait_ms": 0, "hold": True, "fence": True, "ack_wait_ms": 600_000}
-                body = {"group_name": "g", "deliver": "earliest", "tags": rng.choice([None, None, "t"]), "config": config}
+                config = {
+                    "num_msgs": rng.randint(1, 2),
+                    "max_wait_ms": 0,
+                    "hold": True,
+                    "fence": True,
+                    "ack_wait_ms": 600_000,
+                }
+                body = {
+                    "group_name": "g",
+                    "deliver": "earliest",
+                    "tags": rng.choice([None, None, "t"]),
+                    "config": config,
+                }
                 desk.host.loop.advance(0.01)
                 runs = good(desk.boss.command("MSG.FETCH.box", body))["messages"]
                 assert len(runs) == min(config["num_msgs"], len(ready))
@@ -97,7 +123,10 @@ def test_each_run_is_delivered_once_in_any_order_of_events(seed: int) -> None:
                     ready.add(run["task"])
                 else:
                     good(desk.update(run, "completed"))
-            assert sum(group["lag"] for group in desk.info()["groups"]) in (0, len(ready) + len(held))
+            assert sum(group["lag"] for group in desk.info()["groups"]) in (
+                0,
+                len(ready) + len(held),
+            )
         for run in held:
             good(desk.update(run, "completed"))
         desk.host.loop.advance(0.01)

@@ -13,17 +13,23 @@ from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Desk, Reply
 
 
-@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["server", "cluster"])
+@pytest.fixture(
+    params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["server", "cluster"]
+)
 def desk(request: pytest.FixtureRequest) -> Iterator[Desk]:
     with Desk(request.param) as opened:
-        opened.grant("eve may send box", "eve may send other", "eve may send talk", "eve may receive talk")
+        opened.grant(
+            "eve may send box", "eve may send other", "eve may send talk", "eve may receive talk"
+        )
         yield opened
 
 
 def say(desk: Desk, box: str = "box") -> Reply:
-    return good(desk.eve.command(f"MSG.SEND.{box}", b"hello", header_block(task="new", session="talk", context=1024))) | {
-        "mail_address": box
-    }
+    return good(
+        desk.eve.command(
+            f"MSG.SEND.{box}", b"hello", header_block(task="new", session="talk", context=1024)
+        )
+    ) | {"mail_address": box}
 
 
 def turn(desk: Desk, box: str = "box") -> Reply:
@@ -32,7 +38,9 @@ def turn(desk: Desk, box: str = "box") -> Reply:
 
 
 def history(desk: Desk, run: Reply, msg_id: str = "", **body: Any) -> Reply:
-    return desk.call("HISTORY", run, "boss", header_block(msg_id=msg_id), fence=run["fence"], **body)
+    return desk.call(
+        "HISTORY", run, "boss", header_block(msg_id=msg_id), fence=run["fence"], **body
+    )
 
 
 def values(desk: Desk, run: Reply) -> list[Any]:
@@ -60,16 +68,25 @@ def test_long_history_has_pages(desk: Desk) -> None:
         good(history(desk, run, append=value))
     good(desk.eve.command("MSG.SEND.talk", b"in short " * 500, header_block(key="summary")))
     second = history(desk, run, after=history(desk, run)["next"])
-    assert ([each["value"] for each in second["entries"]], second["summary"]) == (["last"], "in short " * 500)
+    assert ([each["value"] for each in second["entries"]], second["summary"]) == (
+        ["last"],
+        "in short " * 500,
+    )
 
 
 def test_worker_reads_only_the_entries_of_its_mailbox(desk: Desk) -> None:
     run = turn(desk)
     good(history(desk, run, append="own"))
-    good(desk.eve.command("MSG.SEND.talk", b'"copied"', header_block(history="plain", to="box", tags="history")))
+    good(
+        desk.eve.command(
+            "MSG.SEND.talk", b'"copied"', header_block(history="plain", to="box", tags="history")
+        )
+    )
     assert (values(desk, run), values(desk, turn(desk, "other"))) == (["own"], [])
     without_context = desk.start(session="talk")
-    assert history(desk, without_context) == history(desk, without_context, append=1) == {"error": ""}
+    assert (
+        history(desk, without_context) == history(desk, without_context, append=1) == {"error": ""}
+    )
     assert values(desk, run) == ["own"]
     desk.grant("eve may send box")
     assert history(desk, run)["code"] == "FORBIDDEN"
@@ -77,7 +94,11 @@ def test_worker_reads_only_the_entries_of_its_mailbox(desk: Desk) -> None:
 
 def test_turns_run_in_the_order_of_submission(desk: Desk) -> None:
     first, second, third = (turn(desk) for _ in range(3))
-    assert [history(desk, each, enter=True).get("waits") for each in (third, second, first)] == [True, True, None]
+    assert [history(desk, each, enter=True).get("waits") for each in (third, second, first)] == [
+        True,
+        True,
+        None,
+    ]
     for each in (second, third):
         good(desk.park(each, signals=["previous turn"]))
     good(desk.call("CANCEL", second))
@@ -90,7 +111,10 @@ def test_turns_run_in_the_order_of_submission(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-@pytest.mark.parametrize(("if_busy", "states"), [("interrupt", ["canceled", "submitted"]), ("refuse", ["working", "rejected"])])
+@pytest.mark.parametrize(
+    ("if_busy", "states"),
+    [("interrupt", ["canceled", "submitted"]), ("refuse", ["working", "rejected"])],
+)
 def test_message_during_a_turn(desk: Desk, if_busy: str, states: list[str], is_early: bool) -> None:
     first = turn(desk)
     second = say(desk) if is_early else None
@@ -109,7 +133,12 @@ def test_removed_session_ends_the_conversation(desk: Desk) -> None:
 
 def test_parallel_subtasks_see_the_claims_of_each_other(desk: Desk) -> None:
     def claim(run: Reply, calls: int) -> list[int]:
-        return [each["model_calls"] for each in desk.call("USAGE", run, "boss", fence=run["fence"], model_calls=calls)["usage"]]
+        return [
+            each["model_calls"]
+            for each in desk.call("USAGE", run, "boss", fence=run["fence"], model_calls=calls)[
+                "usage"
+            ]
+        ]
 
     root = desk.start()
     good(desk.store(root, {"kind": "step", "name": "model", "usage": {}}))

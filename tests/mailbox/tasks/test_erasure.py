@@ -14,7 +14,12 @@ SECRET = "a diagnosis"
 
 def traces(desk):
     stores = [each.broker.store for each in desk.brokers]
-    rows = [(table, row) for store in stores for table in Table for row in store.scan(table, b"", b"\xff" * 64, 100_000)]
+    rows = [
+        (table, row)
+        for store in stores
+        for table in Table
+        for row in store.scan(table, b"", b"\xff" * 64, 100_000)
+    ]
     return [(table.name, value) for table, (key, value) in rows if SECRET.encode() in key + value]
 
 
@@ -64,10 +69,19 @@ def test_delete_reaches_the_cleanups_of_all_rounds(desk):
 def test_delete_reaches_children_in_each_state(desk, fate):
     run = desk.start()
     for number in range(70 if fate == "many" else 2):
-        child = desk.child(run, "talk" if fate == "expired" else "box", f"k{number}", payload=SECRET)
+        child = desk.child(
+            run, "talk" if fate == "expired" else "box", f"k{number}", payload=SECRET
+        )
         good(desk.update(child, "completed", result=SECRET))
     if fate == "freed":
-        good(report(desk, run, snapshot=1, free={"children": [each["node"] for each in desk.tree(run)[1:]]}))
+        good(
+            report(
+                desk,
+                run,
+                snapshot=1,
+                free={"children": [each["node"] for each in desk.tree(run)[1:]]},
+            )
+        )
     good(desk.update(run, "completed"))
     desk.wait(60)
     assert bool(desk.status(child)["error"]) == (fate == "expired")
@@ -111,7 +125,16 @@ def test_delete_reaches_the_session_of_a_later_message(desk):
 
 
 def test_delete_reaches_the_previous_agent(desk):
-    good(send(desk.boss, SECRET.encode(), alternatives="other", start_within=1, session="talk", msg_id="moved"))
+    good(
+        send(
+            desk.boss,
+            SECRET.encode(),
+            alternatives="other",
+            start_within=1,
+            session="talk",
+            msg_id="moved",
+        )
+    )
     desk.wait(2)
     good(desk.update(desk.take("other"), "completed"))
     erase(desk, {"mail_address": "other", "task": "moved"})
@@ -135,7 +158,9 @@ def make_copies_old(desk):
 def test_delete_reaches_an_old_copy_of_a_delayed_task(desk):
     good(send(desk.boss, b"harmless", session="talk", delay=999, msg_id="case-1"))
     kept = desk.info("talk")["messages"]
-    task = good(send(desk.boss, SECRET.encode(), session="talk", delay=999, msg_id="case-2")) | {"mail_address": "box"}
+    task = good(send(desk.boss, SECRET.encode(), session="talk", delay=999, msg_id="case-2")) | {
+        "mail_address": "box"
+    }
     make_copies_old(desk)
     good(desk.call("CANCEL", task))
     erase(desk, task)

@@ -20,7 +20,10 @@ _ORDER = (EVICTED, "trimmed", "all")
 _SLOW = [("quota", False), ("mailbox", True), ("quota", True)]
 
 
-@pytest.fixture(params=[("mailbox", False), *(pytest.param(each, marks=pytest.mark.slow) for each in _SLOW)], ids=str)
+@pytest.fixture(
+    params=[("mailbox", False), *(pytest.param(each, marks=pytest.mark.slow) for each in _SLOW)],
+    ids=str,
+)
 def desk(request: pytest.FixtureRequest) -> Iterator[TightDesk]:
     with TightDesk(*request.param) as desk:
         yield desk
@@ -59,7 +62,10 @@ def test_steps_go_first_then_read_results_and_last_the_others(desk: TightDesk) -
     desk.wait(60)
     last = desk.flood(20, result=20_000, is_read=False)
     assert stages(desk, [*tasks, failed, unread, *last]) == [EVICTED, "all"]
-    assert {desk.call(verb, failed, "boss")["code"] for verb in ("GET", "RETRY", "STREAM", "TREE", "CANCEL")} == {EVICTED}
+    assert {
+        desk.call(verb, failed, "boss")["code"]
+        for verb in ("GET", "RETRY", "STREAM", "TREE", "CANCEL")
+    } == {EVICTED}
     assert desk.status(failed | {"task": "unknown"})["error"] == "task unknown does not exist"
     assert desk.info()["bytes"] < SPACE + 21_000
     desk.check_nothing_stays()
@@ -72,7 +78,11 @@ def test_output_signals_and_files_give_way(desk: TightDesk) -> None:
     good(file.complete(desk.boss, run))
     desk.flood(15, steps=20_000)
     desk.wait(60)
-    assert [desk.call(verb, run).get("code") for verb in ("STREAM", "SIGNALS", "GET")] == [EVICTED, EVICTED, None]
+    assert [desk.call(verb, run).get("code") for verb in ("STREAM", "SIGNALS", "GET")] == [
+        EVICTED,
+        EVICTED,
+        None,
+    ]
     assert file.exists(desk.eve)
     desk.flood(15, result=20_000)
     assert not file.exists(desk.eve)
@@ -103,7 +113,12 @@ def test_repeated_submit_finds_its_evicted_task(desk: TightDesk, state: str) -> 
     desk.flood(15, result=20_000, is_read=False)
     desk.restart()
     again = good(send(desk.boss, msg_id="order-1"))
-    assert (again["task"], again["duplicate"], desk.left_of(run), desk.ready()) == (run["task"], True, EVICTED, [])
+    assert (again["task"], again["duplicate"], desk.left_of(run), desk.ready()) == (
+        run["task"],
+        True,
+        EVICTED,
+        [],
+    )
     desk.check_nothing_stays()
 
 
@@ -165,7 +180,9 @@ def test_latest_turn_of_a_conversation_keeps_its_history(desk: TightDesk) -> Non
         desk.flood(15, result=20_000)
         assert [desk.left_of(each) for each in turns] == [EVICTED] * (len(turns) - 1) + ["all"]
     desk.flood(15, result=20_000, is_read=False)
-    assert desk.left_of(turns[-1]) == "trimmed", "the next turn finds it, and so knows that the history is lost"
+    assert desk.left_of(turns[-1]) == "trimmed", (
+        "the next turn finds it, and so knows that the history is lost"
+    )
     desk.check_nothing_stays()
 
 
@@ -175,7 +192,10 @@ def test_batch_deduplicates_after_its_tasks_are_evicted(desk: TightDesk) -> None
     desk.flood(15, result=20_000)
     desk.wait(3600)
     assert stages(desk, members) == [EVICTED]
-    assert (create(desk.boss, 5)["group"], status(desk.boss, group)["states"]) == (group, {"completed": 5})
+    assert (create(desk.boss, 5)["group"], status(desk.boss, group)["states"]) == (
+        group,
+        {"completed": 5},
+    )
     desk.wait(86_400)
     assert status(desk.boss, group)["code"] == "TASK_NOT_FOUND"
     desk.check_nothing_stays()
@@ -210,10 +230,16 @@ def test_new_task_keep_applies_to_finished_tasks_and_batches(desk: TightDesk) ->
     desk.keep(100)
     desk.restart()
     desk.wait(1)
-    assert {desk.left_of(each) for each in tasks} == {status(desk.boss, group)["code"]} == {"TASK_NOT_FOUND"}
+    assert (
+        {desk.left_of(each) for each in tasks}
+        == {status(desk.boss, group)["code"]}
+        == {"TASK_NOT_FOUND"}
+    )
 
 
-@pytest.mark.parametrize("sizes", [{"steps": 10_000}, {"result": 10_000}, {"result": 10_000, "is_read": False}], ids=str)
+@pytest.mark.parametrize(
+    "sizes", [{"steps": 10_000}, {"result": 10_000}, {"result": 10_000, "is_read": False}], ids=str
+)
 def test_idle_agent_leaves_room_in_the_quota_for_another_one(sizes: Reply) -> None:
     with TightDesk("quota") as desk:
         desk.flood(30, "other", **sizes)
@@ -268,7 +294,13 @@ def test_failed_commits_give_the_whole_answer_or_an_error(seed: int) -> None:
             for _ in range(count):
                 good(desk.store(run, step(rng.choice([10, 3000, 3000, 30_000]))))
             state, size = rng.choice(["completed", "completed", "failed"]), rng.choice([1, 9000])
-            tasks.append((desk.finish(run, result=size, state=state, is_read=rng.random() < 0.5), count, size))
+            tasks.append(
+                (
+                    desk.finish(run, result=size, state=state, is_read=rng.random() < 0.5),
+                    count,
+                    size,
+                )
+            )
             if rng.random() < 0.2:
                 with desk.system.full_disk():
                     send(desk.boss, b"t" * 30_000)

@@ -35,7 +35,11 @@ async def complete(url: str, numbers: range) -> list[str]:
             assert await task.result() == -number
             ids.append(task.id)
 
-    async with mq9.connect(url) as client, client.agent("researcher") as me, me.work(research, concurrency=CALLERS):
+    async with (
+        mq9.connect(url) as client,
+        client.agent("researcher") as me,
+        me.work(research, concurrency=CALLERS),
+    ):
         await asyncio.gather(*(call() for _ in range(CALLERS)))
     return ids
 
@@ -46,7 +50,9 @@ async def test_agent_outlasts_its_mailbox_and_a_crash(start_server: Any) -> None
     first = await complete(server.url, range(200))
     server.kill()
     server.start()
-    assert set(await complete(server.url, range(400))) > set(first), "a repeated submit gets its task and its result"
+    assert set(await complete(server.url, range(400))) > set(first), (
+        "a repeated submit gets its task and its result"
+    )
 
 
 @pytest.mark.long

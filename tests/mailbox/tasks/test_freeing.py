@@ -20,7 +20,14 @@ def test_snapshot_frees_steps_signals_and_subtasks(desk):
     desk.child(run, key="open")
     children = [each["node"] for each in desk.tree(run) if each.get("parent") == ""]
     for _ in range(2):  # a request can be repeated
-        good(report(desk, run, snapshot=1, free={"steps": [[5, 5], [2, 3], [3, 3]], "signals": [2], "children": children}))
+        good(
+            report(
+                desk,
+                run,
+                snapshot=1,
+                free={"steps": [[5, 5], [2, 3], [3, 3]], "signals": [2], "children": children},
+            )
+        )
     assert names(desk, run) == ["charge", "d", "f"]
     assert [each["name"] for each in desk.call("SIGNALS", run)["signals"]] == ["unread"]
     assert desk.call("SIGNALS", run, after=1)["next"] == 2
@@ -31,7 +38,10 @@ def test_snapshot_frees_steps_signals_and_subtasks(desk):
     desk.check_nothing_stays()
 
 
-@pytest.mark.parametrize(("start", "snapshot", "kept"), [(None, 7, ["charge", "c"]), ("c", 7, ["charge"]), ("charge", None, [])])
+@pytest.mark.parametrize(
+    ("start", "snapshot", "kept"),
+    [(None, 7, ["charge", "c"]), ("c", 7, ["charge"]), ("charge", None, [])],
+)
 def test_retry_keeps_the_snapshot_unless_it_starts_before(desk, start, snapshot, kept):
     run = begin(desk, "b")
     good(report(desk, run, snapshot=7, free={"steps": [[2, 2]]}))
@@ -40,7 +50,10 @@ def test_retry_keeps_the_snapshot_unless_it_starts_before(desk, start, snapshot,
     assert "snapshot" not in desk.call("STEPS", run, snapshot=True)
     good(desk.call("RETRY", run, from_step=start))
     again = desk.take(**V1)
-    assert (desk.status(run, fence=again["fence"]).get("snapshot"), names(desk, run)) == (snapshot, kept)
+    assert (desk.status(run, fence=again["fence"]).get("snapshot"), names(desk, run)) == (
+        snapshot,
+        kept,
+    )
     assert ("mq9-continued" in again["headers"]) == bool(snapshot)
     good(desk.update(again, "completed"))
     assert "snapshot" not in desk.steps(run, snapshot=True)
@@ -59,4 +72,6 @@ def test_signal_that_no_step_has_read_is_visible(desk):
     for name in ("paid", "refunded"):
         good(desk.signal(run, name))
     good(desk.store(run, {"kind": "signal", "name": "paid", "ref": 1}, state="completed"))
-    assert [each["name"] for each in desk.call("GET", run, why=True)["unread_signals"]] == ["refunded"]
+    assert [each["name"] for each in desk.call("GET", run, why=True)["unread_signals"]] == [
+        "refunded"
+    ]

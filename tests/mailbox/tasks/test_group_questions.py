@@ -25,7 +25,9 @@ def asking(client: InProcessClient, group: str, limit: int = 100) -> list[int]:
     """The indexes of the tasks that wait, read as a client does it."""
     indexes: list[int] = []
     after = 0
-    while (reply := status(client, group, questions_after=after, limit=limit))["next_question"] != after:
+    while (reply := status(client, group, questions_after=after, limit=limit))[
+        "next_question"
+    ] != after:
         indexes += [each["index"] for each in reply["questions"]]
         after = reply["next_question"]
     return indexes
@@ -37,7 +39,9 @@ def test_question_is_listed_while_its_task_waits(world: World) -> None:
     messages = fetch(client)
     assert "questions" not in status(client, group)
     generation = ask(client, messages[2])
-    assert status(client, group)["questions"] == [{"index": 2, "task": messages[2]["task"], "generation": generation}]
+    assert status(client, group)["questions"] == [
+        {"index": 2, "task": messages[2]["task"], "generation": generation}
+    ]
     ask(client, messages[0], "auth-required")
     ask(client, messages[3])
     update(client, messages[1], state="completed")
@@ -82,9 +86,15 @@ def test_event_of_a_waiting_task_replaces_its_question(world: World) -> None:
     group = fill(client, 1)
     (message,) = fetch(client)
     generation = ask(client, message)
-    client.command(f"TASK.UPDATE.box.{message['task']}", {"if_generation": generation, "event": "Which dialect?"})
+    client.command(
+        f"TASK.UPDATE.box.{message['task']}",
+        {"if_generation": generation, "event": "Which dialect?"},
+    )
     reply = status(client, group, questions_after=1)
-    assert ([each["generation"] for each in reply["questions"]], reply["states"]) == ([generation + 1], {"input-required": 1})
+    assert ([each["generation"] for each in reply["questions"]], reply["states"]) == (
+        [generation + 1],
+        {"input-required": 1},
+    )
     assert asking(client, group) == [0]
 
 

@@ -21,7 +21,9 @@ def begin(desk: Desk) -> tuple[str, list[Reply]]:
 def questions(desk: Desk, subject: str, **body: Any) -> list[Reply]:
     """Those in all pages."""
     found, after = [], 0
-    while (reply := good(desk.eve.command(subject, {"questions_after": after, "limit": 2, **body})))["next_question"] != after:
+    while (
+        reply := good(desk.eve.command(subject, {"questions_after": after, "limit": 2, **body}))
+    )["next_question"] != after:
         found += reply["questions"]
         after = reply["next_question"]
     return found
@@ -35,7 +37,9 @@ def test_each_open_question_of_a_descendant_is_listed_once(desk: Desk) -> None:
     good(desk.ask(child, "child?", choices=["yes"]))
     desk.restart()
     deep, own, near = questions(desk, subject, subtasks=True)
-    assert questions(desk, subject) == [own] == [{"index": 1, "task": single["task"], "generation": 3}]
+    assert (
+        questions(desk, subject) == [own] == [{"index": 1, "task": single["task"], "generation": 3}]
+    )
     assert (deep["index"], deep["task"], "generation" in deep) == (0, parent["task"], False)
     assert (deep["question"]["question"], near["question"]["choices"]) == ("deep?", ["yes"])
     good(desk.answer(parent, "yes", id=near["question"]["id"]))

@@ -24,7 +24,11 @@ def listed(desk, **filters):
 
 
 def with_signal(desk, value, **headers):
-    return send(desk.eve, **{"msg_id": "cart", **headers}, signal=json.dumps({"name": "add", "value": value, "id": f"s{value}"}))
+    return send(
+        desk.eve,
+        **{"msg_id": "cart", **headers},
+        signal=json.dumps({"name": "add", "value": value, "id": f"s{value}"}),
+    )
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -34,7 +38,11 @@ def test_id_is_unique_until_a_day_after_the_end(desk, is_deleted):
     desk.wait(30 * DAY_S)
     desk.restart()
     again = send(desk.eve, msg_id="order-17")
-    assert (again["task"], again["msg_id"], again["duplicate"]) == (run["task"], run["msg_id"], True)
+    assert (again["task"], again["msg_id"], again["duplicate"]) == (
+        run["task"],
+        run["msg_id"],
+        True,
+    )
     good(desk.call("CANCEL", run))
     if is_deleted:
         good(desk.call("DELETE", named("order-17"), "boss"))
@@ -54,7 +62,9 @@ def test_delayed_task_and_task_in_sends_keep_their_ids(desk):
         good(desk.update(desk.start(), "completed", sends=[item]))
         desk.wait(3 * DAY_S)
     assert send(desk.eve, msg_id="later")["task"] == delayed
-    assert [each["task"] for each in desk.ready("talk")] == [desk.status(named("invoice", "talk"))["task"]]
+    assert [each["task"] for each in desk.ready("talk")] == [
+        desk.status(named("invoice", "talk"))["task"]
+    ]
 
 
 def test_retry_opens_no_second_task_with_the_id(desk):
@@ -71,7 +81,9 @@ def test_retry_opens_no_second_task_with_the_id(desk):
     desk.check_nothing_stays()
 
 
-@pytest.mark.parametrize("msg_id", ["order-7", "new", "Bestellung 7/ä.*>~@%41", "ü" * 128], ids=range(4))
+@pytest.mark.parametrize(
+    "msg_id", ["order-7", "new", "Bestellung 7/ä.*>~@%41", "ü" * 128], ids=range(4)
+)
 def test_commands_accept_the_id(desk, msg_id):
     run, task = desk.start(msg_id=msg_id), named(msg_id)
     good(desk.ask(run))
@@ -90,7 +102,10 @@ def test_id_gives_no_rights(desk):
     for verb in ("LIST", "COUNT", "BULK"):
         assert desk.eve.command(f"TASK.{verb}.box", {})["code"] == "FORBIDDEN"
     of_eve, second = (send(desk.eve, msg_id=each)["task"] for each in ("order-1", "order-2"))
-    assert [desk.call("GET", named("order-1"), user)["task"] for user in ("eve", "boss")] == [of_eve, of_boss]
+    assert [desk.call("GET", named("order-1"), user)["task"] for user in ("eve", "boss")] == [
+        of_eve,
+        of_boss,
+    ]
     assert desk.status(named("order-2"))["task"] == second
     assert set(listed(desk, id="order-1")) == {of_eve, of_boss}
 
@@ -103,7 +118,9 @@ def test_generated_id_is_no_label(desk):
 def test_signal_opens_its_task_once(desk, headers):
     desk.grant("eve may send >")
     replies = [good(with_signal(desk, value, **headers)) for value in (1, 2, 1)]
-    assert [(each["task"], each["signal"]) for each in replies] == [(replies[0]["task"], number) for number in (1, 2, 1)]
+    assert [(each["task"], each["signal"]) for each in replies] == [
+        (replies[0]["task"], number) for number in (1, 2, 1)
+    ]
     desk.wait(5)
     [run] = desk.ready()
     assert "mq9-signal" not in run["headers"]
@@ -132,7 +149,10 @@ def test_tasks_of_an_earlier_release_are_indexed():
         for broker in desk.brokers:
             broker.feature_level = TASK_LABELS - 1
         good(desk.boss.command("MAILBOX.CREATE", {"name": "box"}))
-        tasks = [send(desk.eve, msg_id=f"order-{n}", tags=f"t{n % 2}", delay=n % 3 * 9 * DAY_S)["task"] for n in range(250)]
+        tasks = [
+            send(desk.eve, msg_id=f"order-{n}", tags=f"t{n % 2}", delay=n % 3 * 9 * DAY_S)["task"]
+            for n in range(250)
+        ]
         assert desk.boss.command("TASK.LIST.box", {"tags": "t0"})["code"] == "UNAVAILABLE"
         desk.wait(2 * DAY_S)
         for broker in desk.brokers:
@@ -149,12 +169,16 @@ def test_pasted_id_finds_its_task(desk):
     assert desk.status(named(" order-7\N{NO-BREAK SPACE}"))["task"] == run["task"]
 
 
-@pytest.mark.parametrize("pasted", ["\N{BYTE ORDER MARK}4007", "4007\N{NO-BREAK SPACE}"], ids=["bom", "space"])
+@pytest.mark.parametrize(
+    "pasted", ["\N{BYTE ORDER MARK}4007", "4007\N{NO-BREAK SPACE}"], ids=["bom", "space"]
+)
 def test_id_from_a_spreadsheet_is_the_same_id(desk, pasted):
     task = good(send(desk.eve, msg_id=pasted, tags=pasted))["task"]
     for each in ("4007", pasted):
         assert send(desk.eve, msg_id=each)["task"] == desk.status(named(each))["task"] == task
-        assert listed(desk, msg_id=each) == listed(desk, id=each) == listed(desk, tags=each) == [task]
+        assert (
+            listed(desk, msg_id=each) == listed(desk, id=each) == listed(desk, tags=each) == [task]
+        )
 
 
 def test_one_idempotency_key_serves_several_tasks_and_actions(desk):

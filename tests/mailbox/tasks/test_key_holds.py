@@ -26,7 +26,12 @@ def test_backoff_holds_the_key_and_a_sleep_does_not(desk):
 def test_holder_continues_for_a_worker_with_tags(desk):
     good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1, "hold_key": True}))
     tasks = [send(desk.eve, fair_key="ann", tags="gpu")["task"] for _ in range(3)]
-    request = {"group_name": "g", "deliver": "earliest", "tags": ["gpu"], "config": {"fence": True, "max_wait_ms": 0}}
+    request = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "tags": ["gpu"],
+        "config": {"fence": True, "max_wait_ms": 0},
+    }
     for task in tasks:
         for end in (lambda run: desk.park_for(run, 1), lambda run: desk.update(run, "completed")):
             [run] = desk.boss.command("MSG.FETCH.box", request)["messages"]
@@ -65,7 +70,9 @@ def suspend(desk, run, kind):
         return lambda: good(desk.answer(run, "yes"))
     else:
         good(desk.park(run, signals=["go"], signals_after=1000))
-        return lambda: good(desk.signal(run, "go") if kind == "signal" else desk.call("CANCEL", run))
+        return lambda: good(
+            desk.signal(run, "go") if kind == "signal" else desk.call("CANCEL", run)
+        )
     return lambda: desk.wait(1)
 
 
@@ -76,9 +83,16 @@ def test_only_the_oldest_open_tasks_of_a_key_run(desk, limit):
     good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": limit, "hold_key": True}))
     keys = {send(desk.eve, fair_key=key)["task"]: key for key in rng.choices("abc", k=24)}
     while (runs := desk.ready()) or later:
-        still_open = {each["task"] for each in desk.boss.command("TASK.LIST.box", {"state": "open"})["tasks"]}
+        still_open = {
+            each["task"] for each in desk.boss.command("TASK.LIST.box", {"state": "open"})["tasks"]
+        }
         for run in runs:
-            assert run["task"] in [task for task in keys if task in still_open and keys[task] == keys[run["task"]]][:limit]
+            assert (
+                run["task"]
+                in [
+                    task for task in keys if task in still_open and keys[task] == keys[run["task"]]
+                ][:limit]
+            )
             kind = rng.choice(["sleep", "early answer", "question", "signal", "cancel", "end"])
             if kind == "end":
                 good(desk.update(run, "completed"))

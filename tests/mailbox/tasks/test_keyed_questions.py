@@ -8,7 +8,16 @@ from tests.mailbox.scenes import good
 def ask(desk, run, key):
     seen = desk.call("SIGNALS", run, "boss")["next"]
     wait = {"signals": ["tick"], "signals_after": seen}
-    good(desk.update(run, "input-required", event="Pay?", ask={"type": "boolean"}, question_key=key, wait=wait))
+    good(
+        desk.update(
+            run,
+            "input-required",
+            event="Pay?",
+            ask={"type": "boolean"},
+            question_key=key,
+            wait=wait,
+        )
+    )
 
 
 def interrupt(desk, run):

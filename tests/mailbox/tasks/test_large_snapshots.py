@@ -18,9 +18,15 @@ from tests.mailbox.writing.test_large_objects import File, world  # noqa: F401  
 PARTS = (b'{"step":', b"1}")
 
 
-def save(client: InProcessClient, message: dict[str, Any], file: File, msg_id: str = "", **fields: Any) -> dict[str, Any]:
+def save(
+    client: InProcessClient, message: dict[str, Any], file: File, msg_id: str = "", **fields: Any
+) -> dict[str, Any]:
     body = {"fence": message["fence"], "snapshot": file.reference(type="json"), **fields}
-    return client.command(f"TASK.UPDATE.{file.mailbox}.{message['task']}", body, header_block(object=file.header, msg_id=msg_id))
+    return client.command(
+        f"TASK.UPDATE.{file.mailbox}.{message['task']}",
+        body,
+        header_block(object=file.header, msg_id=msg_id),
+    )
 
 
 def test_next_worker_gets_the_reference_or_the_content(world: World) -> None:
@@ -29,14 +35,20 @@ def test_next_worker_gets_the_reference_or_the_content(world: World) -> None:
     (message,) = fetch(client)
     file = File(parts=PARTS).put(client)
     for _ in range(2):  # the reply is lost
-        assert save(client, message, file, "one", state="input-required")["state"] == "input-required"
+        assert (
+            save(client, message, file, "one", state="input-required")["state"] == "input-required"
+        )
     world.restart()
     leap(world.loop, 4000)  # longer than an upload stays
     client = world.client()
     send(client, b"yes", task=task)
     (answer,) = fetch(client)
     reply = get(client, task, fence=answer["fence"], objects=True)
-    assert (reply["snapshot"], reply["snapshot_object"], file.exists(client)) == (file.reference(type="json"), True, True)
+    assert (reply["snapshot"], reply["snapshot_object"], file.exists(client)) == (
+        file.reference(type="json"),
+        True,
+        True,
+    )
     reply = get(client, task, fence=answer["fence"])
     assert (reply["snapshot"], "snapshot_object" in reply) == ({"step": 1}, False)
     assert not {"snapshot", "result_object"} & get(client, task, objects=True).keys()
@@ -52,7 +64,10 @@ def test_object_ends_with_its_snapshot(world: World) -> None:
     update(client, message, event="progress")
     assert (first.exists(client), second.exists(client)) == (False, True)
     update(client, message, snapshot=2)
-    assert (second.exists(client), get(client, task, fence=message["fence"], objects=True)["snapshot"]) == (False, 2)
+    assert (
+        second.exists(client),
+        get(client, task, fence=message["fence"], objects=True)["snapshot"],
+    ) == (False, 2)
     save(client, message, third)
     client.command(f"TASK.CANCEL.box.{task}")
     world.advance(10)
@@ -67,15 +82,27 @@ def test_limits_and_invalid_content() -> None:
     (message,) = fetch(client)
 
     def larger_than(size: int) -> File:
-        return File(parts=(b"1" * OBJECT_PART_BYTES_MAX,) * (size // OBJECT_PART_BYTES_MAX + 1)).put(client)
+        return File(
+            parts=(b"1" * OBJECT_PART_BYTES_MAX,) * (size // OBJECT_PART_BYTES_MAX + 1)
+        ).put(client)
 
     assert save(client, message, File(parts=PARTS))["code"] == "OBJECT_NOT_FOUND"
-    assert save(client, message, File(parts=PARTS).put(client), snapshot="no reference")["code"] == "INVALID_REQUEST"
-    assert save(client, message, larger_than(TASK_SNAPSHOT_BYTES_MAX))["code"] == "PAYLOAD_TOO_LARGE"
-    for file, code in ((File().put(client), "INVALID_REQUEST"), (larger_than(PAYLOAD_BYTES_HARD_MAX), "PAYLOAD_TOO_LARGE")):
+    assert (
+        save(client, message, File(parts=PARTS).put(client), snapshot="no reference")["code"]
+        == "INVALID_REQUEST"
+    )
+    assert (
+        save(client, message, larger_than(TASK_SNAPSHOT_BYTES_MAX))["code"] == "PAYLOAD_TOO_LARGE"
+    )
+    for file, code in (
+        (File().put(client), "INVALID_REQUEST"),
+        (larger_than(PAYLOAD_BYTES_HARD_MAX), "PAYLOAD_TOO_LARGE"),
+    ):
         assert save(client, message, file)["error"] == ""
         assert get(client, task, fence=message["fence"])["code"] == code
-        assert get(client, task, fence=message["fence"], objects=True)["snapshot"] == file.reference(type="json")
+        assert get(client, task, fence=message["fence"], objects=True)[
+            "snapshot"
+        ] == file.reference(type="json")
     broker.close()
 
 

@@ -40,11 +40,18 @@ def begin(worker: InProcessClient) -> dict[str, Any]:
     return fetch(worker, ack_wait_ms=3_600_000)[0]
 
 
-def emit(worker: InProcessClient, message: dict[str, Any], number: int, *parts: object) -> dict[str, Any]:
-    return worker.command(f"TASK.EMIT.box.{message['task']}", {"fence": message["fence"], "number": number, "parts": parts})
+def emit(
+    worker: InProcessClient, message: dict[str, Any], number: int, *parts: object
+) -> dict[str, Any]:
+    return worker.command(
+        f"TASK.EMIT.box.{message['task']}",
+        {"fence": message["fence"], "number": number, "parts": parts},
+    )
 
 
-def stream(reader: InProcessClient, message: dict[str, Any], after: str | None = None) -> dict[str, Any]:
+def stream(
+    reader: InProcessClient, message: dict[str, Any], after: str | None = None
+) -> dict[str, Any]:
     return reader.command(f"TASK.STREAM.box.{message['task']}", {"after": after})
 
 
@@ -65,11 +72,26 @@ def test_waiting_reader_gets_parts_and_the_end(broker: InProcessBroker) -> None:
     assert reader.decode(waiting) == {}
     assert emit(worker, message, 1, "Hé\n", {"tool": 1}) == {"error": ""}
     first = reader.decode(waiting)
-    assert first["parts"][1] == {"kind": "part", "value": {"tool": 1}, "number": 2, "attempt": 1, "omitted": 0}
-    waiting = reader.publish(f"TASK.STREAM.box.{task}", {"after": first["next"], "max_wait_ms": 10_000})
+    assert first["parts"][1] == {
+        "kind": "part",
+        "value": {"tool": 1},
+        "number": 2,
+        "attempt": 1,
+        "omitted": 0,
+    }
+    waiting = reader.publish(
+        f"TASK.STREAM.box.{task}", {"after": first["next"], "max_wait_ms": 10_000}
+    )
     broker.advance(11)
-    assert reader.decode(waiting) == {"error": "", "parts": [], "next": first["next"], "ended": False}
-    waiting = reader.publish(f"TASK.STREAM.box.{task}", {"after": first["next"], "max_wait_ms": 10_000})
+    assert reader.decode(waiting) == {
+        "error": "",
+        "parts": [],
+        "next": first["next"],
+        "ended": False,
+    }
+    waiting = reader.publish(
+        f"TASK.STREAM.box.{task}", {"after": first["next"], "max_wait_ms": 10_000}
+    )
     update(worker, message, state="completed", result=1)
     assert reader.decode(waiting)["ended"]
     assert emit(worker, message, 3, "late")["code"] == "TASK_ENDED"
@@ -96,7 +118,9 @@ def test_late_readers_get_the_summary_also_after_a_restart(broker: InProcessBrok
 @pytest.mark.parametrize("has_audit_log", [False, True])
 def test_parts_cause_no_commit(has_audit_log: bool) -> None:
     store = RecordingStore()
-    with closing(audited(store) if has_audit_log else InProcessBroker(store=store, embedding="none")) as broker:
+    with closing(
+        audited(store) if has_audit_log else InProcessBroker(store=store, embedding="none")
+    ) as broker:
         worker, reader = broker.client(), broker.client()
         worker.command("MAILBOX.CREATE", {"name": "box"})
         message = begin(worker)
@@ -121,11 +145,18 @@ def test_parts_cause_no_commit(has_audit_log: bool) -> None:
 @pytest.mark.parametrize(("count", "text"), [(70_000, "a"), (30, LARGE)], ids=["many", "large"])
 def test_output_of_a_task_is_bounded(count: int, text: str) -> None:
     output = Output(1)
-    output.add([Part(number, json.dumps(text).encode(), text.encode()) for number in range(1, count + 1)])
+    output.add(
+        [Part(number, json.dumps(text).encode(), text.encode()) for number in range(1, count + 1)]
+    )
     in_text = min(limits.OUTPUT_TEXT_PARTS_MAX, limits.OUTPUT_TEXT_BYTES_MAX // len(text))
     summary, *parts = output.read(0)[0]
-    assert len(parts) == min(limits.OUTPUT_PARTS_MAX, limits.OUTPUT_PARTS_BYTES_MAX // (len(text) + 2))
-    assert (summary.value, summary.omitted) == (text * max(in_text - len(parts), 0), count - max(in_text, len(parts)))
+    assert len(parts) == min(
+        limits.OUTPUT_PARTS_MAX, limits.OUTPUT_PARTS_BYTES_MAX // (len(text) + 2)
+    )
+    assert (summary.value, summary.omitted) == (
+        text * max(in_text - len(parts), 0),
+        count - max(in_text, len(parts)),
+    )
     [stored] = Output.from_row(output.to_row()).read(0)[0]
     assert (stored.value, stored.omitted) == (text * in_text, count - in_text)
 
@@ -160,7 +191,9 @@ def test_wrong_requests_change_nothing(broker: InProcessBroker) -> None:
         emit(worker, message, 1, *["a"] * 1001),
         emit(worker, {**message, "fence": ""}, 1, "a"),
         worker.command(subject, {"fence": message["fence"], "parts": ["a"]}),
-        worker.command(subject, b'{"fence":"%b","number":1,"parts":["a",["\xff"]]}' % message["fence"].encode()),
+        worker.command(
+            subject, b'{"fence":"%b","number":1,"parts":["a",["\xff"]]}' % message["fence"].encode()
+        ),
         stream(worker, message, "7"),
     ]
     assert {reply["code"] for reply in replies} == {"INVALID_REQUEST"}
@@ -181,10 +214,19 @@ def test_reader_follows_a_task_to_the_next_agent(broker: InProcessBroker) -> Non
     update(client, message, state="rejected")
     broker.advance(2)
     moved = stream(client, message, cursor)
-    assert (shown(moved), moved["ended"], moved["moved_to"]) == ([("restart", None, 0)], True, "spare")
+    assert (shown(moved), moved["ended"], moved["moved_to"]) == (
+        [("restart", None, 0)],
+        True,
+        "spare",
+    )
     [second] = fetch(client, box="spare")
-    client.command(f"TASK.EMIT.spare.{second['task']}", {"fence": second["fence"], "number": 1, "parts": ["yes"]})
-    assert shown(client.command(f"TASK.STREAM.spare.{second['task']}", {"after": moved["next"]})) == [("part", "yes", 0)]
+    client.command(
+        f"TASK.EMIT.spare.{second['task']}",
+        {"fence": second["fence"], "number": 1, "parts": ["yes"]},
+    )
+    assert shown(
+        client.command(f"TASK.STREAM.spare.{second['task']}", {"after": moved["next"]})
+    ) == [("part", "yes", 0)]
 
 
 def test_policy_finds_a_value_in_several_parts(tmp_path: Path) -> None:
@@ -228,13 +270,19 @@ class Reader:
             assert not self.number or parts.pop(0)["kind"] == "restart"
             self.attempt, self.number = model.attempt, 0
         for part in parts:
-            covered = [model.known.get(number) for number in range(self.number + 1, part["number"] + 1)]
+            covered = [
+                model.known.get(number) for number in range(self.number + 1, part["number"] + 1)
+            ]
             texts = [value for value in covered if isinstance(value, str)]
             assert covered
             if part["kind"] == "part":
                 assert [part["value"]] == covered
             else:
-                assert (part["kind"], part["value"], part["omitted"]) == ("summary", "".join(texts), len(covered) - len(texts))
+                assert (part["kind"], part["value"], part["omitted"]) == (
+                    "summary",
+                    "".join(texts),
+                    len(covered) - len(texts),
+                )
             self.number = part["number"]
         assert self.number >= max(model.known, default=0)
         return bool(reply["ended"])
@@ -251,17 +299,29 @@ def test_readers_get_each_part_once_while_leaders_change(seed: int) -> None:
             client, step = rng.choice(clients), rng.random()
             if step < 0.5:  # also repeated parts, and gaps
                 first = max(len(model.sent) + rng.choice((-2, 0, 0, 0, 1)), 0)
-                model.sent += [rng.choice((f"t{rng.random():.2}é", "", {"n": step})) for _ in range(rng.randint(2, 4))]
+                model.sent += [
+                    rng.choice((f"t{rng.random():.2}é", "", {"n": step}))
+                    for _ in range(rng.randint(2, 4))
+                ]
                 assert emit(client, message, first + 1, *model.sent[first:]) == {"error": ""}
                 last = max(model.known, default=0)
-                model.known |= {number: value for number, value in enumerate(model.sent, 1) if number > max(first, last)}
+                model.known |= {
+                    number: value
+                    for number, value in enumerate(model.sent, 1)
+                    if number > max(first, last)
+                }
             elif step < 0.88:
                 assert not rng.choice(readers).read(client, message, model)
             elif step < 0.95:
                 brokers.restart()
                 model.known = {}
             else:
-                ack = {"group_name": "g", "msg_id": 1, "fence": message["fence"], "outcome": "release"}
+                ack = {
+                    "group_name": "g",
+                    "msg_id": 1,
+                    "fence": message["fence"],
+                    "outcome": "release",
+                }
                 assert not client.command("MSG.ACK.box", ack)["error"]
                 former, [message], model = message, fetch(client), Model(model.attempt + 1)
                 assert emit(client, former, 1, "void")["code"] == "DELIVERY_LOST"

@@ -48,7 +48,13 @@ def large_steps(desk: TightDesk, run: Reply) -> None:
     for _ in range(4):
         good(desk.store(run, step(STEP_OVERDRAFT_BYTES // 2)))
     file = upload(desk, run)
-    good(desk.store(run, step(0) | {"value": file.reference(type="json")}, header=header_block(object=file.header)))
+    good(
+        desk.store(
+            run,
+            step(0) | {"value": file.reference(type="json")},
+            header=header_block(object=file.header),
+        )
+    )
     assert desk.steps(run)["count"] == 5
 
 
@@ -138,24 +144,46 @@ def start_of_the_agent(desk: TightDesk, run: Reply) -> None:
     good(desk.boss.command("MAILBOX.CREATE", {"name": "box", "exist_ok": True, "agent": "reader"}))
     desk.keep(60)
     card = {"name": "reader", "mailbox": "box", "instance": "1"}
-    assert call(desk, desk.boss, "AGENT.REGISTER", card | {"description": "reads " * 1000}).get("mailbox") == "box"
+    assert (
+        call(desk, desk.boss, "AGENT.REGISTER", card | {"description": "reads " * 1000}).get(
+            "mailbox"
+        )
+        == "box"
+    )
     good(desk.boss.command("AGENT.REPORT", card))
     desk.finish(run)
 
 
 def test_each_task_command_has_an_operation() -> None:
-    needs_no_space = {"COUNT", "BULK", "HISTORY", "USAGE", "LIST", "FIND", "FLOWS", "MOVE", "RESUME"}
+    needs_no_space = {
+        "COUNT",
+        "BULK",
+        "HISTORY",
+        "USAGE",
+        "LIST",
+        "FIND",
+        "FLOWS",
+        "MOVE",
+        "RESUME",
+    }
     verbs = {verb.decode() for noun, verb in COMMANDS if noun == b"TASK"}
     assert verbs == needs_no_space.union(*OPERATIONS.values())
 
 
 def _case(operation: Operation, limit: str, place: str) -> object:
     marks = [pytest.mark.slow] * (place == "cluster")
-    return pytest.param(operation, limit, place == "cluster", id=f"{operation.__name__}-{limit}-{place}", marks=marks)
+    return pytest.param(
+        operation,
+        limit,
+        place == "cluster",
+        id=f"{operation.__name__}-{limit}-{place}",
+        marks=marks,
+    )
 
 
 @pytest.mark.parametrize(
-    ("operation", "limit", "is_cluster"), [_case(*each) for each in product(OPERATIONS, REFUSALS, ("server", "cluster"))]
+    ("operation", "limit", "is_cluster"),
+    [_case(*each) for each in product(OPERATIONS, REFUSALS, ("server", "cluster"))],
 )
 def test_accepted_task_continues(operation: Operation, limit: str, is_cluster: bool) -> None:
     with TightDesk(limit, is_cluster) as desk:

@@ -38,7 +38,11 @@ def begin(desk: Desk) -> Reply:
 
 
 def complete(desk: Desk, run: Reply) -> None:
-    good(desk.call("EMIT", run, "boss", fence=run["fence"], number=1, parts=[ANSWER[:2000], ANSWER[2000:]]))
+    good(
+        desk.call(
+            "EMIT", run, "boss", fence=run["fence"], number=1, parts=[ANSWER[:2000], ANSWER[2000:]]
+        )
+    )
     good(desk.store(run, "first", step(ANSWER), state="completed", result=ANSWER))
 
 
@@ -123,7 +127,11 @@ def test_task_with_a_damaged_step_keeps_its_result_and_expires() -> None:
     with Desk() as desk:
         run, store, batch = begin(desk), desk.host.broker.store, Batch()
         complete(desk, run)
-        key, row = next(each for each in store.scan(Table.STEP, b"", b"\xff" * 64, 100) if each[0][8] == StepRow.STEP)
+        key, row = next(
+            each
+            for each in store.scan(Table.STEP, b"", b"\xff" * 64, 100)
+            if each[0][8] == StepRow.STEP
+        )
         batch.put(Table.STEP, key, row[:-1] + b"!")
         store.commit(batch)
         desk.wait(1)
@@ -138,7 +146,11 @@ def test_packed_and_unpacked_tasks_are_evicted() -> None:
         runs = []
         for number in range(30):
             runs.append(desk.begin(session="talk"))
-            good(desk.store(runs[-1], "first", step(noise(30_000, number)), state="completed", result=number))
+            good(
+                desk.store(
+                    runs[-1], "first", step(noise(30_000, number)), state="completed", result=number
+                )
+            )
             desk.tick(RECLAIM_TICK_S * (number % 3 == 0))
         assert (desk.left_of(runs[0]), desk.left_of(runs[-1])) == ("trimmed", "all")
         desk.check_nothing_stays()
@@ -148,7 +160,15 @@ def test_full_mailbox_frees_no_row_twice() -> None:
     """A message that needs room makes the reclaimer pack at once, and then looks for tasks to trim."""
     with TightDesk() as desk:
         for number in range(3):
-            good(desk.store(desk.begin(session="talk"), "first", step(noise(20_000, number)), state="completed", result=1))
+            good(
+                desk.store(
+                    desk.begin(session="talk"),
+                    "first",
+                    step(noise(20_000, number)),
+                    state="completed",
+                    result=1,
+                )
+            )
         desk.tick(0.002)
         send(desk.boss, b"x" * (SPACE - 10_000))
         for run in desk.ready():

@@ -27,8 +27,19 @@ def test_wrong_answer_leaves_the_question_open(desk: Desk) -> None:
 
 def test_invalid_forms_are_refused(desk: Desk) -> None:
     run = desk.start()
-    forms = [{"choices": []}, {"choices": [0] * 101}, {"choices": ["x" * 20_000]}, {"type": "date"}, {"default": None}]
-    for form in (*forms, {"timeout_ms": 0}, {"timeout_ms": 1 << 70}, {"type": "string", "choices": [1]}):
+    forms = [
+        {"choices": []},
+        {"choices": [0] * 101},
+        {"choices": ["x" * 20_000]},
+        {"type": "date"},
+        {"default": None},
+    ]
+    for form in (
+        *forms,
+        {"timeout_ms": 0},
+        {"timeout_ms": 1 << 70},
+        {"type": "string", "choices": [1]},
+    ):
         assert desk.ask(run, **form)["code"] == "INVALID_REQUEST"
     assert desk.update(run, "completed", ask={})["code"] == "INVALID_REQUEST"
 
@@ -41,7 +52,11 @@ def test_deadline_gives_the_default_or_fails_the_task(desk: Desk) -> None:
     assert desk.status(run)["state"] == "input-required"
     desk.wait(10)
     run = desk.take()
-    assert (run["payload"], run["headers"]["mq9-default"], run["priority"]) == ("null", "true", "urgent")
+    assert (run["payload"], run["headers"]["mq9-default"], run["priority"]) == (
+        "null",
+        "true",
+        "urgent",
+    )
     good(desk.ask(run, timeout_ms=1000))
     good(desk.answer(run, "in time"))
     desk.wait(2)
@@ -54,11 +69,17 @@ def test_stream_reports_each_open_question_once(desk: Desk) -> None:
     parent, reader = desk.start(), desk.eve
     child = desk.child(parent)
     grandchild = desk.child(child, "other")
-    waiting = reader.publish(f"TASK.STREAM.box.{parent['task']}", {"questions": True, "max_wait_ms": 9000})
+    waiting = reader.publish(
+        f"TASK.STREAM.box.{parent['task']}", {"questions": True, "max_wait_ms": 9000}
+    )
     good(desk.ask(grandchild, "refund?", choices=["yes", "no"]))
     (item,) = reader.decode(waiting)["parts"]
     question = item["value"]
-    assert (item["kind"], question["question"], question["choices"]) == ("question", "refund?", ["yes", "no"])
+    assert (item["kind"], question["question"], question["choices"]) == (
+        "question",
+        "refund?",
+        ["yes", "no"],
+    )
     assert desk.tree(parent)[2]["question"] == question
     good(desk.ask(parent, "sure?"))
     desk.restart()
@@ -83,7 +104,10 @@ def test_answer_needs_the_grant_of_the_submitter(desk: Desk) -> None:
     good(desk.ask(second))
     assert desk.answer(parent, 1)["code"] == "FORBIDDEN"
     assert ["question" in each for each in desk.tree(parent)] == [False, True, False]
-    assert desk.answer(desk.start(), 1, id=desk.tree(parent)[1]["question"]["id"])["code"] == "INVALID_REQUEST"
+    assert (
+        desk.answer(desk.start(), 1, id=desk.tree(parent)[1]["question"]["id"])["code"]
+        == "INVALID_REQUEST"
+    )
 
 
 def test_content_policy_applies_in_both_directions(desk: Desk) -> None:
@@ -107,5 +131,7 @@ def test_each_cursor_continues_behind_its_item(desk: Desk) -> None:
     items = desk.call("STREAM", run, questions=True)["parts"]
     assert [each["kind"] for each in items] == ["part", "part", "question"]
     for count, item in enumerate(items, 1):
-        assert desk.call("STREAM", run, questions=True, after=item["cursor"])["parts"] == items[count:]
+        assert (
+            desk.call("STREAM", run, questions=True, after=item["cursor"])["parts"] == items[count:]
+        )
     assert desk.call("STREAM", run, cursors=True)["parts"] == items[:2]

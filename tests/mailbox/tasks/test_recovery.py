@@ -14,7 +14,9 @@ from tests.mailbox.tasks.test_task_groups import fill, status
 REFUND = {"kind": "cleanup", "name": "refund"}
 
 
-def read_to_the_end(desk: Desk, group: str, *, after: int = 0, limit: int = 100) -> list[tuple[str, str]]:
+def read_to_the_end(
+    desk: Desk, group: str, *, after: int = 0, limit: int = 100
+) -> list[tuple[str, str]]:
     """The ends of a group that has ended. It stops where the clients of all releases stop."""
     ends = []
     while True:
@@ -77,7 +79,10 @@ def test_restart_begins_a_round_also_without_steps(desk: Desk) -> None:
     assert (desk.status(run, fence=run["fence"])["steps"], desk.steps(run)["round"]) == (1, 1)
     good(desk.store(run, {"kind": "subtask", "name": "review"}, "publish", state="failed"))
     good(desk.call("RETRY", run, from_step="publish"))
-    assert (desk.steps(run)["round"], [row["round"] for row in desk.steps(run)["steps"]]) == (2, [1])
+    assert (desk.steps(run)["round"], [row["round"] for row in desk.steps(run)["steps"]]) == (
+        2,
+        [1],
+    )
 
 
 def fail_with_its_cleanup(desk: Desk, run: Reply) -> Reply:
@@ -115,7 +120,12 @@ def test_letter_with_stored_work_needs_allow_new(desk: Desk, work: str | None) -
         good(desk.store(run, "charge") if work == "step" else desk.submit(run))
     good(desk.ack(run, "dead"))
     desk.wait(1)
-    letter, sends = desk.take("letters"), [{"to": "box", "payload": "work", "headers": {"mq9-task": "new"}}]
+    letter, sends = (
+        desk.take("letters"),
+        [{"to": "box", "payload": "work", "headers": {"mq9-task": "new"}}],
+    )
     if work:
         assert "would repeat the finished steps" in desk.ack(letter, "done", sends=sends)["error"]
-    assert good(desk.ack(letter, "done", sends=sends, allow_new=bool(work)))["tasks"] != [run["task"]]
+    assert good(desk.ack(letter, "done", sends=sends, allow_new=bool(work)))["tasks"] != [
+        run["task"]
+    ]

@@ -26,7 +26,11 @@ def test_failed_task_runs_again_without_its_dead_letter(desk: Desk) -> None:
         assert desk.call("RETRY", run)["code"] == "TASK_CHANGED"
         assert desk.info("letters")["messages"] == 0
     again = desk.take()
-    assert (again["task"], again["payload"], again["priority"]) == (run["task"], run["payload"], "urgent")
+    assert (again["task"], again["payload"], again["priority"]) == (
+        run["task"],
+        run["payload"],
+        "urgent",
+    )
     assert file.exists(desk.boss)
     good(desk.update(again, "completed", result=1))
     assert desk.call("RETRY", run)["code"] == "TASK_ENDED"
@@ -48,7 +52,9 @@ def test_rerun_has_a_new_deadline_and_no_old_state(desk: Desk) -> None:
 
 def test_rerun_reuses_only_completed_children(desk: Desk) -> None:
     parent = desk.start()
-    children = {key: desk.child(parent, key=key) for key in ("completed", "failed", "working", "deleted")}
+    children = {
+        key: desk.child(parent, key=key) for key in ("completed", "failed", "working", "deleted")
+    }
     for key, child in children.items():
         good(desk.update(child, "completed" if key == "deleted" else key))
     good(desk.call("DELETE", children["deleted"], "boss"))
@@ -66,7 +72,10 @@ def test_rerun_reuses_only_completed_children(desk: Desk) -> None:
 
 def test_tasks_that_cannot_run_again(desk: Desk) -> None:
     group = good(desk.eve.command("TASKGROUP.CREATE.box", {"count": 1}))["group"]
-    for headers, cause in (({"task_group": f"{group}.0"}, "task group is canceled"), ({"delay": 60}, "input")):
+    for headers, cause in (
+        ({"task_group": f"{group}.0"}, "task group is canceled"),
+        ({"delay": 60}, "input"),
+    ):
         task = send(desk.eve, **headers) | {"mail_address": "box"}
         good(desk.eve.command(f"TASKGROUP.CANCEL.box.{group}"))
         good(desk.call("CANCEL", task))
@@ -78,7 +87,14 @@ def test_only_receivers_get_workers_and_tracebacks(desk: Desk) -> None:
     good(send(desk.eve))
     for number in range(TASK_ATTEMPTS_KEPT):
         run = desk.take(worker=f"host:{number}")
-        good(desk.ack(run, "retry", reason="broken", traceback=f"begin {'é' * 9000} end" if number != 1 else ""))
+        good(
+            desk.ack(
+                run,
+                "retry",
+                reason="broken",
+                traceback=f"begin {'é' * 9000} end" if number != 1 else "",
+            )
+        )
     last = desk.take()
     assert desk.ack(run, "retry", traceback="too late")["code"] == "DELIVERY_LOST"
     good(desk.update(last, "failed"))

@@ -12,9 +12,12 @@ from tests.mailbox.tasks.desk import Desk, Reply
 from tests.mailbox.tasks.test_tasks import send
 
 
-def signals(desk: Desk, task: Reply, user: str = "boss", **body: Any) -> list[tuple[int, str, object]]:
+def signals(
+    desk: Desk, task: Reply, user: str = "boss", **body: Any
+) -> list[tuple[int, str, object]]:
     return [
-        (each["number"], each["name"], each.get("value")) for each in good(desk.call("SIGNALS", task, user, **body))["signals"]
+        (each["number"], each["name"], each.get("value"))
+        for each in good(desk.call("SIGNALS", task, user, **body))["signals"]
     ]
 
 
@@ -29,7 +32,11 @@ def test_early_signal_is_kept_and_a_repeated_one_counts_once(desk: Desk) -> None
     desk.wait(7200)
     run = desk.take()
     generation = desk.status(run)["generation"]
-    assert desk.signal(task, "paid", "once", value={"sum": 5}) == {"error": "", "number": 1, "duplicate": True}
+    assert desk.signal(task, "paid", "once", value={"sum": 5}) == {
+        "error": "",
+        "number": 1,
+        "duplicate": True,
+    }
     good(desk.signal(task, "stop"))
     assert signals(desk, task) == [(1, "paid", {"sum": 5}), (2, "stop", True)]
     assert signals(desk, task, "eve", after=1) == [(2, "stop", None)]
@@ -52,12 +59,20 @@ def test_only_a_signal_with_its_name_continues_a_waiting_task(desk: Desk) -> Non
     desk.park_for(desk.take(), 60, signals=["paid", "stop"], signals_after=1)
     good(desk.signal(run, "other"))
     waiting = desk.status(run, why=True)["waiting"]
-    assert (waiting["code"], waiting["signals"], "at_ms" in waiting) == ("signal", ["paid", "stop"], True)
+    assert (waiting["code"], waiting["signals"], "at_ms" in waiting) == (
+        "signal",
+        ["paid", "stop"],
+        True,
+    )
     desk.restart()
     for _ in range(2):
         good(desk.signal(run, "stop"))
     (again,) = desk.ready()
-    good(desk.update(again, "input-required", event="why?", wait={"signals": ["paid"], "signals_after": 4}))
+    good(
+        desk.update(
+            again, "input-required", event="why?", wait={"signals": ["paid"], "signals_after": 4}
+        )
+    )
     desk.wait(60)
     assert desk.ready() == []
     good(desk.signal(run, "paid"))
@@ -66,8 +81,12 @@ def test_only_a_signal_with_its_name_continues_a_waiting_task(desk: Desk) -> Non
 
 def test_request_for_signals_waits_for_the_next_one_or_the_end(desk: Desk) -> None:
     run, worker = desk.start(), desk.boss
-    for after, cause in enumerate((lambda: desk.signal(run, "paid"), lambda: desk.update(run, "completed"))):
-        inbox = worker.publish(f"TASK.SIGNALS.box.{run['task']}", {"after": after, "max_wait_ms": 60_000})
+    for after, cause in enumerate(
+        (lambda: desk.signal(run, "paid"), lambda: desk.update(run, "completed"))
+    ):
+        inbox = worker.publish(
+            f"TASK.SIGNALS.box.{run['task']}", {"after": after, "max_wait_ms": 60_000}
+        )
         good(desk.update(run, "working", event="no signal"))
         assert worker.replies(inbox) == []
         good(cause())
@@ -100,7 +119,9 @@ def test_wrong_signal_is_refused_with_its_cause() -> None:
         assert "`name`" in desk.call("SIGNAL", task)["error"]
         assert "1 to 256 bytes" in desk.signal(task, "")["error"]
         assert desk.signal(task | {"task": "unknown"}, "paid")["code"] == "TASK_NOT_FOUND"
-        codes = [desk.signal(task, "paid", value=value).get("code") for value in (large + "x", large)]
+        codes = [
+            desk.signal(task, "paid", value=value).get("code") for value in (large + "x", large)
+        ]
         assert codes == ["PAYLOAD_TOO_LARGE", None]
 
 
@@ -111,8 +132,16 @@ def test_task_has_a_limited_number_of_signals_in_pages() -> None:
         for _ in range(TASK_SIGNALS_MAX):
             good(eve.command(f"TASK.SIGNAL.box.{run['task']}", {"name": "tick"}))
         assert desk.signal(run, "tick")["code"] == "LIMIT_EXCEEDED"
-        first, last = (good(desk.call("SIGNALS", run, after=after)) for after in (0, TASK_SIGNALS_MAX - STEP_PAGE_MAX))
-        assert (first["next"], first["more"], last["next"], "more" in last) == (STEP_PAGE_MAX, True, TASK_SIGNALS_MAX, False)
+        first, last = (
+            good(desk.call("SIGNALS", run, after=after))
+            for after in (0, TASK_SIGNALS_MAX - STEP_PAGE_MAX)
+        )
+        assert (first["next"], first["more"], last["next"], "more" in last) == (
+            STEP_PAGE_MAX,
+            True,
+            TASK_SIGNALS_MAX,
+            False,
+        )
         good(desk.update(run, "completed", result=1))
         good(desk.call("DELETE", run, "boss"))
         desk.host.loop.advance(10)

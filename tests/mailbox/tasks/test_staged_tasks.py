@@ -12,7 +12,18 @@ from mq9.protocol.headers import task_in
 from mq9.testing.broker import header_block
 from tests.mailbox.unreliable import OneBroker
 
-STEPS = ("task", "task", "turn", "turn", "work", "message", "return", "time", "reconnect", "full disk")
+STEPS = (
+    "task",
+    "task",
+    "turn",
+    "turn",
+    "work",
+    "message",
+    "return",
+    "time",
+    "reconnect",
+    "full disk",
+)
 LEASE_STAGED = ("run", "work", "run", "slow", "task", "turn")
 
 
@@ -30,18 +41,25 @@ class World:
     def connect(self) -> None:
         self.worker = self.broker.client()
         config = {"window": self.random.choice((1, 3, 20)), "ack_wait_ms": 2000}
-        self.worker.publish("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": config})
+        self.worker.publish(
+            "MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": config}
+        )
 
     def step(self, name: str) -> None:
         broker = self.broker
         if name in ("task", "message"):
-            self.caller.publish("MSG.SEND.box", b"work", header_block(task="new") if name == "task" else b"")
+            self.caller.publish(
+                "MSG.SEND.box", b"work", header_block(task="new") if name == "task" else b""
+            )
         elif name == "slow":
             for _ in range(4):
                 broker.broker.commit.seal()  # each commit takes one turn
         elif name == "return":
             outcome = self.random.choice(("release", "retry"))
-            self.caller.publish("MSG.ACK.box", {"group_name": "g", "msg_id": max(self.mailbox.last_id, 1), "outcome": outcome})
+            self.caller.publish(
+                "MSG.ACK.box",
+                {"group_name": "g", "msg_id": max(self.mailbox.last_id, 1), "outcome": outcome},
+            )
         elif name == "time":
             broker.clock.advance(3)
             broker.broker.partition.timers.run_due(broker.clock.monotonic_s())
@@ -63,7 +81,9 @@ class World:
 
     def work(self) -> None:
         while self.worker.outcomes:
-            self.broker.broker.on_command(self.worker, self.worker.outcomes.pop(), b"", b"", b"result")
+            self.broker.broker.on_command(
+                self.worker, self.worker.outcomes.pop(), b"", b"", b"result"
+            )
         self.worker.received.clear()
 
 
@@ -74,13 +94,20 @@ def test_each_confirmed_task_is_completed_once(seed: int) -> None:
         for name in (*LEASE_STAGED, *world.random.choices(STEPS, k=6)):
             world.step(name)
     world.broker.loop.run()
-    tasks = [reply["task"] for _, _, payload in world.caller.received if (reply := json.loads(payload)).get("task")]
+    tasks = [
+        reply["task"]
+        for _, _, payload in world.caller.received
+        if (reply := json.loads(payload)).get("task")
+    ]
     world.step("reconnect")
     for _ in range(40):
         world.broker.advance(1)
         world.work()
     assert tasks
     for task in tasks:
-        states = [event["state"] for event in world.caller.command(f"TASK.GET.box.{task}", {"limit": 1000})["events"]]
+        states = [
+            event["state"]
+            for event in world.caller.command(f"TASK.GET.box.{task}", {"limit": 1000})["events"]
+        ]
         assert (states.count("completed"), states[-1]) == (1, "completed")
     assert len(world.caller.command("TASK.LIST.box", {"limit": 1000})["tasks"]) == len(tasks)

@@ -29,12 +29,24 @@ def names(desk: Desk, task: Reply, **body: Any) -> list[str]:
 
 def fill(desk: Desk, run: Reply, count: int) -> None:
     for start in range(0, count, STEPS_MAX):
-        good(desk.store(run, *[f"s{number}" for number in range(start, min(start + STEPS_MAX, count))]))
+        good(
+            desk.store(
+                run, *[f"s{number}" for number in range(start, min(start + STEPS_MAX, count))]
+            )
+        )
 
 
 def test_worker_reads_steps_and_a_caller_only_their_names(desk: Desk) -> None:
     run = desk.start()
-    draft = {"kind": "step", "name": "draft", "key": "k.1", "place": 0, "ref": 7, "value": None, "duration_ms": 5}
+    draft = {
+        "kind": "step",
+        "name": "draft",
+        "key": "k.1",
+        "place": 0,
+        "ref": 7,
+        "value": None,
+        "duration_ms": 5,
+    }
     failure = {"kind": "failure", "name": "send", "error": "no route", "delay_ms": 3000}
     generation = desk.status(run)["generation"]
     for _ in range(2):  # the reply is lost
@@ -47,7 +59,10 @@ def test_worker_reads_steps_and_a_caller_only_their_names(desk: Desk) -> None:
     assert desk.status(again, fence=again["fence"])["steps"] == 2
     added = {"time_ms": reply["now_ms"], "attempt": 1}
     due_ms = reply["now_ms"] + failure.pop("delay_ms")
-    assert desk.steps(again)["steps"] == [draft | added | {"number": 1}, failure | added | {"number": 2, "due_ms": due_ms}]
+    assert desk.steps(again)["steps"] == [
+        draft | added | {"number": 1},
+        failure | added | {"number": 2, "due_ms": due_ms},
+    ]
     good(desk.store(again, "last", state="completed", result=1))
     shown = good(desk.call("STEPS", run, values=True))["steps"]
     assert [step["attempt"] for step in shown] == [1, 1, 2]
@@ -58,7 +73,10 @@ def test_worker_reads_steps_and_a_caller_only_their_names(desk: Desk) -> None:
 def test_step_and_its_messages_are_stored_together_or_not_at_all(desk: Desk) -> None:
     run = desk.start()
     assert desk.store(run, "mail", sends=[{"to": "nowhere"}])["code"] == "MAILBOX_NOT_FOUND"
-    assert desk.store(run, {"kind": "step", "name": ""}, sends=[{"to": "talk"}])["code"] == "INVALID_REQUEST"
+    assert (
+        desk.store(run, {"kind": "step", "name": ""}, sends=[{"to": "talk"}])["code"]
+        == "INVALID_REQUEST"
+    )
     assert (names(desk, run), desk.info("talk")["messages"]) == ([], 0)
     good(desk.store(run, "mail", sends=[{"to": "talk"}]))
     assert (names(desk, run), desk.info("talk")["messages"]) == (["mail"], 1)
@@ -78,8 +96,16 @@ def test_wrong_step_is_refused_with_its_cause() -> None:
         for cause, fields in wrong.items():
             assert cause in desk.store(run, {"kind": "step", "name": "x"} | fields)["error"]
         assert "100 steps" in desk.store(run, *["x"] * (STEPS_MAX + 1))["error"]
-        assert "fence" in desk.call("UPDATE", run, "boss", if_generation=2, steps=[{"kind": "step", "name": "x"}])["error"]
-        body = b'{"fence":"%b","steps":[{"kind":"step","name":"x","value":"\xff"}]}' % run["fence"].encode()
+        assert (
+            "fence"
+            in desk.call(
+                "UPDATE", run, "boss", if_generation=2, steps=[{"kind": "step", "name": "x"}]
+            )["error"]
+        )
+        body = (
+            b'{"fence":"%b","steps":[{"kind":"step","name":"x","value":"\xff"}]}'
+            % run["fence"].encode()
+        )
         assert "UTF-8" in desk.boss.command(f"TASK.UPDATE.box.{run['task']}", body)["error"]
         assert names(desk, run) == []
 
@@ -87,7 +113,9 @@ def test_wrong_step_is_refused_with_its_cause() -> None:
 def test_times_of_steps_follow_a_corrected_clock() -> None:
     with Desk() as desk:
         run = desk.start()
-        now_ms = good(desk.store(run, {"kind": "sleep", "name": "nap", "delay_ms": 500, "value": [1]}))["now_ms"]
+        now_ms = good(
+            desk.store(run, {"kind": "sleep", "name": "nap", "delay_ms": 500, "value": [1]})
+        )["now_ms"]
         desk.host.broker.clock.shift_ms = 7000
         page = desk.steps(run)
         assert [(each["due_ms"], each["value"]) for each in page["steps"]] == [(now_ms + 7500, [1])]
@@ -105,7 +133,10 @@ def test_pages_end_at_their_number_and_at_their_size(desk: Desk) -> None:
 
 def test_large_value_is_an_object_that_lives_as_long_as_its_step(desk: Desk) -> None:
     run, file = desk.start(), File(parts=(b'{"result":', b'"long"}')).put(desk.boss)
-    large, header = {"kind": "step", "name": "large", "value": file.reference()}, header_block(object=file.header)
+    large, header = (
+        {"kind": "step", "name": "large", "value": file.reference()},
+        header_block(object=file.header),
+    )
     assert desk.store(run, large, "small", header=header)["code"] == "INVALID_REQUEST"
     good(desk.store(run, "small", large, header=header))
     assert [each.get("object") for each in desk.steps(run)["steps"]] == [None, True]
@@ -123,7 +154,11 @@ def test_retry_keeps_the_steps_or_drops_them_from_a_name(desk: Desk) -> None:
     run = desk.start()
     good(desk.store(run, "a", "b", "c", "b", state="failed"))
     good(desk.call("RETRY", run))
-    assert (desk.steps(run)["round"], desk.steps(run)["retried_at"], names(desk, run)) == (0, 4, list("abcb"))
+    assert (desk.steps(run)["round"], desk.steps(run)["retried_at"], names(desk, run)) == (
+        0,
+        4,
+        list("abcb"),
+    )
     good(desk.update(desk.take(), "failed"))
     assert "'z'" in desk.call("RETRY", run, from_step="z")["error"]
     for _ in range(2):  # the reply is lost

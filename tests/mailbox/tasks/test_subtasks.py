@@ -13,9 +13,9 @@ from tests.mailbox.tasks.test_tasks import fetch, send
 
 def test_same_call_finds_a_child_that_has_long_ended(desk: Desk) -> None:
     parent = desk.start()
-    assert desk.call("SUBMIT", parent, "boss", fence=parent["fence"], key="k", sends=[{"to": "talk"}], probe=True) == {
-        "error": ""
-    }
+    assert desk.call(
+        "SUBMIT", parent, "boss", fence=parent["fence"], key="k", sends=[{"to": "talk"}], probe=True
+    ) == {"error": ""}
     child = desk.child(parent)
     good(desk.update(child, "completed", result=42))
     good(desk.ask(parent))
@@ -25,7 +25,11 @@ def test_same_call_finds_a_child_that_has_long_ended(desk: Desk) -> None:
     assert desk.submit(parent)["code"] == "DELIVERY_LOST"
     parent = desk.take()
     again = desk.submit(parent)
-    assert (again["task"], again["duplicate"], desk.status(again)["result"]) == (child["task"], True, 42)
+    assert (again["task"], again["duplicate"], desk.status(again)["result"]) == (
+        child["task"],
+        True,
+        42,
+    )
     assert fetch(desk.boss, box="talk") == []
     good(desk.update(parent, "completed"))
     desk.wait(2 * SUBTASK_CHECK_S)
@@ -39,7 +43,9 @@ def test_calls_at_the_same_time_start_one_child(desk: Desk) -> None:
     body = {"fence": parent["fence"], "key": "k", "sends": [{"to": "talk"}]}
     replies = [worker.publish(f"TASK.SUBMIT.box.{parent['task']}", body) for _ in range(2)]
     desk.host.loop.run()
-    assert [worker.decode(each)["task"] for each in replies] == [each["task"] for each in fetch(worker, box="talk")] * 2
+    assert [worker.decode(each)["task"] for each in replies] == [
+        each["task"] for each in fetch(worker, box="talk")
+    ] * 2
 
 
 @pytest.mark.parametrize("end", ["canceled", "completed", "deadline", "removed"])
@@ -88,7 +94,11 @@ def test_tree_survives_a_merge_and_a_split() -> None:
 def test_caller_reads_the_tree_without_the_ids(desk: Desk) -> None:
     parent = desk.start()
     child = desk.child(parent)
-    good(desk.update(desk.child(child, "other", "deep"), "failed", reason="broken", traceback="line 7"))
+    good(
+        desk.update(
+            desk.child(child, "other", "deep"), "failed", reason="broken", traceback="line 7"
+        )
+    )
     root, first, second = desk.tree(parent)
     assert (root["node"], first["parent"], second["parent"]) == ("", "", first["node"])
     assert (second["mail_address"], second["key"], second["reason"]) == ("other", "deep", "broken")
@@ -108,7 +118,9 @@ def test_refused_calls_start_nothing(desk: Desk) -> None:
     assert desk.submit(parent, "missing")["code"] == "MAILBOX_NOT_FOUND"
     assert desk.submit(parent, key="")["code"] == "INVALID_REQUEST"
     assert desk.submit(parent, headers={"mq9-alternatives": "other"})["code"] == "INVALID_HEADER"
-    assert "could never start" in desk.submit(parent, "box", headers={"mq9-fair-key": "acme"})["error"]
+    assert (
+        "could never start" in desk.submit(parent, "box", headers={"mq9-fair-key": "acme"})["error"]
+    )
     assert len(desk.tree(parent)) == 1
     foreign = send(desk.boss, to="talk")["task"]
     assert desk.submit(parent, headers={"mq9-task": foreign})["task"] != foreign
@@ -146,5 +158,11 @@ def test_new_requests_wait_for_all_brokers() -> None:
         for broker in desk.brokers:
             broker.feature_level = 5
         run = desk.start()
-        replies = [desk.submit(run), desk.ask(run), desk.answer(run, 1), desk.call("RETRY", run), send(desk.eve, files="x")]
+        replies = [
+            desk.submit(run),
+            desk.ask(run),
+            desk.answer(run, 1),
+            desk.call("RETRY", run),
+            send(desk.eve, files="x"),
+        ]
         assert [each["code"] for each in replies] == ["UNAVAILABLE"] * 5

@@ -23,9 +23,18 @@ def test_files_pass_down_and_up_without_a_copy(desk: Desk) -> None:
     assert child["headers"]["mq9-files"] == listed(second)
     report = File("talk").put(desk.boss)
     done = f"MSG.DONE.talk.{child['fence']}-{child['msg_id']}"
-    good(desk.boss.command(done, {"report": report.reference()}, header_block(files=listed(report))))
+    good(
+        desk.boss.command(done, {"report": report.reference()}, header_block(files=listed(report)))
+    )
     for _ in range(2):  # the reply is lost
-        good(desk.update(parent, "completed", header_block(files=listed(report), msg_id="one"), result=[report.reference()]))
+        good(
+            desk.update(
+                parent,
+                "completed",
+                header_block(files=listed(report), msg_id="one"),
+                result=[report.reference()],
+            )
+        )
     desk.restart()
     desk.wait(3 * SUBTASK_CHECK_S)
     assert desk.status(child)["code"] == "TASK_NOT_FOUND"
@@ -49,7 +58,11 @@ def test_invalid_lists_of_files_are_refused(desk: Desk) -> None:
     file = File().put(desk.eve)
     for value in (listed(File()), listed(file, File("talk")), f"{file.id} 2 box"):
         assert send(desk.eve, files=value)["code"] == "OBJECT_NOT_FOUND"
-    for value in ("x", listed(file) + "~token", listed(*[File() for _ in range(TASK_FILES_MAX + 1)])):
+    for value in (
+        "x",
+        listed(file) + "~token",
+        listed(*[File() for _ in range(TASK_FILES_MAX + 1)]),
+    ):
         assert send(desk.eve, files=value)["code"] == "INVALID_HEADER"
     assert desk.eve.send("box", b"no task", files=listed(file))["code"] == "INVALID_HEADER"
     desk.check_nothing_stays()
@@ -59,7 +72,18 @@ def test_content_policy_reads_each_file(desk: Desk) -> None:
     desk.grant("eve may send box", "check box card=reject")
     clean, card = File().put(desk.eve), File("talk", (b"4111 1111 1111 1111",)).put(desk.boss)
     assert send(desk.eve, files=listed(clean, card))["code"] == "POLICY_VIOLATION"
-    assert "must name each" in send(desk.eve, json.dumps([card.reference()]).encode(), files=listed(clean))["error"]
+    assert (
+        "must name each"
+        in send(desk.eve, json.dumps([card.reference()]).encode(), files=listed(clean))["error"]
+    )
     run = desk.start(json.dumps([clean.reference()]).encode(), files=listed(clean))
-    assert desk.update(run, "completed", header_block(files=listed(card)), result=1)["code"] == "POLICY_VIOLATION"
-    assert "must name each" in desk.update(run, "completed", header_block(files=listed(clean)), result=card.reference())["error"]
+    assert (
+        desk.update(run, "completed", header_block(files=listed(card)), result=1)["code"]
+        == "POLICY_VIOLATION"
+    )
+    assert (
+        "must name each"
+        in desk.update(
+            run, "completed", header_block(files=listed(clean)), result=card.reference()
+        )["error"]
+    )

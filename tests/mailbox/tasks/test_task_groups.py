@@ -32,15 +32,23 @@ def broker() -> Iterator[OneBroker]:
     broker.close()
 
 
-def create(client: InProcessClient, count: int, name: str = "job", box: str = "box") -> dict[str, Any]:
+def create(
+    client: InProcessClient, count: int, name: str = "job", box: str = "box"
+) -> dict[str, Any]:
     return client.command(f"TASKGROUP.CREATE.{box}", {"count": count}, header_block(msg_id=name))
 
 
-def fill(client: InProcessClient, count: int, name: str = "job", box: str = "box", **headers: str) -> str:
+def fill(
+    client: InProcessClient, count: int, name: str = "job", box: str = "box", **headers: str
+) -> str:
     """A group with all its tasks."""
     group: str = create(client, count, name, box)["group"]
     for index in range(count):
-        client.publish(f"MSG.SEND.{box}", b"work", header_block(task="new", task_group=f"{group}.{index}", **headers))
+        client.publish(
+            f"MSG.SEND.{box}",
+            b"work",
+            header_block(task="new", task_group=f"{group}.{index}", **headers),
+        )
     assert status(client, group, box)["sent"] == count
     client.received.clear()
     return group
@@ -84,9 +92,16 @@ class Model:
     def work(self) -> None:
         if self.held:
             message = self.held.pop(self.random.randrange(len(self.held)))
-            outcome = self.random.choice(("completed", "rejected", "input-required", "done", "release", "dead"))
+            outcome = self.random.choice(
+                ("completed", "rejected", "input-required", "done", "release", "dead")
+            )
             if outcome in ("done", "release", "dead"):
-                body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "outcome": outcome}
+                body = {
+                    "group_name": "g",
+                    "msg_id": message["msg_id"],
+                    "fence": message["fence"],
+                    "outcome": outcome,
+                }
                 self.client.command("MSG.ACK.box", body)
             else:
                 update(self.client, message, state=outcome)
@@ -95,14 +110,18 @@ class Model:
         """Requests for a single task, which may be rejected."""
         if self.tasks:
             task = self.random.choice(list(self.tasks.values()))
-            self.client.command(self.random.choice((f"TASK.CANCEL.box.{task}", f"TASK.DELETE.box.{task}")))
+            self.client.command(
+                self.random.choice((f"TASK.CANCEL.box.{task}", f"TASK.DELETE.box.{task}"))
+            )
             send(self.client, task=self.random.choice(list(self.tasks.values())))
 
     def lose_changes(self) -> None:
         if isinstance(self.world, OneBroker):
             with self.world.full_disk():
                 member = f"{self.group}.{self.random.randrange(self.COUNT)}"
-                self.client.publish("MSG.SEND.box", b"lost", header_block(task="new", task_group=member))
+                self.client.publish(
+                    "MSG.SEND.box", b"lost", header_block(task="new", task_group=member)
+                )
                 self.client.publish(f"TASKGROUP.CANCEL.box.{self.group}")
 
     def wait(self) -> None:
@@ -111,7 +130,11 @@ class Model:
     def restart(self) -> None:
         self.world.restart()
         self.client = self.world.client()
-        assert create(self.client, self.COUNT) == {"error": "", "group": self.group, "duplicate": True}
+        assert create(self.client, self.COUNT) == {
+            "error": "",
+            "group": self.group,
+            "duplicate": True,
+        }
 
     def check(self) -> None:
         for index, task in self.tasks.items():
@@ -120,21 +143,37 @@ class Model:
         while (reply := status(self.client, self.group, after=len(self.ends), limit=3))["tasks"]:
             self.ends += reply["tasks"]
             assert reply["next"] == len(self.ends)
-        ended = [(index, self.tasks[index], state) for index, state in sorted(self.states.items()) if state in ENDED]
+        ended = [
+            (index, self.tasks[index], state)
+            for index, state in sorted(self.states.items())
+            if state in ENDED
+        ]
         assert sorted((each["index"], each["task"], each["state"]) for each in self.ends) == ended
         assert (reply["states"], reply["sent"]) == (Counter(self.states.values()), len(self.tasks))
         assert reply["canceled"] == self.is_canceled
-        assert reply["ended"] == (len(ended) == (len(self.tasks) if self.is_canceled else self.COUNT))
+        assert reply["ended"] == (
+            len(ended) == (len(self.tasks) if self.is_canceled else self.COUNT)
+        )
 
 
 @pytest.mark.parametrize("seed", seeds(2, long=3))
 @pytest.mark.parametrize("make", [OneBroker, Cluster])
 def test_model(make: type[World], seed: int) -> None:
     model = Model(make(), seed)
-    steps = (model.send, model.fetch, model.work, model.meddle, model.lose_changes, model.wait, model.restart)
+    steps = (
+        model.send,
+        model.fetch,
+        model.work,
+        model.meddle,
+        model.lose_changes,
+        model.wait,
+        model.restart,
+    )
     for number, step in enumerate(model.random.choices(steps, (10, 5, 7, 2, 1, 2, 1), k=80)):
         if number == 70:
-            model.is_canceled = not model.client.command(f"TASKGROUP.CANCEL.box.{model.group}")["error"]
+            model.is_canceled = not model.client.command(f"TASKGROUP.CANCEL.box.{model.group}")[
+                "error"
+            ]
         step()
         model.check()
     assert status(model.client, model.group)["ended"]
@@ -155,7 +194,10 @@ def test_large_cancellation_continues_after_a_restart(make: type[World]) -> None
         world.advance(0.3)
     assert len(set(counts)) > 1
     assert reply["states"] == {"canceled": 450}
-    assert get(world.client(), status(world.client(), group, after=449)["tasks"][0]["task"])["reason"] == "too late"
+    assert (
+        get(world.client(), status(world.client(), group, after=449)["tasks"][0]["task"])["reason"]
+        == "too late"
+    )
     for _ in range(12):
         world.advance(1)
         world.restart()
@@ -179,11 +221,17 @@ def test_cancellation_includes_tasks_that_are_not_durable(broker: OneBroker) -> 
     client = broker.client()
     group = create(client, 3)["group"]
     for _ in range(2):
-        client.publish("MSG.SEND.box", b"work", header_block(task="new", task_group=f"{group}.1", delay=60))
+        client.publish(
+            "MSG.SEND.box", b"work", header_block(task="new", task_group=f"{group}.1", delay=60)
+        )
     client.command(f"TASKGROUP.CANCEL.box.{group}")
     broker.advance(1)
     reply = status(client, group)
-    assert (reply["states"], reply["ended"], rows(broker, Table.DELAYED)) == ({"canceled": 1}, True, 0)
+    assert (reply["states"], reply["ended"], rows(broker, Table.DELAYED)) == (
+        {"canceled": 1},
+        True,
+        0,
+    )
 
 
 def test_reader_waits_for_the_next_end(broker: OneBroker) -> None:
@@ -195,7 +243,9 @@ def test_reader_waits_for_the_next_end(broker: OneBroker) -> None:
     assert "mq9-task-group" not in first["headers"]
     assert not client.received
     update(worker, second, state="completed")
-    assert client.decode(waiting)["tasks"] == [{"index": 1, "task": second["task"], "state": "completed"}]
+    assert client.decode(waiting)["tasks"] == [
+        {"index": 1, "task": second["task"], "state": "completed"}
+    ]
     assert not client.received
     update(worker, first, state="failed")
     assert client.decode(for_all)["ended"]
@@ -276,7 +326,10 @@ def test_groups_count_as_bytes_of_the_mailbox() -> None:
     broker = OneBroker(max_mailbox_bytes=5000)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
-    assert {create(client, 100_000, f"job{number}").get("code") for number in range(20)} == {None, "MAILBOX_FULL"}
+    assert {create(client, 100_000, f"job{number}").get("code") for number in range(20)} == {
+        None,
+        "MAILBOX_FULL",
+    }
     broker.close()
 
 
@@ -284,17 +337,23 @@ def test_groups_count_as_bytes_of_the_mailbox() -> None:
 def guarded(tmp_path: Path) -> Iterator[tuple[InProcessClient, InProcessClient]]:
     """Two users of a broker with a content policy."""
     path = tmp_path / "access"
-    path.write_text("anyone may send, receive, manage >\nanyone may manage $mailboxes\ncheck box card=quarantine into=review\n")
+    path.write_text(
+        "anyone may send, receive, manage >\nanyone may manage $mailboxes\ncheck box card=quarantine into=review\n"
+    )
     broker = OneBroker(access_file=str(path))
     anna, ben = broker.client(), broker.client()
     for name, client in (("anna", anna), ("ben", ben)):
-        client.access = broker.broker.access.access_of(Identity(Principal(name), "key", ""), "192.0.2.1")
+        client.access = broker.broker.access.access_of(
+            Identity(Principal(name), "key", ""), "192.0.2.1"
+        )
     anna.command("MAILBOX.CREATE", {"name": "box"})
     yield anna, ben
     broker.close()
 
 
-def test_message_that_the_policy_holds_is_a_rejected_task(guarded: tuple[InProcessClient, InProcessClient]) -> None:
+def test_message_that_the_policy_holds_is_a_rejected_task(
+    guarded: tuple[InProcessClient, InProcessClient],
+) -> None:
     client, _ = guarded
     group = create(client, 1)["group"]
     send(client, b"harmless", msg_id="known")  # a known id must not get a message past the policy
@@ -317,13 +376,17 @@ def test_cancellation_and_delays_survive_a_crash(start_server: MakeServer) -> No
     with mq9.connect_sync(server.url) as client:
         client.mailbox_create("box")
         group = client.submit_many("box", ["work"] * 300)
-        never, moved = (client.send("box", text, delay_s=3600).delay_id for text in ("never", "moved"))
+        never, moved = (
+            client.send("box", text, delay_s=3600).delay_id for text in ("never", "moved")
+        )
         client.delayed_cancel("box", never)
         group.cancel()
     server.kill()
     server = server.restart()
     with mq9.connect_sync(server.url) as client:
-        assert {task.index for task in client.task_group(group.id).as_completed()} == set(range(300))
+        assert {task.index for task in client.task_group(group.id).as_completed()} == set(
+            range(300)
+        )
         assert client.task_group(group.id).status().states == {"canceled": 300}
         client.delayed_move("box", moved, delay_s=7200)
         assert client.mailbox_info("box").delayed == 1
@@ -336,7 +399,14 @@ def test_wrong_requests(broker: OneBroker) -> None:
     assert send(client, task_group=f"{group}.2")["code"] == "INVALID_HEADER"
     assert send(client, task_group=f"{group}.0", alternatives="box")["code"] == "INVALID_HEADER"
     assert send(client, task_group="unknown.0")["code"] == "TASK_NOT_FOUND"
-    assert status(client, "x" * 600)["code"] == client.command("TASKGROUP.CANCEL.box.x")["code"] == "TASK_NOT_FOUND"
+    assert (
+        status(client, "x" * 600)["code"]
+        == client.command("TASKGROUP.CANCEL.box.x")["code"]
+        == "TASK_NOT_FOUND"
+    )
     item = {"to": "box", "headers": {"mq9-task": "new", "mq9-task-group": f"{group}.0"}}
-    assert client.command("TASK.UPDATE.box.own", {"if_generation": 0, "sends": [item]})["code"] == "INVALID_HEADER"
+    assert (
+        client.command("TASK.UPDATE.box.own", {"if_generation": 0, "sends": [item]})["code"]
+        == "INVALID_HEADER"
+    )
     assert status(client, group)["sent"] == 0

@@ -82,7 +82,13 @@ class TaskMachine(RuleBasedStateMachine):
 
     @rule(worker=WORKERS, count=st.integers(1, 4))
     def fetch(self, worker: int, count: int) -> None:
-        config = {"num_msgs": count, "max_wait_ms": 0, "ack_wait_ms": LEASE_MS, "hold": True, "fence": True}
+        config = {
+            "num_msgs": count,
+            "max_wait_ms": 0,
+            "ack_wait_ms": LEASE_MS,
+            "hold": True,
+            "fence": True,
+        }
         body = {"group_name": "g", "deliver": "earliest", "config": config}
         messages = self.workers[worker].command("MSG.FETCH.box", body)["messages"]
         lease = self.oracle.fetch(self.now_ms, worker, count, LEASE_MS)
@@ -95,18 +101,28 @@ class TaskMachine(RuleBasedStateMachine):
             self.past.insert(0, (lease, message["msg_id"]))
 
     @rule(
-        worker=WORKERS, index=INDEX, outcome=st.sampled_from(("done", "retry", "release", "dead", "working")), sends=st.booleans()
+        worker=WORKERS,
+        index=INDEX,
+        outcome=st.sampled_from(("done", "retry", "release", "dead", "working")),
+        sends=st.booleans(),
     )
     def ack(self, worker: int, index: int, outcome: str, *, sends: bool) -> None:
         if index >= len(self.past):
             return
         lease, msg_id = self.past[index]
-        body: dict[str, Any] = {"group_name": "g", "msg_id": msg_id, "fence": lease.fences[msg_id], "outcome": outcome}
+        body: dict[str, Any] = {
+            "group_name": "g",
+            "msg_id": msg_id,
+            "fence": lease.fences[msg_id],
+            "outcome": outcome,
+        }
         body["ack_wait_ms"] = LEASE_MS
         if sends and outcome != "working":
             body["sends"] = [{"to": "out", "payload": str(self.sent)}]
         reply = self.workers[worker].command("MSG.ACK.box", body)
-        assert reply.get("code", "") == self.oracle.ack(self.now_ms, lease, msg_id, outcome, LEASE_MS)
+        assert reply.get("code", "") == self.oracle.ack(
+            self.now_ms, lease, msg_id, outcome, LEASE_MS
+        )
         self.on_reply(reply, worker, lease, outcome, has_sends="sends" in body)
 
     @rule(
@@ -120,17 +136,32 @@ class TaskMachine(RuleBasedStateMachine):
         if task is None:
             return
         lease, msg_id = self.past[index]
-        body: dict[str, Any] = {"fence": lease.fences[msg_id], "state": state or None, "ack_wait_ms": LEASE_MS, "snapshot": index}
+        body: dict[str, Any] = {
+            "fence": lease.fences[msg_id],
+            "state": state or None,
+            "ack_wait_ms": LEASE_MS,
+            "snapshot": index,
+        }
         if sends:
             body["sends"] = [{"to": "out", "payload": str(self.sent)}]
         reply = self.workers[worker].command(f"TASK.UPDATE.box.{task.id}", body)
-        assert reply.get("code", "") == self.oracle.update(self.now_ms, lease, msg_id, state, LEASE_MS)
+        assert reply.get("code", "") == self.oracle.update(
+            self.now_ms, lease, msg_id, state, LEASE_MS
+        )
         if not reply["error"]:
             task.snapshot = index
             assert (reply["state"], reply["generation"]) == (task.state, len(task.events))
         self.on_reply(reply, worker, lease, state or "working", has_sends=sends)
 
-    def on_reply(self, reply: dict[str, Any], worker: int, lease: LeaseModel, outcome: str, *, has_sends: bool) -> None:
+    def on_reply(
+        self,
+        reply: dict[str, Any],
+        worker: int,
+        lease: LeaseModel,
+        outcome: str,
+        *,
+        has_sends: bool,
+    ) -> None:
         if reply["error"]:
             return
         if outcome == "working":
@@ -144,7 +175,9 @@ class TaskMachine(RuleBasedStateMachine):
         if index < len(self.oracle.tasks):
             task = self.oracle.tasks[index]
             reply = self.workers[0].command(f"TASK.CANCEL.box.{task.id}")
-            assert reply.get("code", "") == ("TASK_ENDED" if task.has_ended and task.state != "canceled" else "")
+            assert reply.get("code", "") == (
+                "TASK_ENDED" if task.has_ended and task.state != "canceled" else ""
+            )
             if not task.has_ended:
                 task.events.append("canceled")
 
@@ -176,13 +209,19 @@ class TaskMachine(RuleBasedStateMachine):
         for task in self.oracle.tasks:
             reply = self.workers[0].command(f"TASK.GET.box.{task.id}", {"limit": 1000})
             assert [event["state"] for event in reply["events"]] == task.events
-            assert [event["generation"] for event in reply["events"]] == list(range(1, len(task.events) + 1))
+            assert [event["generation"] for event in reply["events"]] == list(
+                range(1, len(task.events) + 1)
+            )
             assert reply["attempt"] == task.attempt
         assert self.payloads("out", []) == self.oracle.outputs
-        assert len(self.payloads("talk", ["task"])) == sum(len(task.events) for task in self.oracle.tasks)
+        assert len(self.payloads("talk", ["task"])) == sum(
+            len(task.events) for task in self.oracle.tasks
+        )
 
     def payloads(self, box: str, tags: list[str]) -> list[str]:
-        reply = self.workers[0].command(f"MSG.QUERY.{box}", {"tags": tags, "encoding": "text", "limit": 1000})
+        reply = self.workers[0].command(
+            f"MSG.QUERY.{box}", {"tags": tags, "encoding": "text", "limit": 1000}
+        )
         return [message["payload"] for message in reply["messages"]]
 
 

@@ -15,8 +15,14 @@ from tests.mailbox.tasks.test_tasks import fetch, get, send, update
 from tests.mailbox.unreliable import Cluster
 
 OPTIONS = {
-    "priority": "urgent", "tags": "a,b", "fair_key": "acme", "attempt_timeout": "4", "max_deliver": "2", "retry_delay": "50",
-    "storage": "archive", "session": "talk",
+    "priority": "urgent",
+    "tags": "a,b",
+    "fair_key": "acme",
+    "attempt_timeout": "4",
+    "max_deliver": "2",
+    "retry_delay": "50",
+    "storage": "archive",
+    "session": "talk",
 }
 HEADERS = {"mq9-" + name.replace("_", "-"): value for name, value in OPTIONS.items()}
 
@@ -24,7 +30,9 @@ HEADERS = {"mq9-" + name.replace("_", "-"): value for name, value in OPTIONS.ite
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
     broker = InProcessBroker(tmp_path, sync=False)
-    broker.client().command("MAILBOX.CREATE", {"name": "box", "dead_letter": "letters", "retention": "until_acked"})
+    broker.client().command(
+        "MAILBOX.CREATE", {"name": "box", "dead_letter": "letters", "retention": "until_acked"}
+    )
     broker.client().command("MAILBOX.CREATE", {"name": "talk"})
     yield broker
     broker.close()
@@ -38,11 +46,15 @@ def ask(client: InProcessClient) -> dict[str, Any]:
 
 
 def stored(client: InProcessClient, box: str) -> list[dict[str, Any]]:
-    messages: list[dict[str, Any]] = client.command(f"MSG.QUERY.{box}", {"encoding": "text"})["messages"]
+    messages: list[dict[str, Any]] = client.command(f"MSG.QUERY.{box}", {"encoding": "text"})[
+        "messages"
+    ]
     return messages
 
 
-@pytest.mark.parametrize("event", ["none", "restart", "first message deleted", "head of an earlier release"])
+@pytest.mark.parametrize(
+    "event", ["none", "restart", "first message deleted", "head of an earlier release"]
+)
 def test_each_answer_has_the_options_of_its_task(broker: InProcessBroker, event: str) -> None:
     client = broker.client()
     task = send(client, b"work", "box", **OPTIONS)["task"]
@@ -60,9 +72,15 @@ def test_each_answer_has_the_options_of_its_task(broker: InProcessBroker, event:
     for _ in range(3):
         send(client, b"yes", task=task)
         answer = ask(client)
-        assert (answer["payload"], answer["priority"], answer["tags"]) == ("yes", "urgent", ["a", "b"])
+        assert (answer["payload"], answer["priority"], answer["tags"]) == (
+            "yes",
+            "urgent",
+            ["a", "b"],
+        )
         assert HEADERS.items() <= answer["headers"].items()
-    assert [each["priority"] for each in stored(client, "talk") if each["payload"] == "yes"] == ["urgent"] * 3
+    assert [each["priority"] for each in stored(client, "talk") if each["payload"] == "yes"] == [
+        "urgent"
+    ] * 3
 
 
 def test_options_and_input_survive_a_change_of_leader() -> None:
@@ -77,7 +95,9 @@ def test_options_and_input_survive_a_change_of_leader() -> None:
     send(client, b"yes", task=task)
     (answer,) = fetch(client)
     assert HEADERS.items() <= answer["headers"].items()
-    client.command("MSG.ACK.box", {"group_name": "g", "msg_id": answer["msg_id"], "outcome": "dead"})
+    client.command(
+        "MSG.ACK.box", {"group_name": "g", "msg_id": answer["msg_id"], "outcome": "dead"}
+    )
     cluster.advance(5)
     assert [each["payload"] for each in stored(client, "letters")] == ["the input"]
     cluster.close()
@@ -117,17 +137,32 @@ def test_answer_counts_for_the_fair_key_of_its_task(broker: InProcessBroker) -> 
 def test_group_with_a_tag_filter_gets_the_answer(broker: InProcessBroker) -> None:
     client = broker.client()
     task = send(client, tags="gpu")["task"]
-    body = {"group_name": "g", "deliver": "earliest", "tags": ["gpu"], "config": {"max_wait_ms": 0, "fence": True}}
+    body = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "tags": ["gpu"],
+        "config": {"max_wait_ms": 0, "fence": True},
+    }
     (message,) = client.command("MSG.FETCH.box", body)["messages"]
     update(client, message, state="input-required")
     send(client, b"yes", task=task)
-    assert [each["payload"] for each in client.command("MSG.FETCH.box", body)["messages"]] == ["yes"]
+    assert [each["payload"] for each in client.command("MSG.FETCH.box", body)["messages"]] == [
+        "yes"
+    ]
 
 
 def test_message_adds_options_and_replaces_none(broker: InProcessBroker) -> None:
     client = broker.client()
     task = send(client, priority="low", tags="a", fair_key="acme")["task"]
-    send(client, b"more", task=task, priority="critical", tags="b, a", fair_key="other", max_deliver=7)
+    send(
+        client,
+        b"more",
+        task=task,
+        priority="critical",
+        tags="b, a",
+        fair_key="other",
+        max_deliver=7,
+    )
     ask(client)
     later = ask(client)
     assert (later["priority"], later["tags"]) == ("low", ["a", "b"])
@@ -150,7 +185,9 @@ def test_answer_with_another_session_is_copied_to_both(broker: InProcessBroker) 
     task = send(client, session="talk")["task"]
     ask(client)
     send(client, b"yes", task=task, session="notes")
-    assert [[each["payload"] for each in stored(client, box)].count("yes") for box in ("talk", "notes")] == [1, 1]
+    assert [
+        [each["payload"] for each in stored(client, box)].count("yes") for box in ("talk", "notes")
+    ] == [1, 1]
 
 
 def test_dead_letter_after_an_answer_is_the_input(broker: InProcessBroker) -> None:
@@ -160,11 +197,21 @@ def test_dead_letter_after_an_answer_is_the_input(broker: InProcessBroker) -> No
     leap(broker.loop, 600)  # `until_acked` would remove another message in this time
     send(client, b"yes", task=task)
     (answer,) = fetch(client)
-    client.command("MSG.ACK.box", {"group_name": "g", "msg_id": answer["msg_id"], "outcome": "dead", "reason": "no rooms"})
+    client.command(
+        "MSG.ACK.box",
+        {"group_name": "g", "msg_id": answer["msg_id"], "outcome": "dead", "reason": "no rooms"},
+    )
     (letter,) = stored(client, "letters")
-    assert (letter["payload"], letter["priority"], letter["headers"]["mq9-max-deliver"]) == ("the input", "low", "1")
+    assert (letter["payload"], letter["priority"], letter["headers"]["mq9-max-deliver"]) == (
+        "the input",
+        "low",
+        "1",
+    )
     assert letter["headers"]["mq9-dead-letter-original-id"] == str(first["msg_id"])
-    assert (letter["headers"]["mq9-dead-letter-error"], get(client, task)["state"]) == ("no rooms", "failed")
+    assert (letter["headers"]["mq9-dead-letter-error"], get(client, task)["state"]) == (
+        "no rooms",
+        "failed",
+    )
     leap(broker.loop, 600)
     assert stored(client, "box") == []
 

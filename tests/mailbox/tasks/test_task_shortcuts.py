@@ -18,21 +18,27 @@ from tests.mailbox.unreliable import OneBroker
 @pytest.fixture
 def broker() -> OneBroker:
     broker = OneBroker()
-    broker.client().command("MAILBOX.CREATE", {"name": "box", "max_deliver": 3, "dead_letter": "letters"})
+    broker.client().command(
+        "MAILBOX.CREATE", {"name": "box", "max_deliver": 3, "dead_letter": "letters"}
+    )
     return broker
 
 
 def test_usual_headers_are_read_like_all_others() -> None:
     other = b"Other: 1\r\n"
     starts = (b"", b"mq9-task: new\r\n", b"mq9-task: t1\r\n", b"mq9-task: t1\r\nmq9-attempt: 2\r\n")
-    for start, kind, end in product(starts, (b"", b"mq9-type: json\r\n"), (b"", b"mq9-task: new\r\n")):
+    for start, kind, end in product(
+        starts, (b"", b"mq9-type: json\r\n"), (b"", b"mq9-task: new\r\n")
+    ):
         usual = b"NATS/1.0\r\n%b%bmq9-msg-id: a:1\r\n%b\r\n" % (start, kind, end)
         unusual = usual[:-2] + other + b"\r\n"
         assert parse_send_headers(usual) == parse_send_headers(unusual)
         assert with_task(usual, b"t2") == with_task(unusual, b"t2").replace(other, b"")
         assert with_task(usual, b"t2", 3) == with_task(unusual, b"t2", 3).replace(other, b"")
         if not (start and end):  # the broker stores one such line
-            assert delivery_header(usual, 1, 2, 3) == delivery_header(unusual, 1, 2, 3).replace(other, b"")
+            assert delivery_header(usual, 1, 2, 3) == delivery_header(unusual, 1, 2, 3).replace(
+                other, b""
+            )
 
 
 def _life(broker: OneBroker, **headers: Any) -> str:
@@ -41,9 +47,17 @@ def _life(broker: OneBroker, **headers: Any) -> str:
     client.command("MAILBOX.CREATE", {"name": "box"})
     opened = send(client, msg_id="1", priority="urgent", tags="a", **headers)
     broker.advance(200)
-    seen: list[Any] = [opened, send(client, msg_id="1", priority="urgent", **headers), get(client, opened["task"], limit=0)]
+    seen: list[Any] = [
+        opened,
+        send(client, msg_id="1", priority="urgent", **headers),
+        get(client, opened["task"], limit=0),
+    ]
     (message,) = fetch(client, tags=["a"])
-    seen += [message["priority"], message["tags"], update(client, message, state="completed", result=[1])]
+    seen += [
+        message["priority"],
+        message["tags"],
+        update(client, message, state="completed", result=[1]),
+    ]
     seen += [get(client, opened["task"], limit=0), client.command("TASK.LIST.box")]
     assert seen[-2] == get(client, opened["task"], after=3)  # this reply waits for its turn
     broker.restart()
@@ -89,7 +103,11 @@ def test_a_window_gets_new_tasks_from_their_commit(broker: OneBroker) -> None:
     assert worker.take() == [(3, 1, b"c")]
     broker.restart()
     client = broker.client()
-    assert [_state(client, task) for task in tasks] == [("working", 2), ("completed", 3), ("working", 2)]
+    assert [_state(client, task) for task in tasks] == [
+        ("working", 2),
+        ("completed", 3),
+        ("working", 2),
+    ]
     assert worker.request(1, b"result", client=client) == {"error": ""}
     assert states(client, tasks[0]) == ["submitted", "working", "completed"]
 

@@ -29,7 +29,9 @@ class Site:
         self.box = self.world.address_at("b") if isinstance(self.world, InProcessCluster) else "box"
         self.worker = self.broker.client()
         self.worker.command("MAILBOX.CREATE", {"name": self.box})
-        self.group = self.worker.command(f"TASKGROUP.CREATE.{self.box}", {"count": 1}, header_block(msg_id="job"))["group"]
+        self.group = self.worker.command(
+            f"TASKGROUP.CREATE.{self.box}", {"count": 1}, header_block(msg_id="job")
+        )["group"]
         send(self.worker, to=self.box, task_group=f"{self.group}.0")
         (self.message,) = fetch(self.worker, box=self.box, ack_wait_ms=600_000)
 
@@ -46,7 +48,9 @@ class Site:
 
     def complete(self) -> None:
         fields = {"fence": self.message["fence"], "state": "completed", "result": 42}
-        assert not self.worker.command(f"TASK.UPDATE.{self.box}.{self.message['task']}", fields)["error"]
+        assert not self.worker.command(f"TASK.UPDATE.{self.box}.{self.message['task']}", fields)[
+            "error"
+        ]
 
 
 @pytest.fixture(params=[False, True], ids=["single", "cluster"])
@@ -97,7 +101,10 @@ def test_client_ends_only_its_own_wait(site: Site, kind: str) -> None:
 
 def test_end_overtakes_no_wait_behind_a_commit(site: Site) -> None:
     caller = site.broker.client()
-    site.worker.publish(f"TASK.UPDATE.{site.box}.{site.message['task']}", {"fence": site.message["fence"], "event": 1})
+    site.worker.publish(
+        f"TASK.UPDATE.{site.box}.{site.message['task']}",
+        {"fence": site.message["fence"], "event": 1},
+    )
     waiting = site.wait(caller, "result")
     caller.command(f"WAIT.END.{site.box}", waiting)
     assert caller.decode(waiting)["state"] == "working"

@@ -16,17 +16,23 @@ from tests.mailbox.leaps import leap
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
     broker = InProcessBroker(tmp_path, sync=False)
-    broker.client().command("MAILBOX.CREATE", {"name": "box", "max_deliver": 3, "dead_letter": "letters"})
+    broker.client().command(
+        "MAILBOX.CREATE", {"name": "box", "max_deliver": 3, "dead_letter": "letters"}
+    )
     yield broker
     broker.close()
 
 
-def send(client: InProcessClient, payload: bytes = b"work", to: str = "box", **headers: str | float) -> dict[str, Any]:
+def send(
+    client: InProcessClient, payload: bytes = b"work", to: str = "box", **headers: str | float
+) -> dict[str, Any]:
     """Send a message that opens a task, unless `task` is the id of an existing one."""
     return client.send(to, payload, **{"task": "new", **headers})
 
 
-def fetch(client: InProcessClient, group: str = "g", box: str = "box", **config: Any) -> list[dict[str, Any]]:
+def fetch(
+    client: InProcessClient, group: str = "g", box: str = "box", **config: Any
+) -> list[dict[str, Any]]:
     config = {"num_msgs": 10, "max_wait_ms": 0, "hold": True, "fence": True, **config}
     body = {"group_name": group, "deliver": "earliest", "config": config}
     messages: list[dict[str, Any]] = client.command(f"MSG.FETCH.{box}", body)["messages"]
@@ -34,7 +40,9 @@ def fetch(client: InProcessClient, group: str = "g", box: str = "box", **config:
 
 
 def update(client: InProcessClient, message: dict[str, Any], **fields: Any) -> dict[str, Any]:
-    return client.command(f"TASK.UPDATE.box.{message['task']}", {"fence": message["fence"], **fields})
+    return client.command(
+        f"TASK.UPDATE.box.{message['task']}", {"fence": message["fence"], **fields}
+    )
 
 
 def get(client: InProcessClient, task: str, box: str = "box", **fields: Any) -> dict[str, Any]:
@@ -60,7 +68,12 @@ def test_worker_reports_progress_and_returns_a_result(broker: InProcessBroker) -
     }
     task = get(caller, opened["task"])
     assert (task["state"], task["result"], task["attempt"]) == ("completed", {"answer": 42}, 1)
-    assert [event["state"] for event in task["events"]] == ["submitted", "working", "working", "completed"]
+    assert [event["state"] for event in task["events"]] == [
+        "submitted",
+        "working",
+        "working",
+        "completed",
+    ]
     assert task["events"][0]["message"]["payload"] == "work"
     assert task["events"][2]["event"] == {"done": 0.5}
     assert update(worker, message, state="failed")["code"] == "TASK_ENDED"
@@ -137,7 +150,9 @@ def test_messages_of_a_task_are_delivered_one_at_a_time(broker: InProcessBroker)
     first, ordinary = fetch(worker)
     assert (first["payload"], ordinary["payload"]) == ("1", "ordinary")
     assert fetch(other) == []
-    worker.command("MSG.ACK.box", {"group_name": "g", "msg_id": first["msg_id"], "fence": first["fence"]})
+    worker.command(
+        "MSG.ACK.box", {"group_name": "g", "msg_id": first["msg_id"], "fence": first["fence"]}
+    )
     assert get(caller, task)["state"] == "submitted"
     (second,) = fetch(other)
     assert second["payload"] == "2"
@@ -161,7 +176,12 @@ def test_cancellation_reaches_the_worker(broker: InProcessBroker) -> None:
     assert caller.command(f"TASK.CANCEL.box.{task}", {"reason": "too late"}) == {"error": ""}
     assert json.loads(watcher.replies(waiting)[0][1])["state"] == "canceled"
     assert caller.command(f"TASK.CANCEL.box.{task}", {}) == {"error": ""}
-    ack = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "outcome": "working"}
+    ack = {
+        "group_name": "g",
+        "msg_id": message["msg_id"],
+        "fence": message["fence"],
+        "outcome": "working",
+    }
     assert worker.command("MSG.ACK.box", ack)["code"] == "TASK_ENDED"
     assert worker.command("MSG.ACK.box", ack)["code"] == "DELIVERY_LOST"
     assert fetch(worker) == []
@@ -187,7 +207,11 @@ def test_failing_task_becomes_a_dead_letter(broker: InProcessBroker) -> None:
     assert "task" not in letter
     headers = letter["headers"]
     assert (headers["mq9-dead-letter-task"], headers["mq9-dead-letter-error"]) == (task, "no 2")
-    assert [each["reason"] for each in json.loads(headers["mq9-dead-letter-history"])] == ["no 0", "no 1", "no 2"]
+    assert [each["reason"] for each in json.loads(headers["mq9-dead-letter-history"])] == [
+        "no 0",
+        "no 1",
+        "no 2",
+    ]
 
 
 def test_deadline_ends_a_task(broker: InProcessBroker) -> None:
@@ -269,9 +293,19 @@ def test_only_the_latest_events_stay(broker: InProcessBroker) -> None:
 
 def test_server_can_keep_tasks_without_messages(broker: InProcessBroker) -> None:
     client = broker.client()
-    assert client.command("TASK.UPDATE.box.mine", {"if_generation": 0, "state": "working"})["generation"] == 1
+    assert (
+        client.command("TASK.UPDATE.box.mine", {"if_generation": 0, "state": "working"})[
+            "generation"
+        ]
+        == 1
+    )
     assert client.command("TASK.UPDATE.box.mine", {"if_generation": 0})["code"] == "TASK_CHANGED"
-    assert client.command("TASK.UPDATE.box.mine", {"if_generation": 1, "state": "completed", "result": [1]})["generation"] == 2
+    assert (
+        client.command(
+            "TASK.UPDATE.box.mine", {"if_generation": 1, "state": "completed", "result": [1]}
+        )["generation"]
+        == 2
+    )
     assert get(client, "mine")["result"] == [1]
 
 
@@ -299,7 +333,9 @@ def test_task_id_that_is_no_text_is_not_found(broker: InProcessBroker) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     for command in (b"CANCEL", b"DELETE"):
-        broker.broker.on_command(client, b"$mq9.AI.TASK.%b.box.\xff" % command, b"_INBOX.1.x", b"", b"{}")
+        broker.broker.on_command(
+            client, b"$mq9.AI.TASK.%b.box.\xff" % command, b"_INBOX.1.x", b"", b"{}"
+        )
         broker.loop.run()
         assert b"TASK_NOT_FOUND" in client.received.pop()[2]
 
@@ -318,7 +354,13 @@ def test_null_replaces_a_value(broker: InProcessBroker) -> None:
     update(worker, message, state="completed", result=None)
     reply = get(caller, task)
     assert reply["result"] is None
-    assert [each.get("event", "absent") for each in reply["events"]] == ["absent", "absent", "absent", None, "absent"]
+    assert [each.get("event", "absent") for each in reply["events"]] == [
+        "absent",
+        "absent",
+        "absent",
+        None,
+        "absent",
+    ]
 
 
 def test_released_message_shows_its_reason_and_uses_no_attempt(broker: InProcessBroker) -> None:
@@ -328,7 +370,12 @@ def test_released_message_shows_its_reason_and_uses_no_attempt(broker: InProcess
     for _ in range(5):  # more than max_deliver
         (message,) = fetch(worker)
         deliveries.append(message["deliveries"])
-        fields = {"msg_id": message["msg_id"], "fence": message["fence"], "outcome": "release", "reason": "é" * 600}
+        fields = {
+            "msg_id": message["msg_id"],
+            "fence": message["fence"],
+            "outcome": "release",
+            "reason": "é" * 600,
+        }
         assert worker.command("MSG.ACK.box", {"group_name": "g", **fields})["error"] == ""
     assert deliveries == [1] * 5
     assert (get(caller, task)["state"], get(caller, task)["reason"]) == ("submitted", "é" * 512)

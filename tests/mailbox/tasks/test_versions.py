@@ -86,11 +86,15 @@ def test_long_task_prefers_its_previous_worker(desk):
         config = {"worker": worker, "fence": True, "hold": True, "max_wait_ms": 20_000, **V1}
         desk.boss.publish("MSG.FETCH.box", {"group_name": "g", "config": config})
     good(desk.signal(run, "go"))
-    assert [each["worker"] for each in desk.status(run, details=True)["attempts"]] == ["warm", "warm"]
+    assert [each["worker"] for each in desk.status(run, details=True)["attempts"]] == [
+        "warm",
+        "warm",
+    ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "worker", "state"), [("step", V1, "submitted"), ("failure", V1, "failed"), ("step", {}, "failed")]
+    ("kind", "worker", "state"),
+    [("step", V1, "submitted"), ("failure", V1, "failed"), ("step", {}, "failed")],
 )
 def test_only_progress_resets_the_attempts(desk, kind, worker, state):
     good(send(desk.eve, b"work"))
@@ -107,7 +111,13 @@ def test_waits_and_hand_overs_are_no_failed_attempts(desk):
     for outcome in ("release", "retry"):
         good(desk.ack(desk.take(**V1), outcome))
     status = desk.status(desk.take(**V1), details=True)
-    assert [each.get("failed_attempts", 0) for each in (*status["attempts"], status)] == [0, 0, 0, 1, 1]
+    assert [each.get("failed_attempts", 0) for each in (*status["attempts"], status)] == [
+        0,
+        0,
+        0,
+        1,
+        1,
+    ]
 
 
 @pytest.mark.parametrize("is_alive", [True, False])

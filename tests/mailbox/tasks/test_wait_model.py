@@ -18,7 +18,14 @@ from tests.mailbox.unreliable import OneBroker
 
 BOXES = ("box", "other")
 # The errors of requests that another one has overtaken, or whose commit has failed.
-EXPECTED = {"DELIVERY_LOST", "TASK_ENDED", "TASK_CHANGED", "TASK_NOT_FOUND", "UNAVAILABLE", "STORAGE_FULL"}
+EXPECTED = {
+    "DELIVERY_LOST",
+    "TASK_ENDED",
+    "TASK_CHANGED",
+    "TASK_NOT_FOUND",
+    "UNAVAILABLE",
+    "STORAGE_FULL",
+}
 
 Key = tuple[str, str]  # the mailbox and the task
 
@@ -41,19 +48,25 @@ class Model:
         self.count += 1
         return f"n{self.count}"
 
-    def request(self, verb: str, key: Key, then: Callable[[Reply], object] = len, /, **body: Any) -> None:
+    def request(
+        self, verb: str, key: Key, then: Callable[[Reply], object] = len, /, **body: Any
+    ) -> None:
         self.open.append((self.client.publish(f"TASK.{verb}.{key[0]}.{key[1]}", body), then))
 
     def act_as_caller(self) -> None:
         rng, name = self.rng, self.name()
         choice = rng.random()
         if choice < 0.3 or not self.inputs:
-            header = header_block(task="new", fair_key=rng.choice(["", "a", "b"]), ttl=rng.choice([0, 0, 30]))
+            header = header_block(
+                task="new", fair_key=rng.choice(["", "a", "b"]), ttl=rng.choice([0, 0, 30])
+            )
             self.open.append((self.client.publish("MSG.SEND.box", name.encode(), header), len))
             return
         key = rng.choice(list(self.inputs)[-8:])
         if choice < 0.7:
-            self.request("SIGNAL", key, lambda _: self.confirmed[key, "SIGNALS"].append(name), name=name)
+            self.request(
+                "SIGNAL", key, lambda _: self.confirmed[key, "SIGNALS"].append(name), name=name
+            )
         elif choice < 0.8:
             self.request("CANCEL", key)
         else:
@@ -66,31 +79,64 @@ class Model:
         if choice < 0.2 and run["mail_address"] == "box":
             sends = [{"to": "other", "payload": "part"}]
             self.request(
-                "SUBMIT", key, lambda reply: self.nodes[key].append(reply["node"]), fence=run["fence"], key=name, sends=sends
+                "SUBMIT",
+                key,
+                lambda reply: self.nodes[key].append(reply["node"]),
+                fence=run["fence"],
+                key=name,
+                sends=sends,
             )
             return
-        body: dict[str, Any] = {"steps": [{"kind": rng.choice(["step"] * 4 + ["cleanup"]), "name": name}]}
+        body: dict[str, Any] = {
+            "steps": [{"kind": rng.choice(["step"] * 4 + ["cleanup"]), "name": name}]
+        }
         if choice > 0.4:
             self.runs.remove(run)
             body |= self.end_of_run(key)
-        self.request("UPDATE", key, lambda _: self.confirmed[key, "STEPS"].append(name), fence=run["fence"], **body)
+        self.request(
+            "UPDATE",
+            key,
+            lambda _: self.confirmed[key, "STEPS"].append(name),
+            fence=run["fence"],
+            **body,
+        )
 
     def end_of_run(self, key: Key) -> dict[str, Any]:
         rng = self.rng
         sleep = {"until_ms": self.desk.host.loop.clock.wall_ms() + rng.choice([0, 1, 300, 5000])}
-        signals = {"signals": [f"n{self.count + ahead}" for ahead in range(30)], "signals_after": rng.choice([0, 99])}
-        return rng.choice([
-            {"wait": sleep},
-            {"wait": sleep | signals},
-            {"wait": {"children": self.nodes[key]} if self.nodes[key] else sleep},
-            {"wait": sleep | signals, "state": "input-required", "event": "why?"},
-            {"state": rng.choice(["completed", "failed"])},
-        ])
+        signals = {
+            "signals": [f"n{self.count + ahead}" for ahead in range(30)],
+            "signals_after": rng.choice([0, 99]),
+        }
+        return rng.choice(
+            [
+                {"wait": sleep},
+                {"wait": sleep | signals},
+                {"wait": {"children": self.nodes[key]} if self.nodes[key] else sleep},
+                {"wait": sleep | signals, "state": "input-required", "event": "why?"},
+                {"state": rng.choice(["completed", "failed"])},
+            ]
+        )
 
     def fetch(self, box: str, count: int) -> None:
-        config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True, "ack_wait_ms": 20_000}
-        subject = self.client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": config})
-        self.open.append((subject, lambda reply: [self.on_burst(each | {"mail_address": box}) for each in reply["messages"]]))
+        config = {
+            "num_msgs": count,
+            "max_wait_ms": 0,
+            "hold": True,
+            "fence": True,
+            "ack_wait_ms": 20_000,
+        }
+        subject = self.client.publish(
+            f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": config}
+        )
+        self.open.append(
+            (
+                subject,
+                lambda reply: [
+                    self.on_burst(each | {"mail_address": box}) for each in reply["messages"]
+                ],
+            )
+        )
 
     def on_burst(self, run: Reply) -> None:
         box = run["mail_address"]
@@ -112,7 +158,11 @@ class Model:
     def play_round(self) -> None:
         rng, desk = self.rng, self.desk
         fault = rng.random()
-        with desk.system.full_disk() if fault < 0.05 and isinstance(desk.system, OneBroker) else nullcontext():
+        with (
+            desk.system.full_disk()
+            if fault < 0.05 and isinstance(desk.system, OneBroker)
+            else nullcontext()
+        ):
             for _ in range(rng.randint(1, 6)):
                 choice = rng.random()
                 if choice < 0.25:
@@ -138,14 +188,27 @@ class Model:
                 self.fetch(box, 1000)
             self.read_replies()
             for run in self.runs:
-                self.request("UPDATE", (run["mail_address"], run["task"]), fence=run["fence"], state="completed")
+                self.request(
+                    "UPDATE",
+                    (run["mail_address"], run["task"]),
+                    fence=run["fence"],
+                    state="completed",
+                )
             self.read_replies()
 
     def check(self) -> None:
         for box in BOXES:
-            assert good(self.client.command(f"TASK.LIST.{box}", {"state": "open", "why": True}))["tasks"] == []
+            assert (
+                good(self.client.command(f"TASK.LIST.{box}", {"state": "open", "why": True}))[
+                    "tasks"
+                ]
+                == []
+            )
         for ((box, task), verb), names in self.confirmed.items():
-            stored = [each["name"] for each in good(self.client.command(f"TASK.{verb}.{box}.{task}"))[verb.lower()]]
+            stored = [
+                each["name"]
+                for each in good(self.client.command(f"TASK.{verb}.{box}.{task}"))[verb.lower()]
+            ]
             assert len(stored) == len(set(stored))
             if verb == "SIGNALS" or (box, task) not in self.dropping:
                 assert [name for name in stored if name in names] == names

@@ -18,9 +18,13 @@ def payloads(runs: list[Reply]) -> list[str]:
     return [run["payload"] for run in runs]
 
 
-def children(desk: Desk, parent: Reply, count: int, to: str = "talk") -> tuple[list[str], list[Reply]]:
+def children(
+    desk: Desk, parent: Reply, count: int, to: str = "talk"
+) -> tuple[list[str], list[Reply]]:
     """Their nodes, and their runs."""
-    return [good(desk.submit(parent, to, f"k{number}"))["node"] for number in range(count)], desk.ready(to)
+    return [
+        good(desk.submit(parent, to, f"k{number}"))["node"] for number in range(count)
+    ], desk.ready(to)
 
 
 def test_sleep_has_no_worker_and_continues_with_the_input(desk: Desk) -> None:
@@ -31,7 +35,12 @@ def test_sleep_has_no_worker_and_continues_with_the_input(desk: Desk) -> None:
     desk.wait(DAY_S - 60)
     status = desk.status(run, details=True)
     assert (status["state"], status["attempts"][0]["outcome"]) == ("working", "waiting")
-    assert status["waiting"] | {"text": ""} == {"code": "sleep", "at_ms": until_ms, "name": "follow-up", "text": ""}
+    assert status["waiting"] | {"text": ""} == {
+        "code": "sleep",
+        "at_ms": until_ms,
+        "name": "follow-up",
+        "text": "",
+    }
     assert desk.ready() == []
     assert [(group["lag"], group["unacked"]) for group in desk.info()["groups"]] == [(0, 0)]
     desk.wait(60)
@@ -40,7 +49,10 @@ def test_sleep_has_no_worker_and_continues_with_the_input(desk: Desk) -> None:
     assert (again["payload"], again["priority"], again["deliveries"]) == ("topic", "urgent", 1)
     assert again["msg_id"] != run["msg_id"]
     good(desk.ack(again, "done"))
-    assert [each["outcome"] for each in desk.status(run, details=True)["attempts"]] == ["waiting", "completed"]
+    assert [each["outcome"] for each in desk.status(run, details=True)["attempts"]] == [
+        "waiting",
+        "completed",
+    ]
     assert desk.info()["messages"] == 1
     desk.check_nothing_stays()
 
@@ -107,7 +119,9 @@ def test_other_group_gets_the_input_once_and_can_take_over(desk: Desk) -> None:
     desk.park_for(desk.take(), 10)
     good(desk.boss.command("GROUP.REMOVE.box", {"group_name": "g"}))
     desk.wait(10)
-    assert [(each["task"], each["payload"]) for each in fetch(desk.boss, "new")] == [(run["task"], "topic")]
+    assert [(each["task"], each["payload"]) for each in fetch(desk.boss, "new")] == [
+        (run["task"], "topic")
+    ]
 
 
 def test_later_messages_wait_behind_the_one_that_continues(desk: Desk) -> None:
@@ -135,7 +149,11 @@ def test_deadline_cancellation_and_purge_end_a_wait(desk: Desk) -> None:
     desk.wait(30)
     good(desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"}))
     desk.wait(60)
-    assert [desk.status(run)["state"] for run in (late, canceled, purged)] == ["failed", "canceled", "canceled"]
+    assert [desk.status(run)["state"] for run in (late, canceled, purged)] == [
+        "failed",
+        "canceled",
+        "canceled",
+    ]
     assert desk.ready() == []
     desk.check_nothing_stays()
 
@@ -144,7 +162,11 @@ def test_time_closes_a_question_that_is_still_open(desk: Desk) -> None:
     open_one, answered, late = runs = [desk.start(name) for name in (b"open", b"answered", b"late")]
     wait = {"until_ms": desk.steps(open_one)["now_ms"] + 30_000, "children": ["0" * 16]}
     for run, timeout_ms in zip(runs, (40_000, 40_000, 20_000), strict=True):
-        good(desk.update(run, "input-required", event="why?", ask={"timeout_ms": timeout_ms}, wait=wait))
+        good(
+            desk.update(
+                run, "input-required", event="why?", ask={"timeout_ms": timeout_ms}, wait=wait
+            )
+        )
     question = desk.tree(open_one)[0]["question"]["id"]
     good(desk.answer(answered, "because"))
     desk.host.loop.clock.advance(100)
@@ -164,8 +186,17 @@ def test_wrong_wait_is_refused_with_its_cause() -> None:
         assert "name of a signal" in desk.park(run, signals=[""])["error"]
         assert "completed" in desk.update(run, "completed", wait={"until_ms": 1})["error"]
         for _ in range(2):  # the reply is lost
-            reply = good(desk.update(run, "working", header_block(msg_id="once"), wait={"until_ms": too_late_ms - 1}))
-        assert "waits" in desk.call("UPDATE", run, "boss", if_generation=reply["generation"], state="submitted")["error"]
+            reply = good(
+                desk.update(
+                    run, "working", header_block(msg_id="once"), wait={"until_ms": too_late_ms - 1}
+                )
+            )
+        assert (
+            "waits"
+            in desk.call(
+                "UPDATE", run, "boss", if_generation=reply["generation"], state="submitted"
+            )["error"]
+        )
 
 
 # --- Children ---------------------------------------------------------------------------------------------------------

@@ -50,7 +50,9 @@ def test_waiting_reader_learns_at_once_that_all_parts_are_void(desk: Desk) -> No
     reader.read()
 
     def wait() -> bytes:
-        return caller.publish(f"TASK.STREAM.box.{run['task']}", {"after": reader.after, "max_wait_ms": 10_000})
+        return caller.publish(
+            f"TASK.STREAM.box.{run['task']}", {"after": reader.after, "max_wait_ms": 10_000}
+        )
 
     first = wait()
     assert emit(desk, run, 2, first=3)["code"] == "INVALID_REQUEST"
@@ -70,7 +72,9 @@ def test_output_of_a_waiting_task_moves_to_the_disk(desk: Desk) -> None:
     desk.park_for(run, 3600)
     desk.wait(OUTPUT_KEEP_S)
     for broker in desk.brokers:
-        assert not any(each.mailboxes.outputs.memory.of("boss") for each in broker.broker.cluster.partitions())
+        assert not any(
+            each.mailboxes.outputs.memory.of("boss") for each in broker.broker.cluster.partitions()
+        )
     assert reader.read() == ["ab"]
     desk.wait(3600)
     again = desk.take()

@@ -12,7 +12,12 @@ from tests.mailbox.tasks.test_tasks import send
 
 SPACE = 256 * 1024
 RESERVE = 256 << 20
-REFUSALS = {"mailbox": "MAILBOX_FULL", "messages": "MAILBOX_FULL", "quota": "LIMIT_EXCEEDED", "disk": "STORAGE_FULL"}
+REFUSALS = {
+    "mailbox": "MAILBOX_FULL",
+    "messages": "MAILBOX_FULL",
+    "quota": "LIMIT_EXCEEDED",
+    "disk": "STORAGE_FULL",
+}
 _SETTINGS = {"mailbox": {"max_mailbox_bytes": SPACE}, "messages": {"max_mailbox_messages": 12}}
 
 
@@ -27,7 +32,9 @@ class TightDesk(Desk):
         super().__init__(is_cluster, **_SETTINGS.get(limit, {}))
         self.refusal = REFUSALS[limit]
         self.grant(
-            "eve may send box", "boss may manage $agents.reader", *[f"limit boss bytes={SPACE // 1024}KiB"] * (limit == "quota")
+            "eve may send box",
+            "boss may manage $agents.reader",
+            *[f"limit boss bytes={SPACE // 1024}KiB"] * (limit == "quota"),
         )
         for box in ("talk", "other"):
             self.keep(-1, box)
@@ -40,7 +47,9 @@ class TightDesk(Desk):
         def stat() -> StoreStat:
             used = real().used_bytes
             free = RESERVE + SPACE - used
-            return StoreStat(used, used, free, RESERVE + SPACE, writable=free >= RESERVE, reserve_bytes=RESERVE)
+            return StoreStat(
+                used, used, free, RESERVE + SPACE, writable=free >= RESERVE, reserve_bytes=RESERVE
+            )
 
         self.system.store.stat = stat
 
@@ -55,7 +64,15 @@ class TightDesk(Desk):
         good(send(self.boss, b"work", box, **headers))
         return self.take(box)
 
-    def finish(self, run: Reply, steps: int = 0, result: int = 1, *, state: str = "completed", is_read: bool = True) -> Reply:
+    def finish(
+        self,
+        run: Reply,
+        steps: int = 0,
+        result: int = 1,
+        *,
+        state: str = "completed",
+        is_read: bool = True,
+    ) -> Reply:
         """The sizes are bytes."""
         good(self.store(run, *[step(steps)] * bool(steps), state=state, result="r" * result))
         if is_read:

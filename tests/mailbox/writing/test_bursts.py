@@ -33,9 +33,14 @@ def test_messages_without_room_are_rejected() -> None:
     broker = InProcessBroker(max_mailbox_messages=3, max_mailbox_bytes=1000)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "count"})
-    assert [reply.get("code") for reply in client.send_run("count", [(b"", b"x")] * 5)] == [None] * 3 + ["MAILBOX_FULL"] * 2
+    assert [reply.get("code") for reply in client.send_run("count", [(b"", b"x")] * 5)] == [
+        None
+    ] * 3 + ["MAILBOX_FULL"] * 2
     client.command("MAILBOX.CREATE", {"name": "bytes"})
-    sizes = [reply.get("code") for reply in client.send_run("bytes", [(b"", b"x" * 600)] * 2 + [(b"", b"x")])]
+    sizes = [
+        reply.get("code")
+        for reply in client.send_run("bytes", [(b"", b"x" * 600)] * 2 + [(b"", b"x")])
+    ]
     assert sizes == [None, "MAILBOX_FULL", None]
     broker.close()
 
@@ -57,7 +62,9 @@ def test_commit_has_a_limited_number_of_messages() -> None:
         broker.broker.on_burst(client, run)
     broker.loop.run()
     assert client.command("MAILBOX.INFO.box")["messages"] == 100 * len(run) > COMMIT_OPS_MAX
-    largest = max(index for index, count in enumerate(broker.broker.commit.stats.changes_counts) if count)
+    largest = max(
+        index for index, count in enumerate(broker.broker.commit.stats.changes_counts) if count
+    )
     assert CHANGES_BUCKETS[largest] <= COMMIT_OPS_MAX
     broker.close()
 
@@ -65,25 +72,50 @@ def test_commit_has_a_limited_number_of_messages() -> None:
 def test_run_to_many_mailboxes_is_like_single_messages(tmp_path: Path) -> None:
     """The replies, the content and the audit log, whatever ends the common step."""
     messages = [
-        ("one", b"", b"1"), ("two", header_block(msg_id="a1"), b"2"), ("one", header_block(msg_id="a1"), b"3"),
-        ("one", header_block(msg_id="a1"), b"a duplicate"), ("three", b"", b"unknown"),
+        ("one", b"", b"1"),
+        ("two", header_block(msg_id="a1"), b"2"),
+        ("one", header_block(msg_id="a1"), b"3"),
+        ("one", header_block(msg_id="a1"), b"a duplicate"),
+        ("three", b"", b"unknown"),
         ("two", header_block(priority="high"), b"4"),
-        ("two", header_block(msg_id="a2"), b"5"), ("full", b"", b"6"), ("full", b"", b"x" * 900), ("full", b"", b"y" * 200),
-        ("one", b"", b"7"), ("own~wrong", b"", b"8"), ("own", b"", b"9"), ("two", b"", b"10"),
-        ("later", header_block(delay=5), b"11"), ("one", b"", b"12"),
+        ("two", header_block(msg_id="a2"), b"5"),
+        ("full", b"", b"6"),
+        ("full", b"", b"x" * 900),
+        ("full", b"", b"y" * 200),
+        ("one", b"", b"7"),
+        ("own~wrong", b"", b"8"),
+        ("own", b"", b"9"),
+        ("two", b"", b"10"),
+        ("later", header_block(delay=5), b"11"),
+        ("one", b"", b"12"),
     ]
     found = []
     for together in (False, True):
-        broker = InProcessBroker(tmp_path / str(together), audit_retention_s=3600, max_mailbox_bytes=1000, embedding="none")
+        broker = InProcessBroker(
+            tmp_path / str(together),
+            audit_retention_s=3600,
+            max_mailbox_bytes=1000,
+            embedding="none",
+        )
         client = broker.client()
         for name in ("one", "two", "full", "own~secret-token-of-the-owner", "later"):
             client.command("MAILBOX.CREATE", {"name": name})
-        replies = client.send_mixed(messages) if together else [client.send_mixed([message])[0] for message in messages]
+        replies = (
+            client.send_mixed(messages)
+            if together
+            else [client.send_mixed([message])[0] for message in messages]
+        )
         assert replies[-2].pop("delay_id")  # it is random
-        content = [client.command(f"MSG.QUERY.{name}")["messages"] for name in ("one", "two", "full", "later")]
+        content = [
+            client.command(f"MSG.QUERY.{name}")["messages"]
+            for name in ("one", "two", "full", "later")
+        ]
         found.append((replies, content, sorted(brief(broker), key=str)))
         broker.restart()
-        assert [client.command(f"MSG.QUERY.{name}")["messages"] for name in ("one", "two", "full", "later")] == content
+        assert [
+            client.command(f"MSG.QUERY.{name}")["messages"]
+            for name in ("one", "two", "full", "later")
+        ] == content
         broker.close()
     assert found[0] == found[1]
 
@@ -94,7 +126,11 @@ def test_failed_commit_for_many_mailboxes() -> None:
     client = broker.client()
     for name in ("one", "two"):
         client.command("MAILBOX.CREATE", {"name": name})
-    run = [(name, header_block(msg_id=f"id{number}"), b"x") for number in range(3) for name in ("one", "two")]
+    run = [
+        (name, header_block(msg_id=f"id{number}"), b"x")
+        for number in range(3)
+        for name in ("one", "two")
+    ]
     store.full = True
     assert [reply["code"] for reply in client.send_mixed(run)] == ["STORAGE_FULL"] * 6
     store.full = False

@@ -29,7 +29,9 @@ def broker() -> Iterator[OneBroker]:
 
 
 def stored(client: InProcessClient, box: str = "box") -> list[dict[str, Any]]:
-    messages: list[dict[str, Any]] = client.command(f"MSG.QUERY.{box}", {"encoding": "text", "limit": 1000})["messages"]
+    messages: list[dict[str, Any]] = client.command(
+        f"MSG.QUERY.{box}", {"encoding": "text", "limit": 1000}
+    )["messages"]
     return messages
 
 
@@ -72,7 +74,9 @@ class Model:
         self.world.advance(0)
         for wait_s, reply in zip(waits, map(self.client.decode, subjects), strict=True):
             is_waiting = one.due_ms > now_ms and not one.is_canceled
-            assert (not reply["error"]) == (is_waiting or (one.is_canceled and wait_s is None)), reply
+            assert (not reply["error"]) == (is_waiting or (one.is_canceled and wait_s is None)), (
+                reply
+            )
             if is_waiting and wait_s is not None:
                 one.due_ms = now_ms + 1000 * wait_s
                 assert reply["due_ms"] == one.due_ms
@@ -82,15 +86,20 @@ class Model:
         if wait_s is None:
             return self.client.publish(f"MSG.CANCEL.box.{one.first_reply['delay_id']}")
         if "task" in one.first_reply and self.random.random() < 0.5:
-            return self.client.publish(f"TASK.MOVE.box.{one.first_reply['task']}", {"delay": wait_s})
+            return self.client.publish(
+                f"TASK.MOVE.box.{one.first_reply['task']}", {"delay": wait_s}
+            )
         return self.client.publish(
-            f"MSG.MOVE.box.{one.first_reply['delay_id']}", {"at": self.world.clock.wall_ms() + 1000 * wait_s}
+            f"MSG.MOVE.box.{one.first_reply['delay_id']}",
+            {"at": self.world.clock.wall_ms() + 1000 * wait_s},
         )
 
     def lose_a_change(self) -> None:
         if isinstance(self.world, OneBroker):
             with self.world.full_disk():
-                self.publish(self.random.choice(self.planned[-5:]), self.random.choice((None, 1, 5)))
+                self.publish(
+                    self.random.choice(self.planned[-5:]), self.random.choice((None, 1, 5))
+                )
 
     def wait(self) -> None:
         self.world.advance(1)
@@ -103,13 +112,17 @@ class Model:
         now_ms = self.world.clock.wall_ms()
         live = [each for each in self.planned if not each.is_canceled]
         due = {each.name: each.due_ms for each in live if each.due_ms <= now_ms}
-        assert sorted((each["payload"], each["create_time_ms"]) for each in stored(self.client)) == sorted(due.items())
+        assert sorted(
+            (each["payload"], each["create_time_ms"]) for each in stored(self.client)
+        ) == sorted(due.items())
         assert self.client.command("MAILBOX.INFO.box")["delayed"] == len(live) - len(due)
         for each in self.planned[-5:]:
             if "task" in each.first_reply:
                 task = get(self.client, each.first_reply["task"])
                 assert task["state"] == ("canceled" if each.is_canceled else "submitted")
-                assert task.get("due_ms") == (None if each.is_canceled or each.name in due else each.due_ms)
+                assert task.get("due_ms") == (
+                    None if each.is_canceled or each.name in due else each.due_ms
+                )
 
 
 @pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.slow)])
@@ -127,7 +140,9 @@ def test_model(make: type[World], seed: int) -> None:
 @pytest.mark.parametrize("command", ["CANCEL", "MOVE"])
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("task", ["", "new"])
-def test_request_and_due_time_in_one_commit(broker: OneBroker, command: str, is_first: bool, task: str) -> None:
+def test_request_and_due_time_in_one_commit(
+    broker: OneBroker, command: str, is_first: bool, task: str
+) -> None:
     client, partition = broker.client(), broker.broker.partition
     delay_id = client.send("box", b"x", delay=1, **({"task": task} if task else {}))["delay_id"]
     mailbox = partition.mailboxes.find(b"box", None)
@@ -154,12 +169,19 @@ def test_message_is_due_while_its_cancellation_fails(broker: OneBroker) -> None:
 
 
 def test_message_of_an_earlier_release_becomes_due(broker: OneBroker) -> None:
-    mailbox_id, now_ms = broker.broker.partition.mailboxes.find(b"box", None).id, broker.clock.wall_ms()
+    mailbox_id, now_ms = (
+        broker.broker.partition.mailboxes.find(b"box", None).id,
+        broker.clock.wall_ms(),
+    )
     key, state_key, batch = delayed_key(mailbox_id, now_ms + 5000, 1), pack_u64(mailbox_id), Batch()
-    record = pack_message(key, StoredMessage(now_ms, 0, header_block(delay=5), b"", b"", b"", b"old"))
+    record = pack_message(
+        key, StoredMessage(now_ms, 0, header_block(delay=5), b"", b"", b"", b"old")
+    )
     state = unpack_state(state_key, broker.store.get(Table.STATE, state_key) or b"")
     batch.put(Table.DELAYED, key, record)
-    batch.put(Table.STATE, state_key, pack_state(state_key, state._replace(delayed=1, size=len(record))))
+    batch.put(
+        Table.STATE, state_key, pack_state(state_key, state._replace(delayed=1, size=len(record)))
+    )
     broker.store.commit(batch)
     broker.restart()
     broker.advance(5)
@@ -225,13 +247,22 @@ def test_moved_message_keeps_its_options(broker: OneBroker) -> None:
     client = broker.client()
     client.command("MAILBOX.UPDATE.box", {"key_limit": 1})
     client.send("box", b"first", priority="urgent", fair_key="anna")
-    delay_id = client.send("box", b"second", delay=100, priority="urgent", fair_key="anna", tags="a")["delay_id"]
+    delay_id = client.send(
+        "box", b"second", delay=100, priority="urgent", fair_key="anna", tags="a"
+    )["delay_id"]
     client.command(f"MSG.MOVE.box.{delay_id}", {"delay": 1})
     broker.advance(1)
     [first] = fetch(client)
-    client.command("MSG.ACK.box", {"group_name": "g", "msg_id": first["msg_id"], "fence": first["fence"]})
+    client.command(
+        "MSG.ACK.box", {"group_name": "g", "msg_id": first["msg_id"], "fence": first["fence"]}
+    )
     [second] = fetch(client)
-    assert (second["payload"], second["priority"], second["tags"], "expires_at" in second) == ("second", "urgent", ["a"], False)
+    assert (second["payload"], second["priority"], second["tags"], "expires_at" in second) == (
+        "second",
+        "urgent",
+        ["a"],
+        False,
+    )
 
 
 def test_next_agent_waits_for_the_due_time(broker: OneBroker) -> None:
@@ -251,9 +282,10 @@ def test_acknowledgement_opens_a_delayed_task_elsewhere() -> None:
     client.send(here, b"x")
     [message] = fetch(client, box=here)
     item = {"to": there, "payload": "next", "headers": {"mq9-task": "new", "mq9-delay": "60"}}
-    [task] = client.command(f"MSG.ACK.{here}", {"group_name": "g", "msg_id": 1, "fence": message["fence"], "sends": [item]})[
-        "tasks"
-    ]
+    [task] = client.command(
+        f"MSG.ACK.{here}",
+        {"group_name": "g", "msg_id": 1, "fence": message["fence"], "sends": [item]},
+    )["tasks"]
     cluster.advance(1)
     assert fetch(client, box=there) == []
     assert not client.command(f"TASK.MOVE.{there}.{task}", {"at": 1})["error"]
@@ -265,8 +297,13 @@ def test_acknowledgement_opens_a_delayed_task_elsewhere() -> None:
 @pytest.mark.parametrize("storage", ["mailbox", "message"])
 def test_messages_in_memory(broker: OneBroker, storage: str) -> None:
     client = broker.client()
-    client.command("MAILBOX.CREATE", {"name": "fast", "storage": "memory" if storage == "mailbox" else "disk"})
-    first, second = (client.send("fast", payload, delay=5, storage="memory")["delay_id"] for payload in (b"1", b"2"))
+    client.command(
+        "MAILBOX.CREATE", {"name": "fast", "storage": "memory" if storage == "mailbox" else "disk"}
+    )
+    first, second = (
+        client.send("fast", payload, delay=5, storage="memory")["delay_id"]
+        for payload in (b"1", b"2")
+    )
     client.command(f"MSG.CANCEL.fast.{first}")
     client.command(f"MSG.MOVE.fast.{second}", {"delay": 9})
     broker.advance(8)
@@ -278,7 +315,15 @@ def test_messages_in_memory(broker: OneBroker, storage: str) -> None:
 def test_wrong_requests(broker: OneBroker) -> None:
     client = broker.client()
     delay_id = client.send("box", b"x", delay=5, msg_id="one")["delay_id"]
-    for body in ({}, {"delay": 1, "at": 1}, {"delay": -1}, {"delay": 1e300}, {"at": 9e9}, {"at": -1}, {"delay": "5"}):
+    for body in (
+        {},
+        {"delay": 1, "at": 1},
+        {"delay": -1},
+        {"delay": 1e300},
+        {"at": 9e9},
+        {"at": -1},
+        {"delay": "5"},
+    ):
         assert client.command(f"MSG.MOVE.box.{delay_id}", body)["code"] == "INVALID_REQUEST"
     for subject in (f"talk.{delay_id}", "box.-1", "box.1", "box." + "f" * 16):
         assert client.command(f"MSG.CANCEL.{subject}")["code"] == "MESSAGE_NOT_FOUND"

@@ -61,8 +61,13 @@ def test_ascending_ids_share_rows() -> None:
 def test_mailboxes_share_rows(broker: InProcessBroker) -> None:
     """A client numbers its messages with one counter, whatever their mailbox."""
     boxes = _create(broker, 16)
-    sends = [(box, header_block(msg_id=f"client{number:04x}"), b"x") for number, box in enumerate(boxes * 4)]
-    assert [reply["msg_id"] for reply in broker.client().send_mixed(sends)] == [1] * 16 + [2] * 16 + [3] * 16 + [4] * 16
+    sends = [
+        (box, header_block(msg_id=f"client{number:04x}"), b"x")
+        for number, box in enumerate(boxes * 4)
+    ]
+    assert [reply["msg_id"] for reply in broker.client().send_mixed(sends)] == [1] * 16 + [
+        2
+    ] * 16 + [3] * 16 + [4] * 16
     assert _rows(broker) == 4
     for _ in range(2):
         assert all(reply.get("duplicate") for reply in broker.client().send_mixed(sends))
@@ -89,7 +94,10 @@ def test_one_id_for_many_mailboxes(broker: InProcessBroker) -> None:
     assert not any("duplicate" in reply for reply in broker.client().send_mixed(sends))
     broker.advance(WINDOW_S / 2)
     assert not any(_is_new(broker.client(), "news", box) for box in boxes)
-    assert max(len(row) for _, row in broker.broker.store.scan(Table.IDS, *ALL_ROWS)) < 30 * ENTRIES_MAX
+    assert (
+        max(len(row) for _, row in broker.broker.store.scan(Table.IDS, *ALL_ROWS))
+        < 30 * ENTRIES_MAX
+    )
     broker.advance(WINDOW_S / 2)
     assert all(_is_new(broker.client(), "news", box) for box in boxes)
     assert not any(_is_new(broker.client(), "news", box) for box in boxes)
@@ -122,14 +130,21 @@ def test_rows_of_earlier_releases_are_valid(broker: InProcessBroker) -> None:
     batch = Batch()
     for row_key, content in (
         (dedup_key(mailbox, b"id1"), pack_u64(7) + pack_u64(until_ms)),
-        (shared_ids_key(mailbox, b"id"), struct.pack(">BqQBqQ", ord("2"), 8, until_ms, ord("3"), 9, until_ms)),
+        (
+            shared_ids_key(mailbox, b"id"),
+            struct.pack(">BqQBqQ", ord("2"), 8, until_ms, ord("3"), 9, until_ms),
+        ),
     ):
         batch.put(Table.DEDUP, row_key, seal(row_key, content))
     store.commit(batch)
     broker.restart()
     client = broker.client()
     for number in (1, 2, 3):
-        assert client.send("box", b"", msg_id=f"id{number}") == {"error": "", "msg_id": 6 + number, "duplicate": True}
+        assert client.send("box", b"", msg_id=f"id{number}") == {
+            "error": "",
+            "msg_id": 6 + number,
+            "duplicate": True,
+        }
     run = [(header_block(msg_id=f"id{number}"), b"x") for number in (4, 3, 5)]
     assert ["duplicate" in reply for reply in client.send_run("box", run)] == [False, True, False]
     broker.advance(WINDOW_S)
@@ -142,4 +157,6 @@ def test_row_of_a_single_server_is_split_by_slot() -> None:
     entries = [ENTRY.pack(49, 7, 1, mailbox_id(b"", 1, slot)) for slot in (3, 3, 5)]
     assert split_entries(b"".join(entries)) == {3: entries[0] * 2, 5: entries[2]}
     is_full = ENTRY.pack(0, 0, 1, 0)
-    assert split_entries(entries[0] + is_full) == {slot: entries[0] * (slot == 3) + is_full for slot in range(SLOTS)}
+    assert split_entries(entries[0] + is_full) == {
+        slot: entries[0] * (slot == 3) + is_full for slot in range(SLOTS)
+    }

@@ -39,11 +39,18 @@ class File:
 
     def reference(self, **other: object) -> dict[str, Any]:
         content = b"".join(self.parts)
-        fields = {"id": self.id, "mailbox": self.mailbox, "size": len(content), "parts": len(self.parts)}
+        fields = {
+            "id": self.id,
+            "mailbox": self.mailbox,
+            "size": len(content),
+            "parts": len(self.parts),
+        }
         return {"$object": {**fields, "sha256": hashlib.sha256(content).hexdigest(), **other}}
 
     def put_part(self, client: InProcessClient, part: int, data: bytes) -> dict[str, Any]:
-        return client.command(f"OBJECT.PUT.{self.mailbox}", data, header_block(object=self.id, part=part))
+        return client.command(
+            f"OBJECT.PUT.{self.mailbox}", data, header_block(object=self.id, part=part)
+        )
 
     def put(self, client: InProcessClient) -> File:
         for part in reversed(range(len(self.parts))):
@@ -51,19 +58,37 @@ class File:
         return self
 
     def send(self, client: InProcessClient, **headers: str | float) -> dict[str, Any]:
-        return client.send(self.mailbox, json.dumps(self.reference()).encode(), object=self.header, **headers)
+        return client.send(
+            self.mailbox, json.dumps(self.reference()).encode(), object=self.header, **headers
+        )
 
     def item(self, to: str = "", **headers: str) -> dict[str, Any]:
         """An element of `sends`."""
-        names = {f"mq9-{name.replace('_', '-')}": value for name, value in {"object": self.header, **headers}.items()}
+        names = {
+            f"mq9-{name.replace('_', '-')}": value
+            for name, value in {"object": self.header, **headers}.items()
+        }
         return {"to": to or self.mailbox, "payload": json.dumps(self.reference()), "headers": names}
 
-    def complete(self, client: InProcessClient, message: dict[str, Any], **headers: str) -> dict[str, Any]:
-        body = {"fence": message["fence"], "state": "completed", "result": self.reference(type="bytes")}
-        return client.command(f"TASK.UPDATE.{self.mailbox}.{message['task']}", body, header_block(object=self.header, **headers))
+    def complete(
+        self, client: InProcessClient, message: dict[str, Any], **headers: str
+    ) -> dict[str, Any]:
+        body = {
+            "fence": message["fence"],
+            "state": "completed",
+            "result": self.reference(type="bytes"),
+        }
+        return client.command(
+            f"TASK.UPDATE.{self.mailbox}.{message['task']}",
+            body,
+            header_block(object=self.header, **headers),
+        )
 
     def exists(self, client: InProcessClient) -> bool:
-        replies = [client.command(f"OBJECT.GET.{self.mailbox}", {"id": self.id, "part": part}) for part in range(len(self.parts))]
+        replies = [
+            client.command(f"OBJECT.GET.{self.mailbox}", {"id": self.id, "part": part})
+            for part in range(len(self.parts))
+        ]
         if all(reply.get("code") == "OBJECT_NOT_FOUND" for reply in replies):
             return False
         assert tuple(base64.b64decode(reply["data"]) for reply in replies) == self.parts
@@ -72,7 +97,10 @@ class File:
 
 def create(world: World) -> None:
     client = world.client()
-    client.command("MAILBOX.CREATE", {"name": "box", "max_deliver": 1, "dead_letter": "letters", "task_keep": 5})
+    client.command(
+        "MAILBOX.CREATE",
+        {"name": "box", "max_deliver": 1, "dead_letter": "letters", "task_keep": 5},
+    )
     for name in ("talk", "other"):
         client.command("MAILBOX.CREATE", {"name": name})
 
@@ -95,7 +123,13 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
     world.close()
 
 
-def ack(client: InProcessClient, message: dict[str, Any], box: str = "box", header: bytes = b"", **fields: Any) -> dict[str, Any]:
+def ack(
+    client: InProcessClient,
+    message: dict[str, Any],
+    box: str = "box",
+    header: bytes = b"",
+    **fields: Any,
+) -> dict[str, Any]:
     body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **fields}
     return client.command(f"MSG.ACK.{box}", body, header)
 
@@ -135,7 +169,11 @@ def test_file_is_readable_until_its_message_is_deleted(world: World) -> None:
 def test_file_is_removed_with_its_message(broker: OneBroker, way: str) -> None:
     client = broker.client()
     file = File().put(client)
-    options: dict[str, dict[str, Any]] = {"ttl": {"ttl": 3}, "key": {"key": "k"}, "delay": {"delay": 1, "ttl": 2}}
+    options: dict[str, dict[str, Any]] = {
+        "ttl": {"ttl": 3},
+        "key": {"key": "k"},
+        "delay": {"delay": 1, "ttl": 2},
+    }
     sent = file.send(client, **options.get(way, {"delay": 60}))
     broker.advance(2)
     assert file.exists(client)
@@ -221,7 +259,14 @@ def test_mistakes_get_errors_that_name_them(broker: OneBroker) -> None:
     assert File("missing").put_part(client, 0, b"")["code"] == "MAILBOX_NOT_FOUND"
     assert not File("missing").exists(client)
     file.put(client)
-    for wrong in ({"id": "0" * 32}, {"mailbox": "other"}, {"size": 1}, {"parts": 2}, {"sha256": "x"}, {"note": "text"}):
+    for wrong in (
+        {"id": "0" * 32},
+        {"mailbox": "other"},
+        {"size": 1},
+        {"parts": 2},
+        {"sha256": "x"},
+        {"note": "text"},
+    ):
         reply = client.send("box", json.dumps(file.reference(**wrong)).encode(), object=file.header)
         assert (reply["code"], next(iter(wrong)) in reply["error"]) == ("INVALID_REQUEST", True)
     assert client.send("box", b"{}", object=file.id)["code"] == "INVALID_HEADER"
@@ -234,11 +279,22 @@ def test_no_other_way_stores_the_header(broker: OneBroker) -> None:
     payload, header = json.dumps(file.reference()).encode(), header_block(object=file.header)
     schedule = {"name": "daily", "every": 60, "message": file.item()}
     assert client.command("SCHEDULE.SET.box", schedule)["code"] == "INVALID_REQUEST"
-    assert client.command("AGENT.SEND", payload, header_block(object=file.header, capability="x"))["code"] == "INVALID_REQUEST"
-    assert "mq9-object" in broker.client().command("MAILBOX.MSG.box.normal", payload, header)["error"]
-    assert [each.get("code") for each in client.send_run("other", [(header, payload)] * 3)] == ["OBJECT_NOT_FOUND"] * 3
+    assert (
+        client.command("AGENT.SEND", payload, header_block(object=file.header, capability="x"))[
+            "code"
+        ]
+        == "INVALID_REQUEST"
+    )
+    assert (
+        "mq9-object" in broker.client().command("MAILBOX.MSG.box.normal", payload, header)["error"]
+    )
+    assert [each.get("code") for each in client.send_run("other", [(header, payload)] * 3)] == [
+        "OBJECT_NOT_FOUND"
+    ] * 3
     for line in (b" MQ9-Object : %b", b"a: b\nmq9-object: %b", b"mq9-object:\r\nmq9-object: %b"):
-        client.command("MSG.SEND.other", payload, b"NATS/1.0\r\n%b\r\n\r\n" % (line % file.header.encode()))
+        client.command(
+            "MSG.SEND.other", payload, b"NATS/1.0\r\n%b\r\n\r\n" % (line % file.header.encode())
+        )
     assert [each["headers"] for each in fetch(client, box="other")] == [{"a": "b"}]
 
 
@@ -266,7 +322,9 @@ def test_acknowledged_message_passes_its_file_on(world: World, to: str) -> None:
     file.send(client)
     ack(client, fetch(client)[0], outcome="dead")
     world.advance(1)
-    assert ack(client, fetch(client, box="letters")[0], "letters", sends=[file.item(to)]) == {"error": ""}
+    assert ack(client, fetch(client, box="letters")[0], "letters", sends=[file.item(to)]) == {
+        "error": ""
+    }
     client.command("MSG.DELETE.letters.1")
     world.advance(1)
     [returned] = fetch(client, box=to)
@@ -297,7 +355,9 @@ def test_duplicate_in_sends_keeps_no_file(world: World) -> None:
     client = world.client()
     client.send("box", b"job")
     client.send("other", b"earlier", msg_id="known")
-    assert ack(client, fetch(client)[0], sends=[File("other").item(msg_id="known", session="talk")]) == {"error": ""}
+    assert ack(
+        client, fetch(client)[0], sends=[File("other").item(msg_id="known", session="talk")]
+    ) == {"error": ""}
     world.advance(1)
     assert ["mq9-object" in each["headers"] for each in fetch(client, box="talk")] == [False]
     assert rows(world, Table.OBJECT) == 0
@@ -322,7 +382,9 @@ def test_result_stays_as_long_as_its_task(world: World) -> None:
     [job], file = fetch(client), File()
     assert file.complete(client, job)["code"] == "OBJECT_NOT_FOUND"
     file.put(client)
-    assert [file.complete(client, job, msg_id="once")["state"] for _ in range(2)] == ["completed"] * 2
+    assert [file.complete(client, job, msg_id="once")["state"] for _ in range(2)] == [
+        "completed"
+    ] * 2
     assert file.complete(client, job)["code"] == "TASK_ENDED"
     client.command("MSG.DELETE.box.1")
     world.restart()
@@ -342,7 +404,10 @@ def test_later_result_replaces_the_file(broker: OneBroker) -> None:
     task = client.send("box", b"job", task="new")["task"]
     [job], file = fetch(client), File().put(client)
     body = {"fence": job["fence"], "result": file.reference()}
-    assert client.command(f"TASK.UPDATE.box.{task}", body, header_block(object=file.header))["state"] == "working"
+    assert (
+        client.command(f"TASK.UPDATE.box.{task}", body, header_block(object=file.header))["state"]
+        == "working"
+    )
     update(client, job, state="completed", result=file.reference())
     assert "result_object" not in get(client, task)
     assert_gone(broker, file)
@@ -402,7 +467,9 @@ def test_context_contains_no_reference(broker: OneBroker) -> None:
     client = broker.client()
     client.send("box", b"the report follows", session="talk")
     File().put(client).send(client, session="talk")
-    reply = client.publish("MSG.SEND.other", b"where is the report?", header_block(session="talk", context=2000))
+    reply = client.publish(
+        "MSG.SEND.other", b"where is the report?", header_block(session="talk", context=2000)
+    )
     broker.loop.run_until(lambda: any(subject == reply for subject, _, _ in client.received))
     context = json.loads(fetch(client, box="other")[0]["headers"]["mq9-context"])
     assert [each["text"] for each in context["messages"]] == ["the report follows"]
@@ -412,7 +479,10 @@ def test_holds_of_many_slots_can_arrive_in_any_order(broker: OneBroker) -> None:
     client = broker.client()
     file = File().put(client)
     file.send(client)
-    objects, backend = broker.broker.partition.mailboxes.large_objects, broker.broker.partition.durable
+    objects, backend = (
+        broker.broker.partition.mailboxes.large_objects,
+        broker.broker.partition.durable,
+    )
     mailbox = broker.broker.partition.mailboxes.find(b"box", None)
     link = objects.of_message(mailbox, 1)
     assert link is not None
@@ -432,7 +502,10 @@ def test_verify_finds_a_missing_part(tmp_path: Path) -> None:
     File().put(broker.client()).send(broker.client())
     broker.close()
     store, batch = LmdbStore(tmp_path, ballast_bytes=0), Batch()
-    batch.delete(Table.OBJECT, next(key for key in store.keys(Table.OBJECT, b"", b"\xff", 9) if key[8] == ObjectRow.PART))
+    batch.delete(
+        Table.OBJECT,
+        next(key for key in store.keys(Table.OBJECT, b"", b"\xff", 9) if key[8] == ObjectRow.PART),
+    )
     store.commit(batch)
     store.close()
     assert [(each.address, each.detail) for each in verify_directory(tmp_path).findings] == [

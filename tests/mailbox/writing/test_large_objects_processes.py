@@ -23,7 +23,13 @@ async def ask(url: str, *requests: tuple[str, Any, dict[str, str]]) -> list[dict
     replies = []
     for command, body, headers in requests:
         payload = body if isinstance(body, bytes) else json.dumps(body).encode()
-        replies.append(json.loads((await client.request(f"$mq9.AI.{command}", payload, 60, headers=headers or None)).data))
+        replies.append(
+            json.loads(
+                (
+                    await client.request(f"$mq9.AI.{command}", payload, 60, headers=headers or None)
+                ).data
+            )
+        )
     await client.close()
     return replies
 
@@ -31,18 +37,34 @@ async def ask(url: str, *requests: tuple[str, Any, dict[str, str]]) -> list[dict
 @pytest.mark.anyio
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_file_after_crash_backup_and_conversion(start_server: MakeServer, tmp_path: Path) -> None:
+async def test_file_after_crash_backup_and_conversion(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     file = File(parts=tuple(random.Random(part).randbytes(512 * 1024) for part in range(3)))
-    gets: list[tuple[str, Any, dict[str, str]]] = [("OBJECT.GET.box", {"id": file.id, "part": part}, {}) for part in range(3)]
+    gets: list[tuple[str, Any, dict[str, str]]] = [
+        ("OBJECT.GET.box", {"id": file.id, "part": part}, {}) for part in range(3)
+    ]
     server = start_server(data_dir=tmp_path / "original")
     *_, fetched = await ask(
         server.url,
         ("MAILBOX.CREATE", {"name": "box", "dead_letter": "letters", "max_deliver": 9}, {}),
-        *[("OBJECT.PUT.box", data, {"mq9-object": file.id, "mq9-part": str(part)}) for part, data in enumerate(file.parts)],
+        *[
+            ("OBJECT.PUT.box", data, {"mq9-object": file.id, "mq9-part": str(part)})
+            for part, data in enumerate(file.parts)
+        ],
         ("MSG.SEND.box", file.reference(), {"mq9-object": file.header}),
-        ("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}, {}),
+        (
+            "MSG.FETCH.box",
+            {"group_name": "g", "deliver": "earliest", "config": {"fence": True}},
+            {},
+        ),
     )
-    dead = {"group_name": "g", "msg_id": 1, "fence": fetched["messages"][0]["fence"], "outcome": "dead"}
+    dead = {
+        "group_name": "g",
+        "msg_id": 1,
+        "fence": fetched["messages"][0]["fence"],
+        "outcome": "dead",
+    }
     assert await ask(server.url, ("MSG.ACK.box", dead, {})) == [{"error": ""}]
     server.kill()
     Cli(None).ok("backup", str(tmp_path / "original"), str(tmp_path / "backup"))

@@ -30,16 +30,23 @@ def broker(tmp_path: Path) -> Iterator[ArchivingBroker]:
     broker.close()
 
 
-def _send(client: InProcessClient, payload: bytes, storage: str, box: str = "box", **options: str) -> dict[str, Any]:
+def _send(
+    client: InProcessClient, payload: bytes, storage: str, box: str = "box", **options: str
+) -> dict[str, Any]:
     return client.command(f"MSG.SEND.{box}", payload, _header(storage, **options))
 
 
 def _payloads(client: InProcessClient) -> list[str]:
-    return [base64.b64decode(each["payload"]).decode() for each in client.command("MSG.QUERY.box", {"limit": 1000})["messages"]]
+    return [
+        base64.b64decode(each["payload"]).decode()
+        for each in client.command("MSG.QUERY.box", {"limit": 1000})["messages"]
+    ]
 
 
 @pytest.mark.parametrize("command", ["MSG.SEND.box", "MAILBOX.MSG.box.normal"])
-def test_reply_for_a_signal_does_not_wait_for_the_disk(broker: ArchivingBroker, command: str) -> None:
+def test_reply_for_a_signal_does_not_wait_for_the_disk(
+    broker: ArchivingBroker, command: str
+) -> None:
     client = broker.client()
     client.publish(command, b"durable", header_block(priority="normal"))
     reply = client.publish(command, b"signal", _header("memory"))
@@ -65,15 +72,22 @@ def test_signal_with_options(broker: ArchivingBroker) -> None:
     assert _payloads(client) == ["a", "b", "later"]
 
 
-@pytest.mark.parametrize(("storage", "options"), [("paper", {}), ("memory", {"task": "new"}), ("memory", {"session": "box"})])
-def test_storage_that_is_not_possible(broker: ArchivingBroker, storage: str, options: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    ("storage", "options"),
+    [("paper", {}), ("memory", {"task": "new"}), ("memory", {"session": "box"})],
+)
+def test_storage_that_is_not_possible(
+    broker: ArchivingBroker, storage: str, options: dict[str, str]
+) -> None:
     assert _send(broker.client(), b"x", storage, **options)["code"] == "INVALID_HEADER"
 
 
 def test_mailbox_in_memory_has_no_archive(broker: ArchivingBroker) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "signals", "storage": "memory"})
-    assert [_send(client, b"x", each, "signals").get("code") for each in ("memory", "disk", "archive")] == [
+    assert [
+        _send(client, b"x", each, "signals").get("code") for each in ("memory", "disk", "archive")
+    ] == [
         None,
         None,
         "INVALID_HEADER",

@@ -18,24 +18,49 @@ from mq9.testing.broker import InProcessBroker, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 
 TOKEN = "~secret-token-of-the-owner"
-GRANTS = "anyone may manage, send >\nanyone never send closed\nanyone never send small max-bytes=1KiB"
+GRANTS = (
+    "anyone may manage, send >\nanyone never send closed\nanyone never send small max-bytes=1KiB"
+)
 BOXES: dict[str, dict[str, Any]] = {
     **{f"box{number}": {} for number in range(12)},
-    "closed": {}, "small": {}, "own" + TOKEN: {}, "brief": {"ttl": 20}, "memory": {"storage": "memory"},
+    "closed": {},
+    "small": {},
+    "own" + TOKEN: {},
+    "brief": {"ttl": 20},
+    "memory": {"storage": "memory"},
 }
-OTHERS = ("unknown", "own", "own~wrong-token-of-a-stranger", "box0" + TOKEN, "$js.stream", "$mqtt.queue")
+OTHERS = (
+    "unknown",
+    "own",
+    "own~wrong-token-of-a-stranger",
+    "box0" + TOKEN,
+    "$js.stream",
+    "$mqtt.queue",
+)
 TRACE = b"traceparent: 00-%032x-%016x-00\r\n" % (1, 1)
-LIMITS: dict[str, Any] = {"max_mailbox_messages": 70, "max_mailbox_bytes": 40_000, "dedup_window_s": 15}
+LIMITS: dict[str, Any] = {
+    "max_mailbox_messages": 70,
+    "max_mailbox_bytes": 40_000,
+    "dedup_window_s": 15,
+}
 TABLES = (Table.MESSAGE, Table.STATE, Table.IDS)
 
 
 def random_run(rng: random.Random, sent: int) -> list[tuple[str, bytes, bytes]]:
     run = []
     for number in range(sent, sent + 16):
-        address = rng.choice([*BOXES, *OTHERS]) if rng.random() < 0.15 else f"box{rng.randrange(12)}"
+        address = (
+            rng.choice([*BOXES, *OTHERS]) if rng.random() < 0.15 else f"box{rng.randrange(12)}"
+        )
         with_id = header_block(msg_id=f"{number:08x}")
         header = rng.choices(
-            (b"", with_id, with_id[:-2] + TRACE + b"\r\n", header_block(msg_id=f"{number // 30:08x}"), header_block(ttl=5)),
+            (
+                b"",
+                with_id,
+                with_id[:-2] + TRACE + b"\r\n",
+                header_block(msg_id=f"{number // 30:08x}"),
+                header_block(ttl=5),
+            ),
             (10, 20, 5, 10, 1),
         )[0]
         run.append((address, header, rng.randbytes(rng.choice((0, 10, 10, 10, 100, 3000)))))
@@ -56,11 +81,17 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
     if seed % 2:
         for each in cluster.brokers.values() if cluster is not None else (broker,):
             each.broker.access.load(GRANTS)
-        client.access = broker.broker.access.access_of(Identity(Principal("anna"), "key", ""), "192.0.2.1")
+        client.access = broker.broker.access.access_of(
+            Identity(Principal("anna"), "key", ""), "192.0.2.1"
+        )
     found: list[object] = []
     for step in range(80):
         run = random_run(rng, 16 * step)
-        replies = client.send_mixed(run) if is_together else [client.send_mixed([message])[0] for message in run]
+        replies = (
+            client.send_mixed(run)
+            if is_together
+            else [client.send_mixed([message])[0] for message in run]
+        )
         # a full mailbox can name either of its limits
         found += [reply | {"error": ""} for reply in replies]
         broker.advance(rng.choice((0, 0.001, 1)))
@@ -72,17 +103,29 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
 @pytest.mark.parametrize(
     # without names: a single server; with one: its partitions. An odd seed has access control
     ("seed", "brokers"),
-    [(2, ""), (1, "abc"), *[pytest.param(*each, marks=pytest.mark.slow) for each in ((1, ""), (1, "a"), (2, "a"), (2, "abc"))]],
+    [
+        (2, ""),
+        (1, "abc"),
+        *[
+            pytest.param(*each, marks=pytest.mark.slow)
+            for each in ((1, ""), (1, "a"), (2, "a"), (2, "abc"))
+        ],
+    ],
 )
 def test_all_ways_have_the_same_results(seed: int, brokers: str, tmp_path: Path) -> None:
     """C stages no messages for a store in memory, whose ids also have other rows."""
     in_c = results(seed, LmdbStore(tmp_path / "runs", sync=False), brokers)
     replies = [reply for reply in in_c if isinstance(reply, dict)]
-    assert {"MAILBOX_FULL", "MAILBOX_NOT_FOUND", "FORBIDDEN" if seed % 2 else "INVALID_REQUEST"} <= {
-        reply.get("code") for reply in replies
-    }
+    assert {
+        "MAILBOX_FULL",
+        "MAILBOX_NOT_FOUND",
+        "FORBIDDEN" if seed % 2 else "INVALID_REQUEST",
+    } <= {reply.get("code") for reply in replies}
     assert any("duplicate" in reply for reply in replies)
-    assert results(seed, LmdbStore(tmp_path / "single", sync=False), brokers, is_together=False) == in_c
+    assert (
+        results(seed, LmdbStore(tmp_path / "single", sync=False), brokers, is_together=False)
+        == in_c
+    )
     assert results(seed, MemoryStore(), brokers)[:-1] == in_c[:-1]
 
 

@@ -36,7 +36,9 @@ MESSAGES = [
 
 def _client(path: Path, access: str) -> tuple[InProcessBroker, InProcessClient]:
     path.write_text("")
-    broker = InProcessBroker(max_mailbox_messages=4, max_mailbox_bytes=1500, access_file=str(path), embedding="none")
+    broker = InProcessBroker(
+        max_mailbox_messages=4, max_mailbox_bytes=1500, access_file=str(path), embedding="none"
+    )
     client = broker.client()
     for name in ("full", "large", "small", "forbidden"):
         client.command("MAILBOX.CREATE", {"name": name})
@@ -62,11 +64,15 @@ def _client(path: Path, access: str) -> tuple[InProcessBroker, InProcessClient]:
         ("forbidden", {"FORBIDDEN", "MAILBOX_FULL", "INVALID_HEADER", None}),
     ],
 )
-def test_replies_are_those_of_single_messages(tmp_path: Path, mailbox: str, codes: set[str | None], access: str) -> None:
+def test_replies_are_those_of_single_messages(
+    tmp_path: Path, mailbox: str, codes: set[str | None], access: str
+) -> None:
     together, client = _client(tmp_path / "together", access)
     replies = client.send_run(mailbox, MESSAGES)
     one_by_one, client = _client(tmp_path / "one", access)
-    expected: list[dict[str, Any]] = [reply for message in MESSAGES for reply in client.send_run(mailbox, [message])]
+    expected: list[dict[str, Any]] = [
+        reply for message in MESSAGES for reply in client.send_run(mailbox, [message])
+    ]
     for reply in (*replies, *expected):
         # the text names one of the limits, and a large message can exceed both
         reply["error"] = bool(reply["error"])

@@ -12,17 +12,24 @@ from mq9.testing.broker import InProcessBroker, InProcessClient
 NOW = {"max_wait_ms": 0}
 
 
-def fetch(client: InProcessClient, box: str, group: str = "g", count: int = 100, **fields: Any) -> list[int]:
+def fetch(
+    client: InProcessClient, box: str, group: str = "g", count: int = 100, **fields: Any
+) -> list[int]:
     body = {"group_name": group, "config": {**NOW, "num_msgs": count}, **fields}
     return [message["msg_id"] for message in client.command(f"MSG.FETCH.{box}", body)["messages"]]
 
 
 def ack(client: InProcessClient, box: str, msg_ids: list[int], group: str = "g") -> None:
-    assert not client.command(f"MSG.ACK.{box}", {"group_name": group, "msg_ids": msg_ids, "mode": "single"})["error"]
+    assert not client.command(
+        f"MSG.ACK.{box}", {"group_name": group, "msg_ids": msg_ids, "mode": "single"}
+    )["error"]
 
 
 def stored(client: InProcessClient, box: str) -> list[int]:
-    return [message["msg_id"] for message in client.command(f"MSG.QUERY.{box}", {"limit": 1000})["messages"]]
+    return [
+        message["msg_id"]
+        for message in client.command(f"MSG.QUERY.{box}", {"limit": 1000})["messages"]
+    ]
 
 
 def send(client: InProcessClient, box: str, count: int = 1, **headers: Any) -> str:
@@ -78,7 +85,9 @@ def test_unread_messages_are_never_removed(client: InProcessClient) -> None:
     assert stored(client, "box") == [1, *range(4, 103)]
 
 
-def test_message_that_takes_long_does_not_keep_the_later_ones(broker: InProcessBroker, client: InProcessClient) -> None:
+def test_message_that_takes_long_does_not_keep_the_later_ones(
+    broker: InProcessBroker, client: InProcessClient
+) -> None:
     for restart in (False, True):
         assert not send(client, "box", 40)
         first, *others = fetch(client, "box", config={**NOW, "ack_wait_ms": 3_600_000})
@@ -106,7 +115,9 @@ def test_removed_group_needs_no_messages(client: InProcessClient) -> None:
     assert not send(client, "box")
 
 
-def test_removed_group_stays_removed_after_a_restart(broker: InProcessBroker, client: InProcessClient) -> None:
+def test_removed_group_stays_removed_after_a_restart(
+    broker: InProcessBroker, client: InProcessClient
+) -> None:
     assert not send(client, "box", 3)
     ack(client, "box", fetch(client, "box")[1:])
     assert not client.command("GROUP.REMOVE.box", {"group_name": "g"})["error"]
@@ -139,7 +150,9 @@ def test_unused_groups_are_removed(broker: InProcessBroker, client: InProcessCli
     assert groups() == []
 
 
-def test_retention_decides_when_acknowledged_messages_disappear(broker: InProcessBroker, client: InProcessClient) -> None:
+def test_retention_decides_when_acknowledged_messages_disappear(
+    broker: InProcessBroker, client: InProcessClient
+) -> None:
     for retention in ("until_full", "until_acked", "forever"):
         box = retention.replace("_", ".")
         client.command("MAILBOX.CREATE", {"name": box, "retention": retention})
@@ -152,17 +165,25 @@ def test_retention_decides_when_acknowledged_messages_disappear(broker: InProces
     assert stored(client, "until.acked") == [1]
     assert len(stored(client, "forever")) == 100
     assert send(client, "forever") == "MAILBOX_FULL"
-    assert client.command("MAILBOX.CREATE", {"name": "no", "retention": "sometimes"})["code"] == "INVALID_REQUEST"
+    assert (
+        client.command("MAILBOX.CREATE", {"name": "no", "retention": "sometimes"})["code"]
+        == "INVALID_REQUEST"
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
     [("storage", "archive"), ("ttl", 60), ("group_keep", 60), ("public", True)],
 )
-def test_update_rejects_what_it_cannot_change(client: InProcessClient, name: str, value: Any) -> None:
+def test_update_rejects_what_it_cannot_change(
+    client: InProcessClient, name: str, value: Any
+) -> None:
     before = client.command("MAILBOX.INFO.box")
     reply = client.command("MAILBOX.UPDATE.box", {name: value, "max_deliver": 3})
-    assert (reply["code"], f"{name} of a mailbox cannot change" in reply["error"]) == ("INVALID_REQUEST", True)
+    assert (reply["code"], f"{name} of a mailbox cannot change" in reply["error"]) == (
+        "INVALID_REQUEST",
+        True,
+    )
     assert client.command("MAILBOX.INFO.box") == before
     assert client.command("MAILBOX.UPDATE.box", {**before, "max_deliver": 3})["max_deliver"] == 3, (
         "a client may repeat the values"
@@ -218,7 +239,9 @@ def test_expired_messages_do_not_count(broker: InProcessBroker, client: InProces
         assert client.command("MAILBOX.INFO.box")["messages"] == len(stored(client, "box"))
 
 
-def test_two_deletions_of_a_message_count_once(broker: InProcessBroker, client: InProcessClient) -> None:
+def test_two_deletions_of_a_message_count_once(
+    broker: InProcessBroker, client: InProcessClient
+) -> None:
     assert not send(client, "box", 3, ttl=10)
     requests = [client.publish("MSG.DELETE.box.2") for _ in range(2)]
     broker.loop.run()
@@ -233,8 +256,14 @@ def test_retention_can_change(broker: InProcessBroker, client: InProcessClient) 
     assert not send(client, "box", 100)
     ack(client, "box", fetch(client, "box"))
     assert send(client, "box") == "MAILBOX_FULL"
-    assert client.command("MAILBOX.UPDATE.box", {"retention": "sometimes"})["code"] == "INVALID_REQUEST"
-    assert client.command("MAILBOX.UPDATE.box", {"retention": "until_acked"})["retention"] == "until_acked"
+    assert (
+        client.command("MAILBOX.UPDATE.box", {"retention": "sometimes"})["code"]
+        == "INVALID_REQUEST"
+    )
+    assert (
+        client.command("MAILBOX.UPDATE.box", {"retention": "until_acked"})["retention"]
+        == "until_acked"
+    )
     broker.advance(1)
     assert stored(client, "box") == []
 
@@ -260,11 +289,20 @@ def test_end_of_a_task_is_stored_in_a_full_mailbox(client: InProcessClient) -> N
     messages = client.command("MSG.FETCH.box", {"group_name": "g", "config": config})["messages"]
     assert not send(client, "box", 97)
     fences = {message["task"]: message["fence"] for message in messages}
-    assert client.command(f"TASK.UPDATE.box.{tasks[0]}", {"fence": fences[tasks[0]], "event": 1})["error"] == ""
+    assert (
+        client.command(f"TASK.UPDATE.box.{tasks[0]}", {"fence": fences[tasks[0]], "event": 1})[
+            "error"
+        ]
+        == ""
+    )
     body = {"if_generation": 0, "state": "completed", "result": "y"}
-    assert client.command("TASK.UPDATE.box.invented", body)["code"] == "MAILBOX_FULL", "this task has no message"
+    assert client.command("TASK.UPDATE.box.invented", body)["code"] == "MAILBOX_FULL", (
+        "this task has no message"
+    )
     for task, state in zip(tasks, ("completed", "failed"), strict=False):
-        reply = client.command(f"TASK.UPDATE.box.{task}", {"fence": fences[task], "state": state, "result": "x" * 1000})
+        reply = client.command(
+            f"TASK.UPDATE.box.{task}", {"fence": fences[task], "state": state, "result": "x" * 1000}
+        )
         assert (reply["error"], reply.get("state")) == ("", state)
     assert client.command(f"TASK.CANCEL.box.{tasks[2]}", {})["error"] == ""
 
@@ -274,7 +312,9 @@ def test_dead_letters_are_stored_in_a_full_mailbox(client: InProcessClient) -> N
     client.command("MAILBOX.CREATE", {"name": "jobs", "dead_letter": "box"})
     assert not send(client, "jobs", 2)
     fetch(client, "jobs")
-    assert not client.command("MSG.ACK.jobs", {"group_name": "g", "msg_ids": [1, 2], "outcome": "dead"})["error"]
+    assert not client.command(
+        "MSG.ACK.jobs", {"group_name": "g", "msg_ids": [1, 2], "outcome": "dead"}
+    )["error"]
     assert stored(client, "jobs") == []
     assert len(stored(client, "box")) == 102
 

@@ -23,12 +23,16 @@ OTHER_HEADER: Final = b"NATS/1.0\r\nOther: 1\r\n\r\n"  # C leaves such a message
 
 def _mixed(client: InProcessClient, header: bytes) -> Replies:
     others = [f"other{number}" for number in range(COUNT)]
-    return client.send_mixed([(address, header, b"x") for other in others for address in (other, "box")])[1::2]
+    return client.send_mixed(
+        [(address, header, b"x") for other in others for address in (other, "box")]
+    )[1::2]
 
 
 WAYS: Final[dict[str, Callable[[InProcessClient], Replies]]] = {
     "single": lambda client: [client.send("box", b"x") for _ in range(COUNT)],
-    "task": lambda client: [client.command("MSG.SEND.box", b"x", header_block(task="new")) for _ in range(COUNT)],
+    "task": lambda client: [
+        client.command("MSG.SEND.box", b"x", header_block(task="new")) for _ in range(COUNT)
+    ],
     "run": lambda client: client.send_run("box", [(b"", b"x")] * COUNT),
     "mixed in Python": lambda client: _mixed(client, OTHER_HEADER),
     "mixed in C": lambda client: _mixed(client, b""),
@@ -60,7 +64,9 @@ class FewMessages:
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
-    broker = InProcessBroker(store=LmdbStore(tmp_path, sync=False), max_mailbox_messages=COUNT - 1, embedding="none")
+    broker = InProcessBroker(
+        store=LmdbStore(tmp_path, sync=False), max_mailbox_messages=COUNT - 1, embedding="none"
+    )
     for name in ("box", *[f"other{number}" for number in range(COUNT)]):
         broker.client().command("MAILBOX.CREATE", {"name": name})
     yield broker

@@ -24,19 +24,27 @@ def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
 
 
 def fetch(client: InProcessClient, box: str = "in") -> dict[str, Any]:
-    body = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1, "max_wait_ms": 0, "fence": True}}
+    body = {
+        "group_name": "g",
+        "deliver": "earliest",
+        "config": {"num_msgs": 1, "max_wait_ms": 0, "fence": True},
+    }
     (message,) = client.command(f"MSG.FETCH.{box}", body)["messages"]
     found: dict[str, Any] = message
     return found
 
 
-def ack(client: InProcessClient, message: dict[str, Any], header: bytes = b"", **fields: Any) -> dict[str, Any]:
+def ack(
+    client: InProcessClient, message: dict[str, Any], header: bytes = b"", **fields: Any
+) -> dict[str, Any]:
     body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **fields}
     return client.command("MSG.ACK.in", body, header)
 
 
 def stored(client: InProcessClient, box: str) -> list[dict[str, Any]]:
-    messages: list[dict[str, Any]] = client.command(f"MSG.QUERY.{box}", {"encoding": "text"})["messages"]
+    messages: list[dict[str, Any]] = client.command(f"MSG.QUERY.{box}", {"encoding": "text"})[
+        "messages"
+    ]
     return messages
 
 
@@ -54,7 +62,11 @@ def test_outputs_are_stored_with_the_acknowledgement(broker: InProcessBroker) ->
     assert ack(client, message, request, sends=sends) == {"error": ""}
     assert ack(client, message, sends=sends)["code"] == "DELIVERY_LOST"
     first, second = stored(client, "out")
-    assert (first["payload"], first["priority"], first["headers"]["Trace"]) == ("one", "urgent", "7")
+    assert (first["payload"], first["priority"], first["headers"]["Trace"]) == (
+        "one",
+        "urgent",
+        "7",
+    )
     assert second["payload_encoding"] == "base64"
 
 
@@ -88,7 +100,9 @@ def test_id_of_a_message_cannot_be_the_id_of_a_request(broker: InProcessBroker) 
         ([{"to": "out", "headers": {"x": "y" * 20_000}}], "INVALID_REQUEST"),
     ],
 )
-def test_invalid_send_changes_nothing(broker: InProcessBroker, sends: list[dict[str, Any]], code: str) -> None:
+def test_invalid_send_changes_nothing(
+    broker: InProcessBroker, sends: list[dict[str, Any]], code: str
+) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "volatile", "storage": "memory"})
     client.send("in", b"job")
@@ -100,14 +114,23 @@ def test_invalid_send_changes_nothing(broker: InProcessBroker, sends: list[dict[
 
 def test_sends_need_a_fence(broker: InProcessBroker) -> None:
     client = broker.client()
-    assert client.command("MSG.ACK.in", {"group_name": "g", "msg_id": 1, "sends": [{"to": "out"}]})["code"] == "INVALID_REQUEST"
+    assert (
+        client.command("MSG.ACK.in", {"group_name": "g", "msg_id": 1, "sends": [{"to": "out"}]})[
+            "code"
+        ]
+        == "INVALID_REQUEST"
+    )
     assert stored(client, "out") == []
 
 
 def test_worker_opens_a_task_for_another_agent(broker: InProcessBroker) -> None:
     client = broker.client()
     client.send("in", b"job")
-    (task,) = ack(client, fetch(client), sends=[{"to": "out", "payload": "part", "headers": {"mq9-task": "new"}}])["tasks"]
+    (task,) = ack(
+        client,
+        fetch(client),
+        sends=[{"to": "out", "payload": "part", "headers": {"mq9-task": "new"}}],
+    )["tasks"]
     assert fetch(client, "out")["task"] == task
     assert client.command(f"TASK.GET.out.{task}")["state"] == "working"
 
@@ -121,7 +144,9 @@ def test_session_contains_the_conversation_in_order(broker: InProcessBroker) -> 
     update = {"fence": message["fence"], "state": "completed", "result": 1, "sends": sends}
     assert worker.command(f"TASK.UPDATE.in.{opened['task']}", update)["error"] == ""
     found = stored(caller, "talk")
-    events = [json.loads(each["payload"])["state"] for each in found if each.get("tags") == ["task"]]
+    events = [
+        json.loads(each["payload"])["state"] for each in found if each.get("tags") == ["task"]
+    ]
     assert events == ["submitted", "working", "completed"]
     copies = [(each["payload"], each["headers"]["mq9-to"]) for each in found if "tags" not in each]
     assert copies == [("question", "in"), ("note", "out")]
@@ -134,7 +159,9 @@ def test_unknown_session_is_rejected(broker: InProcessBroker) -> None:
     assert stored(client, "in") == []
 
 
-def request(broker: InProcessBroker, client: InProcessClient, command: str, body: Any, header: bytes = b"") -> dict[str, Any]:
+def request(
+    broker: InProcessBroker, client: InProcessClient, command: str, body: Any, header: bytes = b""
+) -> dict[str, Any]:
     """Send a command that the indexing thread processes, and wait for the reply."""
     subject = client.publish(command, body, header)
     while not client.received:
@@ -144,22 +171,36 @@ def request(broker: InProcessBroker, client: InProcessClient, command: str, body
 
 
 def register(broker: InProcessBroker, client: InProcessClient, name: str, description: str) -> None:
-    assert request(broker, client, "AGENT.REGISTER", {"name": name, "description": description})["error"] == ""
+    assert (
+        request(broker, client, "AGENT.REGISTER", {"name": name, "description": description})[
+            "error"
+        ]
+        == ""
+    )
 
 
 def test_best_agent_gets_the_message(broker: InProcessBroker) -> None:
     client = broker.client()
     register(broker, client, "translator", "Translates French and German texts")
     register(broker, client, "painter", "Paints houses and fences")
-    sent = request(broker, client, "AGENT.SEND", b"bonjour", header_block(capability="translate a French text"))
+    sent = request(
+        broker, client, "AGENT.SEND", b"bonjour", header_block(capability="translate a French text")
+    )
     assert (sent["agent"], sent["mail_address"], sent["msg_id"]) == ("translator", "translator", 1)
     assert stored(client, "translator")[0]["payload"] == "bonjour"
-    assert request(broker, client, "AGENT.SEND", b"x", header_block(capability="zebra quantum"))["code"] == "NO_AGENT"
+    assert (
+        request(broker, client, "AGENT.SEND", b"x", header_block(capability="zebra quantum"))[
+            "code"
+        ]
+        == "NO_AGENT"
+    )
     assert request(broker, client, "AGENT.SEND", b"x")["code"] == "INVALID_HEADER"
 
 
 @pytest.mark.parametrize("is_rejected", [True, False])
-def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_rejected: bool) -> None:
+def test_next_agent_gets_a_task_that_is_not_started(
+    broker: InProcessBroker, is_rejected: bool
+) -> None:
     client = broker.client()
     register(broker, client, "first", "Translates French texts")
     register(broker, client, "second", "Translates French texts, and paints")
@@ -169,7 +210,10 @@ def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_
     boxes.remove(sent["mail_address"])
     if is_rejected:
         message = fetch(client, sent["mail_address"])
-        client.command(f"TASK.UPDATE.{sent['mail_address']}.{sent['task']}", {"fence": message["fence"], "state": "rejected"})
+        client.command(
+            f"TASK.UPDATE.{sent['mail_address']}.{sent['task']}",
+            {"fence": message["fence"], "state": "rejected"},
+        )
         broker.advance(1)
     else:
         broker.advance(6)
@@ -182,4 +226,7 @@ def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_
     assert (message["payload"], message["task"]) == ("bonjour", sent["task"])
     task = client.command(f"TASK.GET.{boxes[0]}.{sent['task']}")
     assert task["state"] == "working"
-    assert [event["generation"] for event in task["events"]] == [moved["generation"] + 1, moved["generation"] + 2]
+    assert [event["generation"] for event in task["events"]] == [
+        moved["generation"] + 1,
+        moved["generation"] + 2,
+    ]

@@ -44,12 +44,16 @@ def broker(store: CountingStore) -> Iterator[InProcessBroker]:
     started.close()
 
 
-def check(broker: InProcessBroker, source: str, *addresses: str, missing: Definition | None = None) -> str:
+def check(
+    broker: InProcessBroker, source: str, *addresses: str, missing: Definition | None = None
+) -> str:
     """The code of the error, or nothing."""
     results: list[Mq9Error | None] = []
     partition = broker.broker.partition
     mailbox = partition.mailboxes.find(source.encode(), None)
-    partition.transfers.check(mailbox, [address.encode() for address in addresses], results.append, missing)
+    partition.transfers.check(
+        mailbox, [address.encode() for address in addresses], results.append, missing
+    )
     [failure] = results  # at once
     return failure.code if failure is not None else ""
 
@@ -63,13 +67,21 @@ def stage(broker: InProcessBroker, *transfers: Transfer) -> None:
 
 
 def payloads(client: InProcessClient, address: str) -> list[str]:
-    return [message["payload"] for message in client.command(f"MSG.QUERY.{address}", {"encoding": "text"})["messages"]]
+    return [
+        message["payload"]
+        for message in client.command(f"MSG.QUERY.{address}", {"encoding": "text"})["messages"]
+    ]
 
 
 def test_messages_are_in_one_commit(broker: InProcessBroker, store: CountingStore) -> None:
     assert check(broker, "source", "first", "second") == ""
     store.messages.clear()
-    stage(broker, Transfer(b"first", b"", b"", b"1"), Transfer(b"second", b"", b"", b"2"), Transfer(b"first", b"", b"", b"3"))
+    stage(
+        broker,
+        Transfer(b"first", b"", b"", b"1"),
+        Transfer(b"second", b"", b"", b"2"),
+        Transfer(b"first", b"", b"", b"3"),
+    )
     broker.loop.run()
     client = broker.client()
     assert (payloads(client, "first"), payloads(client, "second")) == (["1", "3"], ["2"])
@@ -104,7 +116,11 @@ def test_mailbox_that_became_full_accepts_the_message(broker: InProcessBroker) -
     client = broker.client()
     for _ in range(3):
         client.send("first", b"x")
-    stage(broker, Transfer(b"first", b"", b"", b"plain"), Transfer(b"first", b"", b"", b"delayed", delay_ms=1000))
+    stage(
+        broker,
+        Transfer(b"first", b"", b"", b"plain"),
+        Transfer(b"first", b"", b"", b"delayed", delay_ms=1000),
+    )
     broker.advance(2)
     assert payloads(client, "first")[3:] == ["plain", "delayed"]
 
@@ -124,10 +140,19 @@ def test_options_apply(broker: InProcessBroker) -> None:
     client = broker.client()
     client.send("first", b"old", key="k")
     for payload in (b"new", b"repeated"):
-        stage(broker, Transfer(b"first", b"NATS/1.0\r\nmq9-priority: low\r\n\r\n", b"reply", payload, **options))  # type: ignore[arg-type]
+        stage(
+            broker,
+            Transfer(
+                b"first", b"NATS/1.0\r\nmq9-priority: low\r\n\r\n", b"reply", payload, **options
+            ),
+        )  # type: ignore[arg-type]
         broker.loop.run()
     [message] = client.command("MSG.QUERY.first", {"encoding": "text"})["messages"]
-    assert (message["payload"], message["priority"], message["tags"]) == ("new", "critical", ["a", "b"])
+    assert (message["payload"], message["priority"], message["tags"]) == (
+        "new",
+        "critical",
+        ["a", "b"],
+    )
     assert (message["key"], message["reply"]) == ("k", "reply")
     broker.advance(61)
     assert payloads(client, "first") == []

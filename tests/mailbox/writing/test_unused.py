@@ -25,7 +25,9 @@ def group(client: InProcessClient) -> dict[str, Any]:
     return client.command("TASKGROUP.CREATE.box", {"count": 1})
 
 
-each_kind = pytest.mark.parametrize(("fill", "what"), [(upload, "uploads"), (group, "empty_task_groups")])
+each_kind = pytest.mark.parametrize(
+    ("fill", "what"), [(upload, "uploads"), (group, "empty_task_groups")]
+)
 
 
 def purge(office: Office, what: str, **fields: str) -> int:
@@ -48,12 +50,18 @@ def test_share_leaves_room_for_others(is_cluster: bool, fill: Fill, what: str) -
         good(fill(office.boss))
         good(office.boss.send("box", bytes(300), ttl=60))
         assert "unused uploads or empty task groups" in office.boss.send("box", bytes(300))["error"]
-        shown = [(each["user"], each["bytes"], each[what.removeprefix("empty_")]) for each in office.info()["unused"]]
+        shown = [
+            (each["user"], each["bytes"], each[what.removeprefix("empty_")])
+            for each in office.info()["unused"]
+        ]
         assert shown == [("eve", 18 * 512, 18), ("boss", 512, 1)]
         assert purge(office, what, user="eve") == 18
         good(fill(office.eve))
         expire(office)
-        assert (office.info()["bytes"], rows(office.system, Table.TASK_GROUP, Table.OBJECT, Table.EXPIRY)) == (0, 0)
+        assert (
+            office.info()["bytes"],
+            rows(office.system, Table.TASK_GROUP, Table.OBJECT, Table.EXPIRY),
+        ) == (0, 0)
 
 
 @on_both
@@ -62,9 +70,14 @@ def test_what_is_used_stays(is_cluster: bool) -> None:
         eve = office.eve
         file = File().put(eve)
         good(file.send(eve))
-        task = good(eve.send("box", b"job", task="new", task_group=f"{group(eve)['group']}.0"))["task"]
+        task = good(eve.send("box", b"job", task="new", task_group=f"{group(eve)['group']}.0"))[
+            "task"
+        ]
         assert "unused" not in office.info()
-        assert [purge(office, each) for each in ("uploads", "empty_task_groups", "idle_task_groups", "delayed")] == [0] * 4
+        assert [
+            purge(office, each)
+            for each in ("uploads", "empty_task_groups", "idle_task_groups", "delayed")
+        ] == [0] * 4
         assert file.exists(eve)
         good(eve.command(f"TASK.CANCEL.box.{task}"))
         assert (purge(office, "empty_task_groups"), purge(office, "idle_task_groups")) == (0, 1)
@@ -78,7 +91,11 @@ def test_owner_removes_delayed_messages(is_cluster: bool) -> None:
         task = good(office.eve.send("box", b"x", delay=3600, task="new"))["task"]
         for body in ({}, {"what": "delayed", "user": "eve"}, {"what": "delayed", "after": "x"}):
             assert office.boss.command("MAILBOX.PURGE.box", body)["code"] == "INVALID_REQUEST"
-        assert (purge(office, "delayed"), purge(office, "delayed"), office.info()["delayed"]) == (2, 0, 0)
+        assert (purge(office, "delayed"), purge(office, "delayed"), office.info()["delayed"]) == (
+            2,
+            0,
+            0,
+        )
         assert office.eve.command(f"TASK.GET.box.{task}")["state"] == "canceled"
 
 
@@ -87,7 +104,11 @@ def test_failed_commit_changes_no_count(fill: Fill, what: str) -> None:
     with Office() as office:
         good(fill(office.eve))
         with office.system.full_disk():
-            assert fill(office.eve)["code"] == office.boss.command("MAILBOX.PURGE.box", {"what": what})["code"] == "STORAGE_FULL"
+            assert (
+                fill(office.eve)["code"]
+                == office.boss.command("MAILBOX.PURGE.box", {"what": what})["code"]
+                == "STORAGE_FULL"
+            )
         good(fill(office.eve))
         assert office.info()["unused"][0]["bytes"] == office.info()["bytes"] == 1024
 

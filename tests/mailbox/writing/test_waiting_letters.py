@@ -29,9 +29,15 @@ def test_letters_wait_across_a_restart(is_cluster: bool, has_new_author: bool) -
         else:
             office.grant("eve may send, receive >")
         office.host.advance(0.1)
-        letters = [each["headers"] for each in office.boss.command("MSG.QUERY.box", {"from_id": 1})["messages"]]
+        letters = [
+            each["headers"]
+            for each in office.boss.command("MSG.QUERY.box", {"from_id": 1})["messages"]
+        ]
         assert [each["mq9-dead-letter-original-id"] for each in letters] == ["1", "2", "3"]
-        assert (letters[0]["mq9-dead-letter-task"], letters[0]["mq9-dead-letter-reason"]) == (task, "dead")
+        assert (letters[0]["mq9-dead-letter-task"], letters[0]["mq9-dead-letter-reason"]) == (
+            task,
+            "dead",
+        )
         assert (office.info("jobs")["messages"], office.info("jobs").get("stopped")) == (0, None)
 
 
@@ -39,23 +45,45 @@ def test_letters_wait_across_a_restart(is_cluster: bool, has_new_author: bool) -
 def test_owner_token_replaces_the_right_to_read(is_cluster: bool) -> None:
     with Office(is_cluster) as office:
         office.grant("eve may manage >", "eve may manage $mailboxes", "eve may send box")
-        assert office.eve.command("MAILBOX.CREATE", {"name": "hr", "dead_letter": "box"})["code"] == "FORBIDDEN"
+        assert (
+            office.eve.command("MAILBOX.CREATE", {"name": "hr", "dead_letter": "box"})["code"]
+            == "FORBIDDEN"
+        )
         own = good(office.eve.command("MAILBOX.CREATE", {"dead_letter": "box"}))["mail_address"]
-        assert office.eve.command(f"MAILBOX.UPDATE.{own.partition('~')[0]}", {"dead_letter": "box"})["code"] == "FORBIDDEN"
+        assert (
+            office.eve.command(f"MAILBOX.UPDATE.{own.partition('~')[0]}", {"dead_letter": "box"})[
+                "code"
+            ]
+            == "FORBIDDEN"
+        )
         kill(office, own)
         good(office.eve.send(own, b"job", task="new", session="box"))
         office.host.advance(0.1)
-        assert office.info()["messages"] == 3, "the letter, the copy of the job, and its first event"
+        assert office.info()["messages"] == 3, (
+            "the letter, the copy of the job, and its first event"
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["ACK", "disconnect", "time limit"])
 def test_many_letters_take_turns(cause: str) -> None:
     with Office() as office:
-        eve, fetch = office.eve, {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1000, "max_wait_ms": 0}}
+        eve, fetch = (
+            office.eve,
+            {
+                "group_name": "g",
+                "deliver": "earliest",
+                "config": {"num_msgs": 1000, "max_wait_ms": 0},
+            },
+        )
         good(
             eve.command(
-                "MAILBOX.UPDATE.box", {"dead_letter": "dead", "max_deliver": 1, "attempt_timeout": int(cause == "time limit")}
+                "MAILBOX.UPDATE.box",
+                {
+                    "dead_letter": "dead",
+                    "max_deliver": 1,
+                    "attempt_timeout": int(cause == "time limit"),
+                },
             )
         )
         eve.send_run("box", [(b"", b"x")] * 1000)
@@ -65,13 +93,23 @@ def test_many_letters_take_turns(cause: str) -> None:
                 eve.close()
                 office.eve.command("MSG.FETCH.box", fetch)
             elif cause == "ACK":
-                good(eve.command("MSG.ACK.box", {"group_name": "g", "msg_ids": ids, "mode": "single", "outcome": "dead"}))
+                good(
+                    eve.command(
+                        "MSG.ACK.box",
+                        {"group_name": "g", "msg_ids": ids, "mode": "single", "outcome": "dead"},
+                    )
+                )
             office.host.advance(2)
         assert office.info("dead")["messages"] == 1000
 
 
 @pytest.mark.parametrize(
-    "item", [{"to": "a\r\nmq9-from: boss"}, {"headers": {"mq9-key: a": "b"}}, {"headers": {"a": "b\nmq9-from: boss"}}]
+    "item",
+    [
+        {"to": "a\r\nmq9-from: boss"},
+        {"headers": {"mq9-key: a": "b"}},
+        {"headers": {"a": "b\nmq9-from: boss"}},
+    ],
 )
 def test_text_in_sends_becomes_no_header_line(item: dict[str, object]) -> None:
     with Office() as office:
@@ -79,4 +117,7 @@ def test_text_in_sends_becomes_no_header_line(item: dict[str, object]) -> None:
         office.boss.send("box", b"x")
         sends = [{"to": "box", "payload": "4111 1111 1111 1111", **item}]
         body = {"group_name": "g", "msg_id": 1, "fence": take(office)[0]["fence"], "sends": sends}
-        assert office.boss.command("MSG.ACK.box", body)["code"] in ("INVALID_ADDRESS", "INVALID_REQUEST")
+        assert office.boss.command("MSG.ACK.box", body)["code"] in (
+            "INVALID_ADDRESS",
+            "INVALID_REQUEST",
+        )

@@ -102,10 +102,14 @@ class Workload:
     def received(self, where: str, value: object) -> None:
         self.history.record("received", round=self.context.number, where=where, value=value)
 
-    async def create(self, *addresses: str, client: mq9.Client | None = None, **settings: Any) -> None:
+    async def create(
+        self, *addresses: str, client: mq9.Client | None = None, **settings: Any
+    ) -> None:
         """The checkers read acknowledged messages, so a full disk must not remove them."""
         for address in addresses:
-            await (client or self.clients.us[0]).mailbox_create(address, exist_ok=True, retention="forever", **settings)
+            await (client or self.clients.us[0]).mailbox_create(
+                address, exist_ok=True, retention="forever", **settings
+            )
 
     async def turns(self, interval_s: float) -> AsyncIterator[int]:
         """Counts until the round ends, with a pause after each turn."""
@@ -123,7 +127,9 @@ class Workload:
         """One operation after the other. Each one is repeated until it is confirmed."""
         async for _ in self.turns(interval_s):
             number, begin_s = next(ledger.numbers), now()
-            reply = await self.history.insist(ledger.operation, partial(send, number, f"id{number}"))
+            reply = await self.history.insist(
+                ledger.operation, partial(send, number, f"id{number}")
+            )
             self.confirm(ledger, number, begin_s, reply)
         if self.context.is_sabotaged:
             await self.history.insist(ledger.operation, partial(send, max(ledger), "another"))
@@ -131,7 +137,13 @@ class Workload:
     async def read(self, address: str, client: mq9.Client | None = None) -> list[mq9.Message]:
         """All messages of a mailbox. One that does not exist has lost them all."""
         found: list[mq9.Message] = []
-        fetch = partial((client or self.clients.us[0]).fetch, address, deliver="from_id", num_msgs=1000, max_wait_s=0)
+        fetch = partial(
+            (client or self.clients.us[0]).fetch,
+            address,
+            deliver="from_id",
+            num_msgs=1000,
+            max_wait_s=0,
+        )
         try:
             while page := await fetch(from_id=found[-1].msg_id + 1 if found else 1):
                 found += page

@@ -27,7 +27,10 @@ class Mqtt(Workload):
         self._got: list[dict[tuple[str, int], list[int]]] = [defaultdict(list)]
         self._devices = {
             role: Device(
-                self.named(role), self.cluster.addresses(place % 3, "mqtt_port"), self.history, partial(self._on_message, role)
+                self.named(role),
+                self.cluster.addresses(place % 3, "mqtt_port"),
+                self.history,
+                partial(self._on_message, role),
             )
             for place, role in enumerate(("online", "sender1", "sender2", "offline", "late"))
         }
@@ -39,7 +42,11 @@ class Mqtt(Workload):
 
     async def prepare(self) -> None:
         await self.create(self._mailbox)
-        await self.clients.streams[0].jetstream().add_stream(name=self._stream, subjects=[f"{self._topic}.*"], **STREAM)
+        await (
+            self.clients.streams[0]
+            .jetstream()
+            .add_stream(name=self._stream, subjects=[f"{self._topic}.*"], **STREAM)
+        )
         for role in ("online", "offline"):
             running = self.clients.spawn(self._devices[role].run())
             await self._devices[role].subscribe(f"{self._topic}/+", 2)
@@ -50,15 +57,26 @@ class Mqtt(Workload):
         for role in ("online", "sender1", "sender2"):
             self.clients.spawn(self._devices[role].run())
         await asyncio.gather(
-            *(self.produce(ledger, 0.6, partial(self._publish, qos)) for qos, ledger in self._published.items()),
-            self.produce(self._mailed, 0.6, lambda n, _: self._devices["sender2"].publish(f"$mq9/{self._mailbox}", b"%d" % n, 2)),
+            *(
+                self.produce(ledger, 0.6, partial(self._publish, qos))
+                for qos, ledger in self._published.items()
+            ),
+            self.produce(
+                self._mailed,
+                0.6,
+                lambda n, _: self._devices["sender2"].publish(
+                    f"$mq9/{self._mailbox}", b"%d" % n, 2
+                ),
+            ),
         )
         for role in ("offline", "late"):
             self.clients.spawn(self._devices[role].run())
         await self._devices["late"].subscribe(f"{self._topic}/1", 1)
 
     async def _publish(self, qos: int, number: int, _: str) -> None:
-        await self._devices[f"sender{qos}"].publish(f"{self._topic}/{qos}", b"%d %d" % (qos, number), qos, retain=qos == 1)
+        await self._devices[f"sender{qos}"].publish(
+            f"{self._topic}/{qos}", b"%d %d" % (qos, number), qos, retain=qos == 1
+        )
 
     def on_restored(self, since_s: float) -> None:
         super().on_restored(since_s)
@@ -68,20 +86,34 @@ class Mqtt(Workload):
 
     async def inspect(self, verdict: Verdict) -> None:
         await self.inspect_mailbox(verdict, self._mailbox, self._mailed)
-        expected = [f"{qos} {number}" for qos, ledger in self._published.items() for number in ledger]
-        verdict.present(self._stream, expected, [message.text for message in await self.read(f"$js.{self._stream}")])
+        expected = [
+            f"{qos} {number}" for qos, ledger in self._published.items() for number in ledger
+        ]
+        verdict.present(
+            self._stream,
+            expected,
+            [message.text for message in await self.read(f"$js.{self._stream}")],
+        )
         lost = (device.name for device in self._devices.values() if device.sessions_lost)
         verdict.report(self._topic, Kind.LOST, "CONNACK without the session", lost)
 
     async def check(self, verdict: Verdict) -> None:
         for role in ("online", "offline"):
             for qos, ledger in self._published.items():
-                check_session(verdict, f"{self.named(role)}, QoS {qos}", qos, list(ledger), [got[role, qos] for got in self._got])
+                check_session(
+                    verdict,
+                    f"{self.named(role)}, QoS {qos}",
+                    qos,
+                    list(ledger),
+                    [got[role, qos] for got in self._got],
+                )
         retained = self._got[-1]["late", 1][:1]
         verdict.present(f"{self._topic}, retained", [max(self._published[1])], retained)
 
 
-def check_session(verdict: Verdict, subject: str, qos: int, published: list[int], received: list[list[int]]) -> None:
+def check_session(
+    verdict: Verdict, subject: str, qos: int, published: list[int], received: list[list[int]]
+) -> None:
     """`received` has one list for each time between two restores."""
     verdict.present(subject, published, [number for numbers in received for number in numbers])
     for numbers in received:

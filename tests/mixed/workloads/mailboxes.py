@@ -20,7 +20,13 @@ LEASE_S: Final = 8
 
 async def _lease(client: mq9.Client, address: str) -> list[mq9.Message]:
     return await client.fetch(
-        address, group_name="g", deliver="earliest", num_msgs=1, max_wait_s=2, fence=True, ack_wait_s=LEASE_S
+        address,
+        group_name="g",
+        deliver="earliest",
+        num_msgs=1,
+        max_wait_s=2,
+        fence=True,
+        ack_wait_s=LEASE_S,
     )
 
 
@@ -48,10 +54,23 @@ class Attempts:
             verdict.once(address, inputs, [attempt.input for attempt in found])
             verdict.present(f"{address}, attempts", stored, found)
             done, have = {attempt.input for attempt in found}, set(found)
-            false = (attempt for attempt in self.confirmed if attempt.input in done and attempt not in have)
-            verdict.report(address, Kind.WRONG, "the ACK has succeeded, but the output is that of another one", false)
-            verdict.report(address, Kind.WRONG, "DELIVERY_LOST, but the output is stored", self.refused & have)
-            verdict.report(address, Kind.WRONG, "an output without an input", done.difference(inputs))
+            false = (
+                attempt
+                for attempt in self.confirmed
+                if attempt.input in done and attempt not in have
+            )
+            verdict.report(
+                address,
+                Kind.WRONG,
+                "the ACK has succeeded, but the output is that of another one",
+                false,
+            )
+            verdict.report(
+                address, Kind.WRONG, "DELIVERY_LOST, but the output is stored", self.refused & have
+            )
+            verdict.report(
+                address, Kind.WRONG, "an output without an input", done.difference(inputs)
+            )
 
 
 class Pipeline(Workload):
@@ -59,7 +78,9 @@ class Pipeline(Workload):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._input, self._left, self._right, self._far = map(self.named, ("pipe.in", "pipe.left", "pipe.right", "pipe.far"))
+        self._input, self._left, self._right, self._far = map(
+            self.named, ("pipe.in", "pipe.left", "pipe.right", "pipe.far")
+        )
         self._sent = self.ledger("send")
         self._attempts = Attempts()
         self._ids = count()
@@ -71,7 +92,11 @@ class Pipeline(Workload):
     async def run(self) -> None:
         for client in self.clients.us[1:]:
             self.clients.spawn(self._serve(client))
-        await self.produce(self._sent, 0.3, lambda number, key: self.clients.us[0].send(self._input, number, msg_id=key))
+        await self.produce(
+            self._sent,
+            0.3,
+            lambda number, key: self.clients.us[0].send(self._input, number, msg_id=key),
+        )
 
     async def _serve(self, client: mq9.Client) -> None:
         async def process() -> None:
@@ -84,28 +109,40 @@ class Pipeline(Workload):
     async def _acknowledge(self, client: mq9.Client, message: mq9.Message) -> None:
         attempt, begin_s = Attempt(message.value, next(self._ids)), now()
         self._attempts.sent.add(attempt)
-        sends = [{"to": to, "payload": json.dumps(attempt)} for to in (self._left, self._right, f"{self._far}@eu")]
+        sends = [
+            {"to": to, "payload": json.dumps(attempt)}
+            for to in (self._left, self._right, f"{self._far}@eu")
+        ]
         try:
             await client.ack(self._input, "g", message.msg_id, fence=message.fence, sends=sends)
         except mq9.DeliveryLost:
             self._attempts.refused.add(attempt)
             raise
         self._attempts.confirmed[attempt] = now()
-        self.history.confirmed("ack with outputs", begin_s, round=self.context.number, attempt=attempt)
+        self.history.confirmed(
+            "ack with outputs", begin_s, round=self.context.number, attempt=attempt
+        )
 
     def on_restored(self, since_s: float) -> None:
         super().on_restored(since_s)
         attempts = self._attempts
-        attempts.confirmed = {attempt: time_s for attempt, time_s in attempts.confirmed.items() if time_s < since_s}
+        attempts.confirmed = {
+            attempt: time_s for attempt, time_s in attempts.confirmed.items() if time_s < since_s
+        }
         attempts.undone = attempts.sent.difference(attempts.confirmed)
 
     async def inspect(self, verdict: Verdict) -> None:
         await self.inspect_mailbox(verdict, self._input, self._sent)
 
     async def check(self, verdict: Verdict) -> None:
-        outputs = {address: await self._outputs(address, self.clients.us[0]) for address in (self._left, self._right)}
+        outputs = {
+            address: await self._outputs(address, self.clients.us[0])
+            for address in (self._left, self._right)
+        }
         foreign = self._attempts.undone.difference(*outputs.values())
-        outputs[self._far] = [each for each in await self._outputs(self._far, self.clients.eu) if each not in foreign]
+        outputs[self._far] = [
+            each for each in await self._outputs(self._far, self.clients.eu) if each not in foreign
+        ]
         self._attempts.check(verdict, await self.numbers_in(self._input), outputs)
 
     async def _outputs(self, address: str, client: mq9.Client) -> list[Attempt]:
@@ -127,12 +164,18 @@ class Transfers(Workload):
     async def run(self) -> None:
         self.clients.spawn(self._serve(self.clients.us[0]))
         send = self.clients.us[2].send
-        await self.produce(self._sent, 0.7, lambda number, key: send(self._input, number, msg_id=key, session=self._session))
+        await self.produce(
+            self._sent,
+            0.7,
+            lambda number, key: send(self._input, number, msg_id=key, session=self._session),
+        )
 
     async def _serve(self, client: mq9.Client) -> None:
         async def reject() -> None:
             for message in await _lease(client, self._input):
-                await client.ack(self._input, "g", message.msg_id, fence=message.fence, outcome="dead")
+                await client.ack(
+                    self._input, "g", message.msg_id, fence=message.fence, outcome="dead"
+                )
 
         while True:
             await self.history.insist("reject", reject)
@@ -150,7 +193,10 @@ class Schedules(Workload):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._schedules: dict[str, int | str] = {self.named("ticks.every"): 1, self.named("ticks.cron"): "* * * * * *"}
+        self._schedules: dict[str, int | str] = {
+            self.named("ticks.every"): 1,
+            self.named("ticks.cron"): "* * * * * *",
+        }
         self._begin_s = self._end_s = 0.0
 
     async def prepare(self) -> None:
@@ -184,7 +230,10 @@ class Federation(Workload):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._far, self._near = self.named("far"), self.named("near")
-        self._outgoing, self._incoming = self.ledger("send to the peer"), self.ledger("send from the peer")
+        self._outgoing, self._incoming = (
+            self.ledger("send to the peer"),
+            self.ledger("send from the peer"),
+        )
         self._arrived: dict[int, float] = {}  # when an inspection has seen each incoming message
 
     async def prepare(self) -> None:
@@ -194,14 +243,26 @@ class Federation(Workload):
     async def run(self) -> None:
         us, eu = self.clients.us[1], self.clients.eu
         await asyncio.gather(
-            self.produce(self._outgoing, 0.7, lambda number, key: us.send(f"{self._far}@eu", number, msg_id=key)),
-            self.produce(self._incoming, 0.7, lambda number, key: eu.send(f"{self._near}@us", number, msg_id=key)),
+            self.produce(
+                self._outgoing,
+                0.7,
+                lambda number, key: us.send(f"{self._far}@eu", number, msg_id=key),
+            ),
+            self.produce(
+                self._incoming,
+                0.7,
+                lambda number, key: eu.send(f"{self._near}@us", number, msg_id=key),
+            ),
         )
 
     def on_restored(self, since_s: float) -> None:
         """A restored cluster loses the messages that it has received after its backup, whenever the peer has confirmed them."""
-        self._arrived = {number: time_s for number, time_s in self._arrived.items() if time_s < since_s}
-        self._incoming.times = {number: self._arrived.get(number, since_s) for number in self._incoming}
+        self._arrived = {
+            number: time_s for number, time_s in self._arrived.items() if time_s < since_s
+        }
+        self._incoming.times = {
+            number: self._arrived.get(number, since_s) for number in self._incoming
+        }
         super().on_restored(since_s)
 
     async def inspect(self, verdict: Verdict) -> None:
@@ -211,4 +272,6 @@ class Federation(Workload):
 
     async def check(self, verdict: Verdict) -> None:
         verdict.once_in_order(self._near, self._incoming, await self.numbers_in(self._near))
-        verdict.once_in_order(self._far, self._outgoing, await self.numbers_in(self._far, self.clients.eu))
+        verdict.once_in_order(
+            self._far, self._outgoing, await self.numbers_in(self._far, self.clients.eu)
+        )

@@ -38,9 +38,13 @@ class Moving(Workload):
         await self.produce(self._sent, 0.2, self._send)
 
     async def _replace_client(self, number: int) -> None:
-        self._client = await self.history.insist("connect", partial(self.clients.connect, self.cluster.urls(number)))
+        self._client = await self.history.insist(
+            "connect", partial(self.clients.connect, self.cluster.urls(number))
+        )
         self._began_at = number
-        self._consumer = self.clients.spawn(self._client.work(self._address, self._on_message, ack_wait_s=8))
+        self._consumer = self.clients.spawn(
+            self._client.work(self._address, self._on_message, ack_wait_s=8)
+        )
 
     async def _on_message(self, number: int) -> None:
         self._received.add(number)
@@ -56,7 +60,9 @@ class Moving(Workload):
                 await client.close()
             await self._replace_client(number)
         reads = (self._client.query(self._address, key="none") for _ in range(MORE_REQUESTS))
-        sent, *_ = await asyncio.gather(self._client.send(self._address, number, msg_id=key), *reads, return_exceptions=True)
+        sent, *_ = await asyncio.gather(
+            self._client.send(self._address, number, msg_id=key), *reads, return_exceptions=True
+        )
         if isinstance(sent, BaseException):
             raise sent
 

@@ -30,7 +30,9 @@ class Amqp(Workload):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._exchange, self._consumed, *self._kept = map(self.named, ("fan", "fan.consumed", "fan.left", "fan.right"))
+        self._exchange, self._consumed, *self._kept = map(
+            self.named, ("fan", "fan.consumed", "fan.left", "fan.right")
+        )
         self._published = self.ledger("amqp publish")
         self._brokers = cycle(self.cluster.addresses(0, "amqp_port"))
         self._got: list[int] = []
@@ -40,9 +42,15 @@ class Amqp(Workload):
         """On the next broker."""
         host, port = next(self._brokers)
         try:
-            async with await aio_pika.connect(f"amqp://{host}:{port}/?heartbeat=5", timeout=5) as connection:
+            async with await aio_pika.connect(
+                f"amqp://{host}:{port}/?heartbeat=5", timeout=5
+            ) as connection:
                 yield await connection.channel(on_return_raises=True)
-        except (aio_pika.exceptions.AMQPError, aio_pika.exceptions.ChannelInvalidStateError, asyncio.CancelledError) as failure:
+        except (
+            aio_pika.exceptions.AMQPError,
+            aio_pika.exceptions.ChannelInvalidStateError,
+            asyncio.CancelledError,
+        ) as failure:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise  # otherwise, the library has canceled the calls of a lost connection
             raise ConnectionError(repr(failure)) from None
@@ -79,9 +87,16 @@ class Amqp(Workload):
         """A repeated publication is another message, so the queues must agree on the number of copies."""
         verdict.present(self._consumed, self._published, self._got)
         found = {name: Counter(await self.numbers_in(name)) for name in self._kept}
-        copies = {name: {(n, copy) for n, count in each.items() for copy in range(count)} for name, each in found.items()}
+        copies = {
+            name: {(n, copy) for n, count in each.items() for copy in range(count)}
+            for name, each in found.items()
+        }
         for name in self._kept:
-            verdict.present(name, {(number, 0) for number in self._published}.union(*copies.values()), copies[name])
+            verdict.present(
+                name,
+                {(number, 0) for number in self._published}.union(*copies.values()),
+                copies[name],
+            )
             verdict.in_order(name, (number for number in found[name] if number in self._published))
 
 
@@ -97,17 +112,27 @@ class Kafka(Workload):
         await self.create(self._topic)
 
     async def run(self) -> None:
-        brokers = ",".join(f"{host}:{port}" for host, port in self.cluster.addresses(1, "kafka_port"))
+        brokers = ",".join(
+            f"{host}:{port}" for host, port in self.cluster.addresses(1, "kafka_port")
+        )
         options: dict[str, Any] = {
-            "bootstrap.servers": brokers, "enable.idempotence": True, "message.timeout.ms": 0, "socket.timeout.ms": 10_000,
-            "reconnect.backoff.max.ms": 1000, "logger": logging.getLogger("librdkafka"),
+            "bootstrap.servers": brokers,
+            "enable.idempotence": True,
+            "message.timeout.ms": 0,
+            "socket.timeout.ms": 10_000,
+            "reconnect.backoff.max.ms": 1000,
+            "logger": logging.getLogger("librdkafka"),
         }
         producer = confluent_kafka.Producer(options)
         try:
             async for _ in self.turns(0.4):  # during a fault, several batches are on their way
                 number = next(self._produced.numbers)
                 for _ in range(1 + self.context.is_sabotaged):
-                    producer.produce(self._topic, b"%d" % number, on_delivery=partial(self._on_delivery, number, now()))
+                    producer.produce(
+                        self._topic,
+                        b"%d" % number,
+                        on_delivery=partial(self._on_delivery, number, now()),
+                    )
                 producer.poll(0)
             while producer.flush(0):
                 await pause(POLL_S)
@@ -135,9 +160,14 @@ class Http(Workload):
 
     async def _post(self, operation: str, **request: Any) -> Any:
         host, port = next(self._brokers)
-        url, timeout = f"http://{host}:{port}/v1/mailboxes/{self._input}/{operation}", aiohttp.ClientTimeout(10, connect=2)
+        url, timeout = (
+            f"http://{host}:{port}/v1/mailboxes/{self._input}/{operation}",
+            aiohttp.ClientTimeout(10, connect=2),
+        )
         try:
-            async with aiohttp.request("POST", url, timeout=timeout, raise_for_status=True, **request) as response:
+            async with aiohttp.request(
+                "POST", url, timeout=timeout, raise_for_status=True, **request
+            ) as response:
                 return await response.json()
         except aiohttp.ClientError as failure:
             raise ConnectionError(str(failure)) from None
@@ -147,18 +177,34 @@ class Http(Workload):
 
     async def run(self) -> None:
         self.clients.spawn(self.history.insist("http fetch and ack", self._serve))
-        await self.produce(self._sent, 0.7, lambda n, key: self._post("messages", data=str(n), headers={"Idempotency-Key": key}))
+        await self.produce(
+            self._sent,
+            0.7,
+            lambda n, key: self._post("messages", data=str(n), headers={"Idempotency-Key": key}),
+        )
 
     async def _serve(self) -> None:
-        fetch = {"group_name": "g", "max_wait_ms": 2000, "ack_wait_ms": LEASE_S * 1000, "encoding": "text"}
+        fetch = {
+            "group_name": "g",
+            "max_wait_ms": 2000,
+            "ack_wait_ms": LEASE_S * 1000,
+            "encoding": "text",
+        }
         while True:
             for message in (await self._post("fetch", json=fetch))["messages"]:
                 sends = [{"to": self._output, "payload": message["payload"]}]
-                ack = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "sends": sends}
+                ack = {
+                    "group_name": "g",
+                    "msg_id": message["msg_id"],
+                    "fence": message["fence"],
+                    "sends": sends,
+                }
                 await self._post("ack", json=ack)
 
     async def inspect(self, verdict: Verdict) -> None:
         await self.inspect_mailbox(verdict, self._input, self._sent)
 
     async def check(self, verdict: Verdict) -> None:
-        verdict.once(self._output, await self.numbers_in(self._input), await self.numbers_in(self._output))
+        verdict.once(
+            self._output, await self.numbers_in(self._input), await self.numbers_in(self._output)
+        )

@@ -45,7 +45,9 @@ class Operation:
         return self.revision is None and self.end_s < math.inf
 
 
-def check_register(verdict: Verdict, subject: str, operations: list[Operation], floor: int = 1) -> None:
+def check_register(
+    verdict: Verdict, subject: str, operations: list[Operation], floor: int = 1
+) -> None:
     """`floor` is a revision that was confirmed before all these operations."""
     writes = {each.value: each for each in operations if each.expected is not None}
     values: dict[int, set[str]] = defaultdict(set)
@@ -53,18 +55,36 @@ def check_register(verdict: Verdict, subject: str, operations: list[Operation], 
         if each.revision:
             values[each.revision].add(each.value)
     stored = set().union(*values.values())
-    verdict.report(subject, Kind.LOST, "two values with one revision", (r for r, found in values.items() if len(found) > 1))
-    skipped = (
-        (a, b) for a, b in pairwise(sorted(values)) if any(writes[value].expected != a for value in values[b] & writes.keys())
+    verdict.report(
+        subject,
+        Kind.LOST,
+        "two values with one revision",
+        (r for r, found in values.items() if len(found) > 1),
     )
-    verdict.report(subject, Kind.LOST, "the second revision has not replaced the first one", skipped)
+    skipped = (
+        (a, b)
+        for a, b in pairwise(sorted(values))
+        if any(writes[value].expected != a for value in values[b] & writes.keys())
+    )
+    verdict.report(
+        subject, Kind.LOST, "the second revision has not replaced the first one", skipped
+    )
     verdict.report(subject, Kind.WRONG, "stale", _stale(operations, floor))
     refused = [each for each in operations if each.is_refused]
-    verdict.report(subject, Kind.WRONG, "refused, but stored", (each for each in refused if each.value in stored))
+    verdict.report(
+        subject,
+        Kind.WRONG,
+        "refused, but stored",
+        (each for each in refused if each.value in stored),
+    )
     # A write with an unknown outcome can explain a refusal. Only a later read shows whether it has happened.
     last_read_s = max((each.begin_s for each in operations if each.expected is None), default=0)
     replaced_s = {writes[value].expected: writes[value].begin_s for value in stored & writes.keys()}
-    needless = (each for each in refused if each.end_s < min(last_read_s, replaced_s.get(each.expected, math.inf)))
+    needless = (
+        each
+        for each in refused
+        if each.end_s < min(last_read_s, replaced_s.get(each.expected, math.inf))
+    )
     verdict.report(subject, Kind.WRONG, "refused, although the revision was the latest", needless)
 
 
@@ -102,16 +122,24 @@ class Register(Workload):
         return f"$js.KV_{self._bucket}"
 
     async def prepare(self) -> None:
-        bucket = await self.clients.streams[0].jetstream().create_key_value(bucket=self._bucket, history=1, direct=True)
+        bucket = (
+            await self.clients.streams[0]
+            .jetstream()
+            .create_key_value(bucket=self._bucket, history=1, direct=True)
+        )
         self._floor = await bucket.put("x", b"first")
 
     async def run(self) -> None:
-        await asyncio.gather(*map(self._write, self.clients.streams[:2]), *map(self._read_from, range(len(BROKERS))))
+        await asyncio.gather(
+            *map(self._write, self.clients.streams[:2]), *map(self._read_from, range(len(BROKERS)))
+        )
 
     async def _read(self, connection: Any, *, is_direct: bool, timeout_s: float = TIMEOUT_S) -> int:
         begin_s, revision, value = now(), 0, b""
         if is_direct:
-            reply = await connection.request(f"$JS.API.DIRECT.GET.KV_{self._bucket}.{self._key}", b"", timeout=timeout_s)
+            reply = await connection.request(
+                f"$JS.API.DIRECT.GET.KV_{self._bucket}.{self._key}", b"", timeout=timeout_s
+            )
             if (status := reply.headers.get("Status")) is None:
                 revision, value = int(reply.headers["Nats-Sequence"]), reply.data
             elif status != "404":
@@ -119,29 +147,50 @@ class Register(Workload):
         else:
             body = json.dumps({"last_by_subj": self._key}).encode()
             fields = json.loads(
-                (await connection.request(f"$JS.API.STREAM.MSG.GET.KV_{self._bucket}", body, timeout=timeout_s)).data
+                (
+                    await connection.request(
+                        f"$JS.API.STREAM.MSG.GET.KV_{self._bucket}", body, timeout=timeout_s
+                    )
+                ).data
             )
             if "error" not in fields:
-                revision, value = fields["message"]["seq"], base64.b64decode(fields["message"]["data"])
+                revision, value = (
+                    fields["message"]["seq"],
+                    base64.b64decode(fields["message"]["data"]),
+                )
             elif fields["error"]["code"] != 404:
                 raise nats.errors.Error(fields["error"])
         self._operations.append(Operation(begin_s, now(), value.decode(), revision))
-        self.history.confirmed("kv read", begin_s, round=self.context.number, revision=revision, value=value.decode())
+        self.history.confirmed(
+            "kv read", begin_s, round=self.context.number, revision=revision, value=value.decode()
+        )
         return revision
 
     async def _write(self, connection: Any) -> None:
         async for turn in self.turns(0.4):
             await self.history.insist(
-                self._written.operation, partial(self._compare_and_set, connection, is_direct=turn % 2 == 0)
+                self._written.operation,
+                partial(self._compare_and_set, connection, is_direct=turn % 2 == 0),
             )
 
     async def _compare_and_set(self, connection: Any, *, is_direct: bool) -> None:
-        expected, number = await self._read(connection, is_direct=is_direct), next(self._written.numbers)
+        expected, number = (
+            await self._read(connection, is_direct=is_direct),
+            next(self._written.numbers),
+        )
         if self.context.is_sabotaged:
             await connection.request(self._key, b"unknown to the checker", timeout=TIMEOUT_S)
-        self._operations.append(write := Operation(now(), value=f"{number} replaces {expected}", expected=expected))
+        self._operations.append(
+            write := Operation(now(), value=f"{number} replaces {expected}", expected=expected)
+        )
         headers = {"Nats-Expected-Last-Subject-Sequence": str(expected)}
-        fields = json.loads((await connection.request(self._key, write.value.encode(), timeout=TIMEOUT_S, headers=headers)).data)
+        fields = json.loads(
+            (
+                await connection.request(
+                    self._key, write.value.encode(), timeout=TIMEOUT_S, headers=headers
+                )
+            ).data
+        )
         if "error" not in fields:
             write.revision = fields["seq"]
         elif fields["error"].get("err_code") != WRONG_REVISION:
@@ -160,7 +209,11 @@ class Register(Workload):
             if connection is not None and connection.is_connected:
                 self.clients.spawn(read(connection))
             elif self.cluster.brokers[BROKERS[broker]].running:
-                options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "ping_interval": 120}
+                options = {
+                    "allow_reconnect": False,
+                    "max_reconnect_attempts": 1,
+                    "ping_interval": 120,
+                }
                 with suppress(*FAILURES):
                     connection = await self.clients.nats(self.cluster.urls(broker)[:1], **options)
 

@@ -16,7 +16,9 @@ class Steps(Followed):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._agent = Interpreter((self.named("steps.in"), self.named("steps.helper")), self.named("steps.out"))
+        self._agent = Interpreter(
+            (self.named("steps.in"), self.named("steps.helper")), self.named("steps.out")
+        )
         self.submitted, self.results = self.ledger("program submit"), self.ledger("program result")
         self._jobs: dict[str, Job] = {}  # by the id of the task
         self._first_checked = 0
@@ -35,12 +37,16 @@ class Steps(Followed):
         await self.submit_and_follow(2, self._submit)
 
     async def _submit(self, number: int, key: str) -> Any:
-        task = await self.clients.us[0].submit(self._agent.addresses[0], job := self._job(number), msg_id=key)
+        task = await self.clients.us[0].submit(
+            self._agent.addresses[0], job := self._job(number), msg_id=key
+        )
         self._jobs[task.id] = job
         return task
 
     async def result(self, id: str) -> Any:  # noqa: A002  # the name in the client
-        return await attend(self.clients.us[0].task(id), self._jobs[id], self._agent.journal, Random(id))
+        return await attend(
+            self.clients.us[0].task(id), self._jobs[id], self._agent.journal, Random(id)
+        )
 
     def on_restored(self, since_s: float) -> None:
         """Earlier tasks must still complete, but they repeat the steps that the backup does not have."""

@@ -32,7 +32,9 @@ class Followed(Workload):
     async def result(self, id: str) -> Any:  # noqa: A002  # the name in the client
         """Wait for the result of this work."""
 
-    async def submit_and_follow(self, interval_s: float, submit: Callable[[int, str], Awaitable[Any]]) -> None:
+    async def submit_and_follow(
+        self, interval_s: float, submit: Callable[[int, str], Awaitable[Any]]
+    ) -> None:
         async def send(number: int, key: str) -> str:
             submitted: str = (await submit(number, key)).id
             self.clients.spawn(self._follow(number, submitted))
@@ -45,7 +47,10 @@ class Followed(Workload):
     async def _follow(self, number: int, submitted: str) -> None:
         begin_s = now()
         self.confirm(
-            self.results, number, begin_s, await self.history.insist(self.results.operation, partial(self.result, submitted))
+            self.results,
+            number,
+            begin_s,
+            await self.history.insist(self.results.operation, partial(self.result, submitted)),
         )
 
 
@@ -71,7 +76,9 @@ class Tasks(Followed):
 
         for client in self.clients.us[1:]:
             self.clients.spawn(client.work(self._input, work, concurrency=3))
-        await self.submit_and_follow(0.7, lambda number, key: self.clients.us[0].submit(self._input, number, msg_id=key))
+        await self.submit_and_follow(
+            0.7, lambda number, key: self.clients.us[0].submit(self._input, number, msg_id=key)
+        )
 
     async def result(self, id: str) -> Any:  # noqa: A002  # see above
         return await self.clients.us[0].task(id).result(timeout_s=60)
@@ -87,18 +94,38 @@ class Tasks(Followed):
         for number in self.submitted.keys() & results.keys():
             task, completions, result = self.clients.us[0].task(self.submitted[number]), 0, None
             with suppress(mq9.NotFound):
-                completions = [event.state async for event in task.events(follow=False)].count("completed")
+                completions = [event.state async for event in task.events(follow=False)].count(
+                    "completed"
+                )
                 result = (await task.status()).result
             verdict.once(f"{self._input}, completions", [number], [number] * completions)
             if completions and result != results[number]:
-                verdict.report(self._input, Kind.WRONG, "the result has changed", [(results[number], result)])
+                verdict.report(
+                    self._input, Kind.WRONG, "the result has changed", [(results[number], result)]
+                )
 
 
-def check_results(verdict: Verdict, subject: str, inputs: list[int], results: dict[int, Any], outputs: list[list[int]]) -> None:
+def check_results(
+    verdict: Verdict,
+    subject: str,
+    inputs: list[int],
+    results: dict[int, Any],
+    outputs: list[list[int]],
+) -> None:
     """Results and outputs are the number of their task, and that of the call of the function."""
     verdict.once(subject, inputs, [number for number, _ in outputs])
-    verdict.report(subject, Kind.WRONG, "an output without a task", {number for number, _ in outputs}.difference(inputs))
-    verdict.report(subject, Kind.WRONG, "the result of another task", (n for n, result in results.items() if result[0] != n))
+    verdict.report(
+        subject,
+        Kind.WRONG,
+        "an output without a task",
+        {number for number, _ in outputs}.difference(inputs),
+    )
+    verdict.report(
+        subject,
+        Kind.WRONG,
+        "the result of another task",
+        (n for n, result in results.items() if result[0] != n),
+    )
     others = (output for output in outputs if results.get(output[0], output) != output)
     verdict.report(subject, Kind.WRONG, "the output and the result are of different calls", others)
 
@@ -125,23 +152,33 @@ class Groups(Followed):
 
         self.clients.spawn(self.clients.us[2].work(self._input, work, concurrency=2))
         submit = self.clients.us[1].submit_many
-        await self.submit_and_follow(2.5, lambda number, key: submit(self._input, self._items(number), msg_id=key))
+        await self.submit_and_follow(
+            2.5, lambda number, key: submit(self._input, self._items(number), msg_id=key)
+        )
 
     async def result(self, id: str) -> Any:  # noqa: A002  # see above
         return await self.clients.us[1].task_group(id).results(timeout_s=60)
 
     async def inspect(self, verdict: Verdict) -> None:
         expected = [item for number in self.submitted for item in self._items(number)]
-        verdict.once(self._input, expected, [message.value for message in await self.read(self._input)])
+        verdict.once(
+            self._input, expected, [message.value for message in await self.read(self._input)]
+        )
 
     async def check(self, verdict: Verdict) -> None:
         verdict.present(f"{self._input}, results", self.submitted, self.results)
-        wrong = (got for number, got in self.results.items() if got != [item.upper() for item in self._items(number)])
+        wrong = (
+            got
+            for number, got in self.results.items()
+            if got != [item.upper() for item in self._items(number)]
+        )
         verdict.report(self._input, Kind.WRONG, "other results than those of its tasks", wrong)
         completed = []
         for number, group in self.submitted.items():
             with suppress(mq9.NotFound):
-                if (await self.clients.us[0].task_group(group).status()).states == {"completed": GROUP_SIZE}:
+                if (await self.clients.us[0].task_group(group).status()).states == {
+                    "completed": GROUP_SIZE
+                }:
                     completed.append(number)
         verdict.present(f"{self._input}, completed groups", self.submitted, completed)
 
@@ -178,7 +215,9 @@ class Files(Workload):
         return None
 
     async def check(self, verdict: Verdict) -> None:
-        messages = [(int(message.headers["number"]), message) for message in await self.read(self._kept)]
+        messages = [
+            (int(message.headers["number"]), message) for message in await self.read(self._kept)
+        ]
         contents: list[tuple[int, bytes]] = []
         for number, message in messages:
             with suppress(mq9.NotFound):
@@ -188,7 +227,12 @@ class Files(Workload):
                 if task is not None and (await self.clients.us[0].task(task).status()).has_ended:
                     contents.append((number, (await self.clients.us[0].task(task).result())[::-1]))
         verdict.once(self._kept, [*self._sent, *dict(messages)], [number for number, _ in contents])
-        verdict.report(self._kept, Kind.WRONG, "other bytes", (n for n, content in contents if content != self._content(n)))
+        verdict.report(
+            self._kept,
+            Kind.WRONG,
+            "other bytes",
+            (n for n, content in contents if content != self._content(n)),
+        )
 
     async def retire(self) -> None:
         """Otherwise each broker would store hundreds of megabytes after an hour."""
@@ -223,11 +267,19 @@ def check_turns(verdict: Verdict, subject: str, calls: list[Call]) -> None:
             begins.setdefault(call.number, call.begin_s)
             ends[call.number] = min(call.end_s, ends.get(call.number, math.inf))
         verdict.report(
-            subject, Kind.WRONG, "two messages of a key at once", ((a, b) for a, b in pairwise(begins) if begins[b] < ends[a])
+            subject,
+            Kind.WRONG,
+            "two messages of a key at once",
+            ((a, b) for a, b in pairwise(begins) if begins[b] < ends[a]),
         )
         for worker in {call.worker for call in own}:
             numbers = [call.number for call in own if call.worker == worker]
-            verdict.report(subject, Kind.REPEATED, "delivered after a later one", (b for a, b in pairwise(numbers) if b < a))
+            verdict.report(
+                subject,
+                Kind.REPEATED,
+                "delivered after a later one",
+                (b for a, b in pairwise(numbers) if b < a),
+            )
 
 
 class FairKeys(Workload):
@@ -246,7 +298,9 @@ class FairKeys(Workload):
     async def run(self) -> None:
         self._calls.append([])
         for worker in (1, 2):
-            self.clients.spawn(self.clients.us[worker].work(self._input, self._function(worker), concurrency=BURST))
+            self.clients.spawn(
+                self.clients.us[worker].work(self._input, self._function(worker), concurrency=BURST)
+            )
         await self.produce(self._sent, 1.5, self._send)
 
     def _function(self, worker: int) -> Callable[[mq9.Message], Awaitable[None]]:
@@ -264,10 +318,14 @@ class FairKeys(Workload):
     async def _send(self, burst: int, id_prefix: str) -> None:
         key = KEYS[burst % len(KEYS)]
         for number in range(BURST * burst, BURST * (burst + 1)):
-            await self.clients.us[0].send(self._input, [key, number], fair_key=key, msg_id=f"{id_prefix}-{number}")
+            await self.clients.us[0].send(
+                self._input, [key, number], fair_key=key, msg_id=f"{id_prefix}-{number}"
+            )
 
     async def check(self, verdict: Verdict) -> None:
         expected = [BURST * burst + index for burst in self._sent for index in range(BURST)]
-        verdict.present(self._input, expected, [call.number for calls in self._calls for call in calls])
+        verdict.present(
+            self._input, expected, [call.number for calls in self._calls for call in calls]
+        )
         for calls in self._calls:
             check_turns(verdict, self._input, calls)

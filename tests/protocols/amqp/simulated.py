@@ -26,14 +26,25 @@ class Message(NamedTuple):
     body: bytes
 
 
-def publication(key: str, payload: bytes = b"x", exchange: str = "", *, mandatory: bool = False, **properties: Any) -> list[Any]:
-    parts = [body.ContentBody(payload[start : start + 4000]) for start in range(0, len(payload), 4000)]
+def publication(
+    key: str,
+    payload: bytes = b"x",
+    exchange: str = "",
+    *,
+    mandatory: bool = False,
+    **properties: Any,
+) -> list[Any]:
+    parts = [
+        body.ContentBody(payload[start : start + 4000]) for start in range(0, len(payload), 4000)
+    ]
     content = header.ContentHeader(0, len(payload), Basic.Properties(**properties))
     return [Basic.Publish(0, exchange, key, mandatory), content, *parts]
 
 
 def encoded(*frames: Any, channel: int = 1) -> bytes:
-    return b"".join(each if isinstance(each, bytes) else frame.marshal(each, channel) for each in frames)
+    return b"".join(
+        each if isinstance(each, bytes) else frame.marshal(each, channel) for each in frames
+    )
 
 
 class Port:
@@ -42,13 +53,21 @@ class Port:
     def __init__(self, scene: Scene) -> None:
         self.scene, self.manager = scene, Listener(scene.host).manager
         self.manager._last_id = next(_first_ids)
-        self.extension = next(each for each in scene.host.broker.extensions if isinstance(each, AmqpExtension))
+        self.extension = next(
+            each for each in scene.host.broker.extensions if isinstance(each, AmqpExtension)
+        )
 
     def __call__(self, key: str = "", *, heartbeat: int = 0, product: str = "test") -> Program:
         program = Program(self)
         about: Any = {"product": product, "capabilities": {"consumer_cancel_notify": True}}
         login = commands.Connection.StartOk(about, response=f"\0token\0{key}")
-        program.send(GREETING, login, commands.Connection.TuneOk(0, 4096, heartbeat), commands.Connection.Open(), channel=0)
+        program.send(
+            GREETING,
+            login,
+            commands.Connection.TuneOk(0, 4096, heartbeat),
+            commands.Connection.Open(),
+            channel=0,
+        )
         assert program.call(Channel.Open()).name == "Channel.OpenOk"
         return program
 
@@ -67,7 +86,9 @@ class Program:
 
     def __init__(self, port: Port) -> None:
         self._loop = port.scene.host.loop
-        self.link = Connection(port.manager, make_session=partial(AmqpConnection, extension=port.extension))
+        self.link = Connection(
+            port.manager, make_session=partial(AmqpConnection, extension=port.extension)
+        )
         self.wire = Wire(self.link)
         self.link.connection_made(self.wire)
         port.scene.exits.callback(self.disconnect)
@@ -105,7 +126,9 @@ class Program:
 
     def consume(self, queue: str, prefetch: int = 0, **options: Any) -> list[Any]:
         """Returns the first messages. The tag of the consumer is the name of its queue."""
-        _, reply, *messages = self.send(Basic.Qos(0, prefetch), Basic.Consume(0, queue, queue, **options))
+        _, reply, *messages = self.send(
+            Basic.Qos(0, prefetch), Basic.Consume(0, queue, queue, **options)
+        )
         assert reply.name == "Basic.ConsumeOk", dict(reply)
         return messages
 

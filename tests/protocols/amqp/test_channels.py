@@ -28,7 +28,12 @@ def test_return_comes_before_the_confirmation(amqp: Port) -> None:
     program.call(Confirm.Select())
     assert dict(program.call(*publication("jobs") * 3)) == {"delivery_tag": 3, "multiple": True}
     returned, ack = program.send(*publication("nowhere", b"lost", mandatory=True))
-    assert (returned.method.reply_code, returned.body, ack.name, ack.delivery_tag) == (312, b"lost", "Basic.Ack", 4)
+    assert (returned.method.reply_code, returned.body, ack.name, ack.delivery_tag) == (
+        312,
+        b"lost",
+        "Basic.Ack",
+        4,
+    )
     assert program.send(*publication("jobs"), Queue.Declare(passive=True))[-1].message_count == 5
 
 
@@ -49,15 +54,25 @@ def test_confirmation_covers_no_message_that_waits(amqp: Port) -> None:
 def test_publisher_continues_after_its_limit(amqp: Port) -> None:
     program, count = amqp(), 2 * AMQP_UNCONFIRMED_MAX + 1
     program.fill("jobs")
-    assert program.call(encoded(*publication("jobs")) * count, Queue.Declare(passive=True)).message_count == count
+    assert (
+        program.call(
+            encoded(*publication("jobs")) * count, Queue.Declare(passive=True)
+        ).message_count
+        == count
+    )
 
 
 def test_urgent_message_overtakes_beyond_the_prefetch(amqp: Port) -> None:
     program = amqp()
     program.call(Queue.Declare(queue="jobs", arguments={"x-max-priority": 10}))
-    program.send(*(frame for each in (b"", b"2" * 9000, b"3", b"4") for frame in publication("jobs", each)))
+    program.send(
+        *(frame for each in (b"", b"2" * 9000, b"3", b"4") for frame in publication("jobs", each))
+    )
     assert bodies(program.consume("jobs", 2)) == [b"", b"2" * 9000]
-    assert not program.send(*publication("jobs", b"now", priority=9), *publication("jobs", priority=9, expiration="1000"))
+    assert not program.send(
+        *publication("jobs", b"now", priority=9),
+        *publication("jobs", priority=9, expiration="1000"),
+    )
     amqp.advance(2)
     assert bodies(program.send(Basic.Ack(2, multiple=True))) == [b"now", b"3"]
 
@@ -69,13 +84,18 @@ def test_consumers_share_the_prefetch_of_the_channel(amqp: Port, product: str) -
     program.fill("two", *[b"2"] * 9)
     if isinstance(amqp.scene.host, ClusterBroker):  # one queue answers faster
         cluster_of(amqp).move(cluster_of(amqp).slot("one"), "a")
-    assert bodies(program.send(Basic.Qos(0, 1, is_global), Basic.Consume(0, "one"), Basic.Consume(0, "two"))) == [b"1"]
+    assert bodies(
+        program.send(Basic.Qos(0, 1, is_global), Basic.Consume(0, "one"), Basic.Consume(0, "two"))
+    ) == [b"1"]
     # none starves
     assert [program.call(Basic.Ack(tag)).body for tag in range(1, 9)].count(b"2") in range(2, 7)
     assert len(bodies(program.send(Basic.Qos(0, 3, is_global)))) == 2
 
 
-@pytest.mark.parametrize("end", [Basic.Nack(0, True), Basic.Recover(True), Channel.Close(200, "", 0, 0), Basic.Ack(9), None])
+@pytest.mark.parametrize(
+    "end",
+    [Basic.Nack(0, True), Basic.Recover(True), Channel.Close(200, "", 0, 0), Basic.Ack(9), None],
+)
 def test_unacknowledged_messages_return_in_order(amqp: Port, end: Any) -> None:
     first, second = amqp(), amqp()
     first.fill("jobs", b"1", b"2", b"3", b"4")
@@ -85,7 +105,10 @@ def test_unacknowledged_messages_return_in_order(amqp: Port, end: Any) -> None:
         first.disconnect()
     else:
         first.send(end)
-    assert [(each.body, each.method.redelivered) for each in second.consume("jobs")] == [(b"1", True), (b"4", True)]
+    assert [(each.body, each.method.redelivered) for each in second.consume("jobs")] == [
+        (b"1", True),
+        (b"4", True),
+    ]
 
 
 def test_full_socket_leaves_messages_in_the_queue(amqp: Port) -> None:
@@ -96,7 +119,11 @@ def test_full_socket_leaves_messages_in_the_queue(amqp: Port) -> None:
     other.fill("jobs", b"1")
     other.fill("jobs", b"2", b"3")
     message = other.call(Basic.Get(0, "jobs", no_ack=True))
-    assert (message.body, message.method.redelivered, message.method.message_count) == (b"2", False, 1)
+    assert (message.body, message.method.redelivered, message.method.message_count) == (
+        b"2",
+        False,
+        1,
+    )
     slow.wire.accept_all()
     assert bodies(slow.take()) == [b"1", b"3"]
     slow.disconnect()
@@ -165,7 +192,9 @@ def test_mistakes_get_their_codes(amqp: Port) -> None:
         assert program.send(*frames)[-1].reply_code == code, frames
         assert program.wire.is_closed == (code > 500)
         if code < 500:
-            replies = program.send(*publication("jobs"), Channel.CloseOk(), Channel.Open(), Basic.Get(0, "jobs"))
+            replies = program.send(
+                *publication("jobs"), Channel.CloseOk(), Channel.Open(), Basic.Get(0, "jobs")
+            )
             assert [each.name for each in replies] == ["Channel.OpenOk", "Basic.GetEmpty"]
 
 
@@ -184,7 +213,12 @@ def test_nothing_is_served_before_the_login(amqp: Port) -> None:
     assert Program(amqp).send(b"AMQP\0\0\x09\1", Connection.Open(), channel=0)[-1].reply_code == 503
     amqp.scene.grant()
     guesser = Program(amqp)
-    guesser.call(b"AMQP\0\0\x09\1", Connection.StartOk(response="\0token\0wrong"), Connection.TuneOk(), channel=0)
+    guesser.call(
+        b"AMQP\0\0\x09\1",
+        Connection.StartOk(response="\0token\0wrong"),
+        Connection.TuneOk(),
+        channel=0,
+    )
     amqp.advance(5)
     assert guesser.call().reply_code == 403
 
@@ -207,8 +241,12 @@ def test_reply_to_borrows_no_rights(amqp: Port) -> None:
     amqp.scene.grant("eve may send jobs", "eve may receive mine")
     boss = amqp(BOSS_KEY)
     boss.fill("jobs")
-    assert not amqp(EVE_KEY).send(*publication("jobs", reply_to="mine"), *publication("jobs", reply_to="payments"))
-    amqp.scene.client().command("MSG.SEND.jobs", b"", b"NATS/1.0\r\namqp-reply-to: payments\r\n\r\n")
+    assert not amqp(EVE_KEY).send(
+        *publication("jobs", reply_to="mine"), *publication("jobs", reply_to="payments")
+    )
+    amqp.scene.client().command(
+        "MSG.SEND.jobs", b"", b"NATS/1.0\r\namqp-reply-to: payments\r\n\r\n"
+    )
     assert [each.properties.reply_to for each in boss.consume("jobs")] == ["mine", None, None]
 
 
@@ -219,10 +257,13 @@ def test_direct_reply(amqp: Port) -> None:
     caller.consume(REPLY_QUEUE, no_ack=True)
     caller.send(*publication("jobs", reply_to=REPLY_QUEUE))
     reply_to = server.consume("jobs")[0].properties.reply_to
-    server.send(*publication(reply_to, b"answer", correlation_id="7", headers={"mq9-from": "forged"}))
-    assert [(each.body, each.properties.correlation_id, each.properties.headers) for each in caller.take()] == [
-        (b"answer", "7", None)
-    ]
+    server.send(
+        *publication(reply_to, b"answer", correlation_id="7", headers={"mq9-from": "forged"})
+    )
+    assert [
+        (each.body, each.properties.correlation_id, each.properties.headers)
+        for each in caller.take()
+    ] == [(b"answer", "7", None)]
     assert amqp(EVE_KEY).call(*publication(reply_to)).reply_code == 403
 
 
@@ -233,14 +274,29 @@ def test_result_of_a_task_reaches_its_caller(amqp: Port, reply_to: str) -> None:
     caller.fill("results")
     caller.consume(reply_to, no_ack=True)
     for name in "abc":
-        assert not caller.send(*publication("jobs", reply_to=reply_to, correlation_id=name, headers={"mq9-task": "new"}))
+        assert not caller.send(
+            *publication(
+                "jobs", reply_to=reply_to, correlation_id=name, headers={"mq9-task": "new"}
+            )
+        )
     first, second, _ = (each.properties.reply_to for each in worker.consume("jobs"))
     amqp.advance(100)
     assert not worker.send(
-        *publication(first, b"[1]"), Basic.Ack(1), *publication(second, b"text"), Basic.Ack(2), Basic.Reject(3, False)
+        *publication(first, b"[1]"),
+        Basic.Ack(1),
+        *publication(second, b"text"),
+        Basic.Ack(2),
+        Basic.Reject(3, False),
     )
-    results = {each.properties.correlation_id: (each.properties.headers["task-state"], each.body) for each in caller.take()}
-    assert results == {"a": ("completed", b"[1]"), "b": ("completed", b'"text"'), "c": ("failed", b"null")}
+    results = {
+        each.properties.correlation_id: (each.properties.headers["task-state"], each.body)
+        for each in caller.take()
+    }
+    assert results == {
+        "a": ("completed", b"[1]"),
+        "b": ("completed", b'"text"'),
+        "c": ("failed", b"null"),
+    }
     assert worker.call(*publication(first)).reply_code == 406
 
 
@@ -249,7 +305,12 @@ def test_invalid_or_late_result_completes_no_task(amqp: Port) -> None:
     worker.fill("jobs")
     task = caller.send("jobs", b"", task="new")["task"]
     failing = amqp()
-    assert failing.call(*publication(failing.consume("jobs")[0].properties.reply_to, b"\xff"), Basic.Ack(1)).reply_code == 406
+    assert (
+        failing.call(
+            *publication(failing.consume("jobs")[0].properties.reply_to, b"\xff"), Basic.Ack(1)
+        ).reply_code
+        == 406
+    )
     [message] = worker.consume("jobs")
     caller.command(f"TASK.CANCEL.jobs.{task}", {})
     assert not worker.send(*publication(message.properties.reply_to), Basic.Ack(1))
@@ -267,5 +328,9 @@ def test_task_gets_a_result_after_a_move(amqp: Port, prefetch: int) -> None:
     amqp.advance(1)
     while messages:
         message = messages.pop(0)
-        messages += worker.send(*publication(message.properties.reply_to, b"7"), Basic.Ack(message.method.delivery_tag))
-    assert {"state": "completed", "result": 7}.items() <= caller.command(f"TASK.GET.jobs.{task}", {}).items()
+        messages += worker.send(
+            *publication(message.properties.reply_to, b"7"), Basic.Ack(message.method.delivery_tag)
+        )
+    assert {"state": "completed", "result": 7}.items() <= caller.command(
+        f"TASK.GET.jobs.{task}", {}
+    ).items()

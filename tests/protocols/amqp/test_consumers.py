@@ -30,7 +30,9 @@ def with_queue(amqp: Port, **arguments: Any) -> Program:
 
 
 def burst(count: int, **properties: Any) -> bytes:
-    return b"".join(encoded(*publication("jobs", b"%02d" % number, **properties)) for number in range(count))
+    return b"".join(
+        encoded(*publication("jobs", b"%02d" % number, **properties)) for number in range(count)
+    )
 
 
 def numbers(items: list[Any]) -> list[int]:
@@ -48,7 +50,8 @@ def test_consumer_with_room_comes_before_the_limits(amqp: Port, limit: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("limit", "left"), [("drop", [7, 8, 9]), ("drop bytes", [7, 8, 9]), ("reject", [2, 3, 4]), ("queue ttl", [])]
+    ("limit", "left"),
+    [("drop", [7, 8, 9]), ("drop bytes", [7, 8, 9]), ("reject", [2, 3, 4]), ("queue ttl", [])],
 )
 def test_limits_apply_beyond_the_prefetch(amqp: Port, limit: str, left: list[int]) -> None:
     publisher, worker = with_queue(amqp, **LIMITS[limit]), amqp()
@@ -89,8 +92,12 @@ def test_idle_workers_get_equal_parts_of_a_burst(amqp: Port) -> None:
     assert [len(each.take()) for each in workers] == [2, 2, 2, 2]
 
 
-@pytest.mark.parametrize(("arguments", "headers"), [({}, None), ({"x-queue-type": "quorum"}, {"x-delivery-count": 1})])
-def test_only_a_quorum_queue_counts_deliveries(amqp: Port, arguments: dict[str, Any], headers: Any) -> None:
+@pytest.mark.parametrize(
+    ("arguments", "headers"), [({}, None), ({"x-queue-type": "quorum"}, {"x-delivery-count": 1})]
+)
+def test_only_a_quorum_queue_counts_deliveries(
+    amqp: Port, arguments: dict[str, Any], headers: Any
+) -> None:
     program = with_queue(amqp, **arguments, **{"x-quorum-initial-group-size": 3})
     program.consume("jobs")
     program.send(burst(1))
@@ -123,7 +130,11 @@ def test_consumer_timeout_closes_the_channel(amqp: Port, is_of_queue: bool) -> N
 
 
 def test_next_single_consumer_follows_a_lost_connection(amqp: Port) -> None:
-    publisher, first, second = with_queue(amqp, **{"x-single-active-consumer": True}), amqp(), amqp()
+    publisher, first, second = (
+        with_queue(amqp, **{"x-single-active-consumer": True}),
+        amqp(),
+        amqp(),
+    )
     first.consume("jobs", 1)
     second.consume("jobs")
     publisher.send(burst(3))
@@ -145,18 +156,31 @@ def test_transaction_ends_with_its_channel(amqp: Port) -> None:
 @pytest.mark.slow
 def test_large_transaction_keeps_its_order(amqp: Port) -> None:
     program = with_queue(amqp)
-    assert [each.name for each in program.send(Tx.Select(), burst(3000), Tx.Commit())] == ["Tx.SelectOk", "Tx.CommitOk"]
+    assert [each.name for each in program.send(Tx.Select(), burst(3000), Tx.Commit())] == [
+        "Tx.SelectOk",
+        "Tx.CommitOk",
+    ]
     assert numbers(program.consume("jobs")) == list(range(3000))
 
 
-@pytest.mark.parametrize("value", ["line\n" * 26_000, "x" * 130_000, bytearray(random.Random(1).randbytes(130_000))], ids=type)
+@pytest.mark.parametrize(
+    "value",
+    ["line\n" * 26_000, "x" * 130_000, bytearray(random.Random(1).randbytes(130_000))],
+    ids=type,
+)
 def test_headers_can_fill_a_frame(amqp: Port, value: Any) -> None:
     program = amqp()
     for queue in ("jobs", "copy"):
-        program.call(Queue.Declare(queue=queue, arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "copy"}))
+        program.call(
+            Queue.Declare(
+                queue=queue,
+                arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "copy"},
+            )
+        )
         program.call(Queue.Bind(0, queue, "amq.fanout"))
     assert not program.send(
-        *publication("jobs", headers={"trace": value}), *publication("", b"y", "amq.fanout", headers={"trace": value})
+        *publication("jobs", headers={"trace": value}),
+        *publication("", b"y", "amq.fanout", headers={"trace": value}),
     )
     messages = program.consume("jobs")
     program.send(Basic.Reject(1, requeue=False))
@@ -187,7 +211,9 @@ def test_content_policy_reads_each_header(amqp: Port, headers: dict[str, Any]) -
 
 
 def submit(number: int) -> list[Any]:
-    return publication("jobs", b"1", reply_to="results", correlation_id=str(number), headers={"mq9-task": "new"})
+    return publication(
+        "jobs", b"1", reply_to="results", correlation_id=str(number), headers={"mq9-task": "new"}
+    )
 
 
 def test_result_ends_the_task_of_a_consumer_without_acks(amqp: Port) -> None:
@@ -197,7 +223,9 @@ def test_result_ends_the_task_of_a_consumer_without_acks(amqp: Port) -> None:
     worker.consume("jobs", no_ack=True)
     assert not caller.send(*submit(1))
     [task] = worker.take()
-    assert not worker.send(*publication(task.properties.reply_to, b"6"), *publication(task.properties.reply_to, b"7"))
+    assert not worker.send(
+        *publication(task.properties.reply_to, b"6"), *publication(task.properties.reply_to, b"7")
+    )
     assert bodies(caller.take()) == [b"6"]
     caller.send(*submit(2))
     worker.send(Channel.Close(200, "", 0, 0))
@@ -214,8 +242,14 @@ def test_too_many_open_tasks_lose_no_result(amqp: Port, confirms: bool) -> None:
         caller.call(Confirm.Select())
     caller.link._session.awaited_tasks = earlier = AMQP_AWAITED_TASKS_MAX - 7
     replies = [reply for number in range(8) for reply in caller.send(*submit(number))]
-    assert replies[-1].name == "Basic.Nack" if confirms else replies[-1].properties.headers["task-state"] == "rejected"
+    assert (
+        replies[-1].name == "Basic.Nack"
+        if confirms
+        else replies[-1].properties.headers["task-state"] == "rejected"
+    )
     for task in worker.consume("jobs"):
-        worker.send(*publication(task.properties.reply_to, b"6"), Basic.Ack(task.method.delivery_tag))
+        worker.send(
+            *publication(task.properties.reply_to, b"6"), Basic.Ack(task.method.delivery_tag)
+        )
     assert list(map(json.loads, bodies(caller.take()))) == [6] * 7
     assert caller.link._session.awaited_tasks == earlier

@@ -27,7 +27,9 @@ def passing_time(amqp: Port) -> Iterator[None]:
 
 @pytest.mark.parametrize("expiration", ["0", "1", "0000"])
 @pytest.mark.parametrize("exchange", ["", "amq.direct", "amq.fanout"])
-def test_waiting_consumer_gets_what_expires_at_once(amqp: Port, exchange: str, expiration: str) -> None:
+def test_waiting_consumer_gets_what_expires_at_once(
+    amqp: Port, exchange: str, expiration: str
+) -> None:
     publisher, worker = amqp(), amqp()
     for queue in ("jobs", "unread"):
         publisher.fill(queue)
@@ -57,7 +59,9 @@ def test_first_short_lives_fill_the_present_room_and_no_more(amqp: Port) -> None
 
 def test_end_of_a_partial_commit_follows_its_deliveries(amqp: Port) -> None:
     program = with_queue(amqp, **{"x-message-ttl": 0})
-    program.call(Queue.Declare(queue="full", arguments={"x-max-length": 0, "x-overflow": "reject-publish"}))
+    program.call(
+        Queue.Declare(queue="full", arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
+    )
     program.consume("jobs", no_ack=True)
     program.call(Tx.Select())
     arrived = program.send(burst(3), encoded(*publication("full"), Tx.Commit()))

@@ -19,7 +19,9 @@ WITH_QUESTIONS = {"mq9-task": "new", "task-questions": True}
 def call(caller: Program, reply_to: str, headers: dict[str, object] = WITH_QUESTIONS) -> None:
     caller.fill("results")
     caller.consume(reply_to, no_ack=True)
-    assert not caller.send(*publication("jobs", reply_to=reply_to, correlation_id="7", headers=headers))
+    assert not caller.send(
+        *publication("jobs", reply_to=reply_to, correlation_id="7", headers=headers)
+    )
 
 
 @pytest.mark.parametrize("reply_to", [REPLY_QUEUE, "results"])
@@ -32,16 +34,27 @@ def test_each_question_comes_once_and_gets_its_own_answer(amqp: Port, reply_to: 
     family.ask("Which day?")
     amqp.advance(100)
     first, second = caller.take()
-    assert (first.properties.correlation_id, first.properties.headers["task-state"]) == ("7", "input-required")
+    assert (first.properties.correlation_id, first.properties.headers["task-state"]) == (
+        "7",
+        "input-required",
+    )
     assert {"question": "Refund?", "type": "boolean"}.items() <= json.loads(first.body).items()
     assert not person.send(*publication(second.properties.reply_to, b"Monday", mandatory=True))
-    assert person.call(*publication(second.properties.reply_to, b"Friday", mandatory=True)).method.name == "Basic.Return"
-    assert "must be of the type boolean" in amqp().call(*publication(first.properties.reply_to, b"perhaps")).reply_text
+    assert (
+        person.call(*publication(second.properties.reply_to, b"Friday", mandatory=True)).method.name
+        == "Basic.Return"
+    )
+    assert (
+        "must be of the type boolean"
+        in amqp().call(*publication(first.properties.reply_to, b"perhaps")).reply_text
+    )
     assert not person.send(*publication(first.properties.reply_to, b"false"))
     assert family.answers() == ['"Monday"', "false"]
     family.complete("done")
     amqp.advance(1)
-    assert [(each.properties.headers["task-state"], each.body) for each in caller.take()] == [("completed", b'"done"')]
+    assert [(each.properties.headers["task-state"], each.body) for each in caller.take()] == [
+        ("completed", b'"done"')
+    ]
 
 
 def test_first_reply_is_the_result_without_the_header(amqp: Port) -> None:
@@ -57,7 +70,12 @@ def test_first_reply_is_the_result_without_the_header(amqp: Port) -> None:
 
 @pytest.mark.parametrize("reply_to", [REPLY_QUEUE, "results"])
 def test_caller_in_a_tenant_answers_with_short_names(amqp: Port, reply_to: str) -> None:
-    amqp.scene.grant(_EVE.replace("eve", "eve groups=tenant:acme", 1), "tenant acme", *grants_of("acme"), has_eve=False)
+    amqp.scene.grant(
+        _EVE.replace("eve", "eve groups=tenant:acme", 1),
+        "tenant acme",
+        *grants_of("acme"),
+        has_eve=False,
+    )
     caller = amqp(EVE_KEY)
     caller.fill("jobs")
     call(caller, reply_to)

@@ -66,15 +66,22 @@ class Http:
         connection = HTTPSConnection(host, context=self.tls) if self.tls else HTTPConnection(host)
         connection.timeout = TIMEOUT_S
         data = json.dumps(body, indent=1).encode() if isinstance(body, dict) else body
-        connection.request("GET" if body is None else "POST", _full(path), data, self.headers | (headers or {}))
+        connection.request(
+            "GET" if body is None else "POST", _full(path), data, self.headers | (headers or {})
+        )
         return connection
 
     def post(self, path: str, body: Any = b"", headers: Headers = None) -> Reply:
         reply = read_reply(self.begin(path, body, headers))
         for template, methods in DESCRIPTION["paths"].items():
-            if re.fullmatch(re.sub(r"{\w+}", "[^/]+", template), _full(path).partition("?")[0]) and reply:
+            if (
+                re.fullmatch(re.sub(r"{\w+}", "[^/]+", template), _full(path).partition("?")[0])
+                and reply
+            ):
                 (operation,) = methods.values()
-                _validate(reply, operation["responses"]["200" if reply.status == 200 else "default"])
+                _validate(
+                    reply, operation["responses"]["200" if reply.status == 200 else "default"]
+                )
                 if reply.status == 200:
                     self.used.add(operation["operationId"])
                     if isinstance(body, dict):
@@ -107,7 +114,10 @@ class Http:
 
     @contextmanager
     def follow(self, task: str, last: str = "") -> Iterator[Iterator[Event]]:
-        with closing(self.begin(f"{task}/events", None, {"Last-Event-ID": last})) as link, link.getresponse() as response:
+        with (
+            closing(self.begin(f"{task}/events", None, {"Last-Event-ID": last})) as link,
+            link.getresponse() as response,
+        ):
             assert response.headers["Content-Type"] == "text/event-stream", response.read()
             self.used.add(_name_of("follow", task))
             yield _events(response)

@@ -23,7 +23,9 @@ from tests.support.issuer import Issuer
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.slow
-KEYS = {name: new_api_key(name) for name in ("sender", "worker", "leaver", "single", "member", "slow")}
+KEYS = {
+    name: new_api_key(name) for name in ("sender", "worker", "leaver", "single", "member", "slow")
+}
 
 
 class Site(NamedTuple):
@@ -32,13 +34,19 @@ class Site(NamedTuple):
     issuer: Issuer
 
     def http(self, user: str = "") -> Http:
-        return Http(self.server.values["http_port"], KEYS[user][0] if user in KEYS else user, self.tls)
+        return Http(
+            self.server.values["http_port"], KEYS[user][0] if user in KEYS else user, self.tls
+        )
 
     def remove(self, line: str) -> None:
         async def change() -> None:
-            async with mq9.connect(self.server.url.replace("nats", "tls"), token="operator", tls=self.tls) as client:
+            async with mq9.connect(
+                self.server.url.replace("nats", "tls"), token="operator", tls=self.tls
+            ) as client:
                 text = (await client.command("ACCESS.GET", fields={}))["document"]
-                await client.command("ACCESS.SET", fields={"previous": text, "document": text.replace(line, "")})
+                await client.command(
+                    "ACCESS.SET", fields={"previous": text, "document": text.replace(line, "")}
+                )
 
         asyncio.run(change())
 
@@ -49,15 +57,28 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     authority, issuer = Authority(directory), Issuer(directory)
     pair = authority.issue("server")
     lines = [
-        *(line.replace("user member", "user member groups=tenant:acme") for _, line in KEYS.values()),
+        *(
+            line.replace("user member", "user member groups=tenant:acme")
+            for _, line in KEYS.values()
+        ),
         *(f"{user} may send jobs.>" for user in ("anna", "sender", "leaver", "single", "service")),
-        f"user anna password={hash_password('a long: password')}", "worker may receive jobs.>", "limit single connections=1",
-        "slow may send jobs.> rate=1/s", "other may send other", "tenant acme", *grants_of("acme"),
+        f"user anna password={hash_password('a long: password')}",
+        "worker may receive jobs.>",
+        "limit single connections=1",
+        "slow may send jobs.> rate=1/s",
+        "other may send other",
+        "tenant acme",
+        *grants_of("acme"),
     ]
     (directory / "access").write_text("\n".join(lines))
     server = ServerProcess(
-        directory, http_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
-        token="operator", **dict[str, Any](issuer.settings),
+        directory,
+        http_port=0,
+        access_file=str(directory / "access"),
+        tls_cert=str(pair.cert),
+        tls_key=str(pair.key),
+        token="operator",
+        **dict[str, Any](issuer.settings),
     ).start()
     site = Site(server, client_context(authority), issuer)
     try:
@@ -76,10 +97,18 @@ def basic(text: str) -> dict[str, str]:
 
 def test_each_kind_of_credentials_is_a_user(site: Site) -> None:
     anna, key = basic("anna:a long: password"), {"Idempotency-Key": "of each user"}
-    for headers in ({}, basic("anna:wrong"), {"Authorization": "Basic é"}, {"Authorization": "Bearer é"}):
+    for headers in (
+        {},
+        basic("anna:wrong"),
+        {"Authorization": "Basic é"},
+        {"Authorization": "Bearer é"},
+    ):
         reply = site.http().post("jobs.in/messages", b"x", headers)
         assert (reply.status, reply.headers["WWW-Authenticate"]) == (401, "Bearer")
-    assert site.http().post("jobs.in/messages", b"x", anna | {"Origin": "https://page.test"}).status == 403
+    assert (
+        site.http().post("jobs.in/messages", b"x", anna | {"Origin": "https://page.test"}).status
+        == 403
+    )
     site.http().post("jobs.in/messages", b"x", anna | key)
     site.http("sender").post("jobs.in/messages", b"x", key | {"Host": "balancer.test"})
     site.http(site.issuer.token("service")).post("jobs.in/messages", b"x", key)
@@ -88,11 +117,16 @@ def test_each_kind_of_credentials_is_a_user(site: Site) -> None:
 
 
 def test_rate_of_a_grant_counts_all_requests(site: Site) -> None:
-    assert {site.http("slow").post("jobs.tasks/messages", b"x").status for _ in range(8)} == {200, 403}
+    assert {site.http("slow").post("jobs.tasks/messages", b"x").status for _ in range(8)} == {
+        200,
+        403,
+    }
 
 
 def test_waiting_fetch_ends_with_its_grant(site: Site) -> None:
-    waiting = site.http("worker").begin("jobs.lost/fetch", {"group_name": "g", "max_wait_ms": 60_000})
+    waiting = site.http("worker").begin(
+        "jobs.lost/fetch", {"group_name": "g", "max_wait_ms": 60_000}
+    )
     assert not site.http("worker").fetch("jobs.lost")
     site.remove("worker may receive jobs.>")
     assert read_reply(waiting).status == 403
@@ -142,7 +176,12 @@ def test_tenant_downloads_its_files(site: Site) -> None:
 
 def test_wait_ends_with_its_access_token(site: Site) -> None:
     task = site.http("sender").submit("jobs.tasks")
-    assert site.http(site.issuer.token("service", 1.5 - ACCESS_TOKEN_SKEW_S)).get(f"{task}?max_wait_ms=60000").status == 401
+    assert (
+        site.http(site.issuer.token("service", 1.5 - ACCESS_TOKEN_SKEW_S))
+        .get(f"{task}?max_wait_ms=60000")
+        .status
+        == 401
+    )
 
 
 def test_certificate_is_a_user(start_server: MakeServer, tmp_path: Path) -> None:
@@ -151,5 +190,8 @@ def test_certificate_is_a_user(start_server: MakeServer, tmp_path: Path) -> None
     access.write_text("user tool certificate=tool.test\ntool may send own")
     tls = {"tls_cert": pair.cert, "tls_key": pair.key, "tls_ca": pair.ca, "tls_verify": True}
     server = start_server(http_port=0, access_file=str(access), **tls)
-    http = Http(server.values["http_port"], tls=client_context(authority, authority.issue("tool", hosts=["tool.test"])))
+    http = Http(
+        server.values["http_port"],
+        tls=client_context(authority, authority.issue("tool", hosts=["tool.test"])),
+    )
     assert http.post("other/messages", b"x")["error"] == "not allowed: tool may not send other"

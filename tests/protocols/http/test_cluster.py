@@ -16,7 +16,9 @@ async def test_work_and_stream_continue_after_their_broker_stops(tmp_path: Path)
     async with Cluster(tmp_path, metas=1, http_port=0) as cluster:
         brokers = dict(zip(cluster.names, cluster.running, strict=True))
         leader = brokers.pop(await cluster.owner("jobs"))
-        first, second, third = (Http(each.values["http_port"]) for each in (leader, *brokers.values()))
+        first, second, third = (
+            Http(each.values["http_port"]) for each in (leader, *brokers.values())
+        )
         second.create("jobs")
         task = second.submit("jobs")
         (message,) = third.fetch("jobs", ack_wait_ms=600_000)
@@ -29,4 +31,7 @@ async def test_work_and_stream_continue_after_their_broker_stops(tmp_path: Path)
         assert not third.fetch("jobs")
         with third.follow(task, last.id) as events:
             assert second.ack("jobs", message).status == 200
-            assert [(each.kind, each.data["state"]) for each in events] == [("state", "completed"), ("end", "completed")]
+            assert [(each.kind, each.data["state"]) for each in events] == [
+                ("state", "completed"),
+                ("end", "completed"),
+            ]

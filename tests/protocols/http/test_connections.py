@@ -42,7 +42,9 @@ async def connect(connections: HttpConnections) -> AsyncIterator[Any]:
     assert not [*connections.open, *connections.idle]
 
 
-async def test_new_connection_replaces_an_idle_one(connections: HttpConnections, connect: Any) -> None:
+async def test_new_connection_replaces_an_idle_one(
+    connections: HttpConnections, connect: Any
+) -> None:
     busy = await connect()
     busy.set_busy(is_busy=True)
     await connect()
@@ -52,6 +54,8 @@ async def test_new_connection_replaces_an_idle_one(connections: HttpConnections,
 
 async def test_endless_headers_end_early(connections: HttpConnections, connect: Any) -> None:
     silent, endless = await connect(), await connect()
-    endless.data_received(b"GET / HTTP/1.1\r\n" + b"a: %b\r\n" % (b"x" * (HTTP_HEAD_BYTES_MAX // 10)) * 10)
+    endless.data_received(
+        b"GET / HTTP/1.1\r\n" + b"a: %b\r\n" % (b"x" * (HTTP_HEAD_BYTES_MAX // 10)) * 10
+    )
     connections.abort_late(connections.clock.monotonic_s() + 2)
     assert connections.open == {silent}

@@ -28,7 +28,12 @@ PAYLOAD_MAX = 300_000
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("site")
     server = ServerProcess(
-        directory, http_port=0, monitor_port=0, max_payload=PAYLOAD_MAX, max_memory=320 << 20, http_allowed_hosts="Mq9.test"
+        directory,
+        http_port=0,
+        monitor_port=0,
+        max_payload=PAYLOAD_MAX,
+        max_memory=320 << 20,
+        http_allowed_hosts="Mq9.test",
     ).start()
     try:
         Http(server.values["http_port"]).create("box")
@@ -46,7 +51,13 @@ def http(site: ServerProcess) -> Http:
 
 async def register(server: ServerProcess, name: str, description: str) -> str:
     async with mq9.connect(server.url) as client:
-        return str((await client.command("AGENT.REGISTER", fields={"name": name, "description": description}))["mailbox"])
+        return str(
+            (
+                await client.command(
+                    "AGENT.REGISTER", fields={"name": name, "description": description}
+                )
+            )["mailbox"]
+        )
 
 
 def send_file(site: ServerProcess, http: Http, box: str, content: bytes) -> Any:
@@ -83,21 +94,34 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
     waiting = http.begin(f"{task}?max_wait_ms=60000")
     with http.follow(task) as stream:
         fence = http.fetch(address)[0]["fence"]
-        http.post(f"{task}/update", {"fence": fence, "state": "input-required", "event": {"text": "rhymes?"}})
+        http.post(
+            f"{task}/update",
+            {"fence": fence, "state": "input-required", "event": {"text": "rhymes?"}},
+        )
         assert read_reply(waiting)["state"] == "input-required"
-        assert next(each for each in stream if each.kind == "question").data["value"]["question"] == {"text": "rhymes?"}
+        assert next(each for each in stream if each.kind == "question").data["value"][
+            "question"
+        ] == {"text": "rhymes?"}
         page = "/v1/pages/" + http.post(f"{task}/token", {"may_answer": True})["token"]
-        assert [http.post(f"{each}/answer", {"answer": True}, KEY).status for each in (task, page)] == [200, 200]
+        assert [
+            http.post(f"{each}/answer", {"answer": True}, KEY).status for each in (task, page)
+        ] == [200, 200]
         (answer,) = http.fetch(address)
         assert answer["payload"] == "true"
         http.post(f"{task}/output", {"fence": answer["fence"], "number": 1, "parts": ["Rain\n"]})
         assert next(each for each in stream if each.kind == "part").data["value"] == "Rain\n"
-        http.post(f"{task}/subtasks", {"fence": answer["fence"], "key": "review", "to": "Poem Writer", "input": "Rain"})
+        http.post(
+            f"{task}/subtasks",
+            {"fence": answer["fence"], "key": "review", "to": "Poem Writer", "input": "Rain"},
+        )
         http.post(f"{task}/signals/stop")
         done = {"state": "completed", "result": {"lines": 1}, "steps": [{"name": "write"}]}
         http.post(f"{task}/update", {"fence": answer["fence"], **done})
         assert list(stream)[-1].data["result"] == http.get(task)["result"] == {"lines": 1}
-    assert [http.get(f"{task}/{each}")[each][0]["name"] for each in ("steps", "signals")] == ["write", "stop"]
+    assert [http.get(f"{task}/{each}")[each][0]["name"] for each in ("steps", "signals")] == [
+        "write",
+        "stop",
+    ]
     with http.follow(page) as stream:
         assert list(stream)[-1].data["result"] == http.get(page)["result"] == {"lines": 1}
     http.post(f"{address}/tasks/{best['task']}/retry")
@@ -107,7 +131,9 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
     http.post(f"{task}/delete")
     assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
     assert asyncio.run(download_result(site, http, b"scan")) == b"scan"
-    assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}
+    assert http.used == {
+        each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()
+    }
 
 
 def test_routing_has_options_and_reasons(site: ServerProcess, http: Http) -> None:
@@ -115,12 +141,22 @@ def test_routing_has_options_and_reasons(site: ServerProcess, http: Http) -> Non
     path = "/v1/tasks?capability=repairs+roofs&min_confidence=0.6&wait_for_offline=true"
     [name] = {http.post(path, b"leak", KEY)["task"] for _ in range(2)}
     task = f"{address}/tasks/{name}"
-    assert [http.get(task)["routing"][each] for each in ("agent", "min_confidence")] == ["roofer", 0.6]
-    child = {"fence": http.fetch(address)[0]["fence"], "key": "k", "to": {"capability": "repairs roofs"}, "input": "tile"}
+    assert [http.get(task)["routing"][each] for each in ("agent", "min_confidence")] == [
+        "roofer",
+        0.6,
+    ]
+    child = {
+        "fence": http.fetch(address)[0]["fence"],
+        "key": "k",
+        "to": {"capability": "repairs roofs"},
+        "input": "tile",
+    }
     assert http.post(f"{task}/subtasks", child)["mail_address"] == address
     assert http.post(f"{path}&tags=eu", b"leak")["code"] == "NO_AGENT"
     assert http.post(path, b"leak", {"mq9-agent-filter": "{}"})["code"] == "INVALID_HEADER"
-    nearest = http.get("/v1/route?capability=paints+fences+walls+doors+roofs&min_confidence=0.99")["candidates"][0]
+    nearest = http.get("/v1/route?capability=paints+fences+walls+doors+roofs&min_confidence=0.99")[
+        "candidates"
+    ][0]
     assert (nearest["agent"], nearest["verdict"]) == ("roofer", "below_threshold")
 
 
@@ -131,13 +167,20 @@ def test_download_has_all_parts_or_fails(site: ServerProcess, http: Http) -> Non
     assert (reference["parts"] > 1, http.download(reference)) == (True, content)
     with pytest.raises((IncompleteRead, ConnectionError)):
         http.download(reference | {"parts": reference["parts"] + 1})
-    paths = [f"scans/objects/{'0' * 32}?parts=1", "scans/objects/x?parts=1", f"scans/objects/{reference['id']}"]
+    paths = [
+        f"scans/objects/{'0' * 32}?parts=1",
+        "scans/objects/x?parts=1",
+        f"scans/objects/{reference['id']}",
+    ]
     assert [http.get(each).status for each in paths] == [404, 400, 400]
 
 
 def test_each_array_of_the_description_has_items() -> None:
     arrays: list[Any] = []
-    json.loads(json.dumps(DESCRIPTION), object_hook=lambda each: arrays.append(each) if each.get("type") == "array" else each)
+    json.loads(
+        json.dumps(DESCRIPTION),
+        object_hook=lambda each: arrays.append(each) if each.get("type") == "array" else each,
+    )
     assert {"items" in each for each in arrays} == {True}
 
 
@@ -161,10 +204,14 @@ def test_stream_continues_after_each_id_and_follows_a_move(http: Http) -> None:
         http.post(f"{moved}/update", {"fence": fence, "state": "completed", "result": 7})
         events = list(live)
     assert [each.data["value"] for each in events if each.kind == "part"] == [{"a": 1}, {"b": 2}]
-    assert [(each["result"], each["mail_address"]) for each in (events[-1].data, read_reply(waiting))] == [(7, "second")] * 2
+    assert [
+        (each["result"], each["mail_address"]) for each in (events[-1].data, read_reply(waiting))
+    ] == [(7, "second")] * 2
     for index, last in enumerate(events[:-1], 1):
         with http.follow(task, last.id) as rest:
-            assert sorted(str(each.data) for each in rest) == sorted(str(each.data) for each in events[index:])
+            assert sorted(str(each.data) for each in rest) == sorted(
+                str(each.data) for each in events[index:]
+            )
     assert http.get(f"{task}/events", {"Last-Event-ID": events[-1].id}).status == 204
 
 
@@ -180,7 +227,12 @@ def test_wait_ends_with_its_time_or_the_next_event(http: Http) -> None:
 def test_only_the_headers_of_the_message_are_stored(http: Http) -> None:
     box = http.post("/v1/mailboxes")["mail_address"]
     http.post(f"{box}/messages", b"5", {"Content-Type": "application/json; charset=utf-8"})
-    headers = {"Mq9-Priority": "urgent", "mq9-header-Color": "red", "Cookie": "a=b", "mq9-header-mq9-from": "boss"}
+    headers = {
+        "Mq9-Priority": "urgent",
+        "mq9-header-Color": "red",
+        "Cookie": "a=b",
+        "mq9-header-mq9-from": "boss",
+    }
     http.post(f"{box}/messages", iter([b"\xff", b"\0"]), headers)
     assert http.post(f"{box.partition('~')[0]}/fetch", {"group_name": "g"}).status == 404
     assert [(each["payload"], each["headers"]) for each in http.fetch(box, num_msgs=2)] == [
@@ -203,7 +255,9 @@ def test_unfinished_bodies_have_a_limit(http: Http) -> None:
     http.create("full")
     with ExitStack() as uploads:
         for _ in range(60):
-            uploads.enter_context(closing(http.begin("full/messages", b"x", {"Content-Length": str(PAYLOAD_MAX)})))
+            uploads.enter_context(
+                closing(http.begin("full/messages", b"x", {"Content-Length": str(PAYLOAD_MAX)}))
+            )
         assert http.post("full/messages", b"small").status == 200
         assert http.post("full/messages", b"x" * PAYLOAD_MAX).status == 429
     assert len(http.fetch("full", num_msgs=9)) == 1
@@ -235,7 +289,13 @@ MISTAKES: list[tuple[str, Any, dict[str, str], int, str]] = [
     ("box/messages", b"x", {"Origin": "null"}, 403, "web pages"),
     ("box/tasks/x", None, {"Sec-Fetch-Site": "same-site"}, 403, "web pages"),
     ("box/tasks/x", None, {"Host": "page.test"}, 403, "--http-allowed-hosts"),
-    ("box/tasks/x", None, {"Host": "page.test", "Authorization": "Bearer any"}, 403, "--http-allowed-hosts"),
+    (
+        "box/tasks/x",
+        None,
+        {"Host": "page.test", "Authorization": "Bearer any"},
+        403,
+        "--http-allowed-hosts",
+    ),
     ("box/tasks/x", None, {"Host": "mq9.test:80", "Sec-Fetch-Site": "none"}, 404, "task x"),
 ]
 
@@ -256,5 +316,7 @@ def test_malformed_request_is_not_logged(site: ServerProcess, http: Http) -> Non
 
 def test_examples_of_the_manual(site: ServerProcess, http: Http, tmp_path: Path) -> None:
     page = tmp_path / "http.md"
-    page.write_text((ROOT / "docs" / "connect" / page.name).read_text().replace(":8080", f":{http.port}"))
+    page.write_text(
+        (ROOT / "docs" / "connect" / page.name).read_text().replace(":8080", f":{http.port}")
+    )
     run_page(page, site, tmp_path)

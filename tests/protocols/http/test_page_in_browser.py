@@ -31,15 +31,25 @@ pytestmark = [
 def nginx(directory: Path, brokers: list[int], api_port: int, page_port: int) -> Iterator[None]:
     """The page has another origin than the brokers."""
     ports = iter(brokers)
-    text = re.sub(r"10\.0\.0\.\d:8080", lambda _: f"127.0.0.1:{next(ports)}", (EXAMPLE / "nginx.conf").read_text())
+    text = re.sub(
+        r"10\.0\.0\.\d:8080",
+        lambda _: f"127.0.0.1:{next(ports)}",
+        (EXAMPLE / "nginx.conf").read_text(),
+    )
     text = text.replace("listen 8000", f"listen 127.0.0.1:{api_port}")
-    paths = "".join(f"{each}_temp_path temp;" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    paths = "".join(
+        f"{each}_temp_path temp;" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    )
     page = f"server {{ listen 127.0.0.1:{page_port}; default_type text/html; root {EXAMPLE}; }}"
     top = "daemon off; master_process off; pid pid; error_log stderr notice; events {}"
     (directory / "nginx.conf").write_text(f"{top} http {{ access_log off; {paths} {text} {page} }}")
-    with subprocess.Popen([str(NGINX), "-p", directory, "-c", "nginx.conf"], stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [str(NGINX), "-p", directory, "-c", "nginx.conf"], stderr=subprocess.PIPE, text=True
+    ) as process:
         try:
-            assert any("event method" in line for line in process.stderr or ()), "nginx does not start"
+            assert any("event method" in line for line in process.stderr or ()), (
+                "nginx does not start"
+            )
             yield
         finally:
             process.kill()
@@ -47,30 +57,44 @@ def nginx(directory: Path, brokers: list[int], api_port: int, page_port: int) ->
 
 async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> None:
     api_port, page_port = free_ports(2)
-    async with Cluster(tmp_path, metas=1, http_port=0, http_allowed_origins=f"http://127.0.0.1:{page_port}") as cluster:
+    async with Cluster(
+        tmp_path, metas=1, http_port=0, http_allowed_origins=f"http://127.0.0.1:{page_port}"
+    ) as cluster:
         await cluster.settled()
         leader = await cluster.owner("jobs")
         other = next(name for name in cluster.names if name != leader)
-        http, leader_port = Http(cluster.brokers[other].values["http_port"]), cluster.brokers[leader].values["http_port"]
+        http, leader_port = (
+            Http(cluster.brokers[other].values["http_port"]),
+            cluster.brokers[leader].values["http_port"],
+        )
         http.create("jobs")
         task = http.submit("jobs")
         token = http.post(f"{task}/token", {"may_answer": True})["token"]
         (message,) = http.fetch("jobs", ack_wait_ms=600_000)
-        http.post(f"{task}/output", {"fence": message["fence"], "number": 1, "parts": ["<b>first</b> "]})
+        http.post(
+            f"{task}/output", {"fence": message["fence"], "number": 1, "parts": ["<b>first</b> "]}
+        )
         with browser.start(tmp_path) as tab:
             with nginx(tmp_path, [leader_port] * 3, api_port, page_port):
-                tab.open(f"http://127.0.0.1:{page_port}/page.html#http://127.0.0.1:{api_port}/v1/pages/{token}")
+                tab.open(
+                    f"http://127.0.0.1:{page_port}/page.html#http://127.0.0.1:{api_port}/v1/pages/{token}"
+                )
                 tab.wait_for("output.textContent === '<b>first</b> '")
                 cluster.kill(leader)
                 # nginx has had no broker
                 tab.wait_for("performance.getEntriesByType('resource').length > 2")
             with nginx(tmp_path, [leader_port, http.port, leader_port], api_port, page_port):
                 question = {"fence": message["fence"], "state": "input-required", "event": "Which?"}
-                while http.post(f"{task}/update", question, {"Idempotency-Key": "ask"}).status == 503:
+                while (
+                    http.post(f"{task}/update", question, {"Idempotency-Key": "ask"}).status == 503
+                ):
                     pass
                 tab.wait_for("questions.querySelector('p').textContent === 'Which?'")
                 tab.run("document.forms[0][0].value = 'tea'; document.forms[0].requestSubmit()")
                 (message,) = http.fetch("jobs", max_wait_ms=20_000)
                 answer = json.loads(message["payload"])
-                http.post(f"{task}/update", {"fence": message["fence"], "state": "completed", "result": answer})
+                http.post(
+                    f"{task}/update",
+                    {"fence": message["fence"], "state": "completed", "result": answer},
+                )
                 tab.wait_for("state.textContent === 'completed: tea'")

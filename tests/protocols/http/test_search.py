@@ -8,23 +8,41 @@ from tests.protocols.http.test_steps import Job, job, site  # noqa: F401  # fixt
 def test_member_finds_repairs_and_deletes_an_order(job: Job) -> None:  # noqa: F811
     member, named = job.member, f"{job.box}/tasks/order%2F7.1"
     member.create("talk")
-    headers = {"Idempotency-Key": "order/7.1", "mq9-session": "talk", "mq9-signal": '{"name": "paid"}'}
+    headers = {
+        "Idempotency-Key": "order/7.1",
+        "mq9-session": "talk",
+        "mq9-signal": '{"name": "paid"}',
+    }
     assert member.submit(job.box, headers) == member.submit(job.box, headers)
     assert len(member.get(f"{named}/signals")["signals"]) == 2
     assert job.shop.get(f"acme.{named}").status == 404
     assert member.get("/v1/pages/" + member.post(f"{named}/token")["token"])["state"] == "submitted"
     wanted = {"filter": {"session": "talk"}}
-    assert [each["msg_id"] for each in member.post(f"{job.box}/task-search", wanted)["tasks"]] == ["order/7.1"]
+    assert [each["msg_id"] for each in member.post(f"{job.box}/task-search", wanted)["tasks"]] == [
+        "order/7.1"
+    ]
     counted = member.post(f"{job.box}/task-bulk", {"action": "cancel", **wanted})
-    assert member.post(f"{job.box}/task-bulk", {"action": "cancel", "after": counted["next"], **wanted})["done"] == 1
+    assert (
+        member.post(
+            f"{job.box}/task-bulk", {"action": "cancel", "after": counted["next"], **wanted}
+        )["done"]
+        == 1
+    )
     assert member.post(f"{job.box}/task-count", wanted)["states"] == {"canceled": 1}
-    assert [member.post(f"{named}/delete", b"", {"Idempotency-Key": "once"}).status for _ in range(2)] == [200, 200]
+    assert [
+        member.post(f"{named}/delete", b"", {"Idempotency-Key": "once"}).status for _ in range(2)
+    ] == [200, 200]
     assert member.get(named).status == 404
 
 
 def test_repeated_webhook_counts_once(job: Job) -> None:  # noqa: F811
     member = job.member
-    assert member.submit(job.box, {"webhook-id": "created"}) == member.submit(job.box, {"webhook-id": "created"})
+    assert member.submit(job.box, {"webhook-id": "created"}) == member.submit(
+        job.box, {"webhook-id": "created"}
+    )
     for event in ("tea", "milk", "tea"):
-        member.submit(job.box, {"Idempotency-Key": "cart", "webhook-id": event, "mq9-signal": '{"name": "add"}'})
+        member.submit(
+            job.box,
+            {"Idempotency-Key": "cart", "webhook-id": event, "mq9-signal": '{"name": "add"}'},
+        )
     assert len(member.get(f"{job.box}/tasks/cart/signals")["signals"]) == 2

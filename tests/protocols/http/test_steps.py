@@ -21,8 +21,12 @@ _numbers = count()
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryServer]:
     access = tmp_path_factory.mktemp("site") / "access"
-    users = [line.replace("user member", "user member groups=tenant:acme") for _, line in KEYS.values()]
-    access.write_text("\n".join([*users, "tenant acme", *grants_of("acme"), "shop may send acme.>"]))
+    users = [
+        line.replace("user member", "user member groups=tenant:acme") for _, line in KEYS.values()
+    ]
+    access.write_text(
+        "\n".join([*users, "tenant acme", *grants_of("acme"), "shop may send acme.>"])
+    )
     with MemoryServer(http_port=0, access_file=str(access), token="operator") as server:
         yield server
 
@@ -31,7 +35,9 @@ class Job:
     """A task in a new mailbox of the tenant. `shop` is outside of the tenant, and may only send."""
 
     def __init__(self, site: MemoryServer) -> None:
-        self.member, self.shop = (Http(site.server.ports["http_port"], key) for key, _ in KEYS.values())
+        self.member, self.shop = (
+            Http(site.server.ports["http_port"], key) for key, _ in KEYS.values()
+        )
         self.box = f"jobs{next(_numbers)}"
         self.member.create(self.box)
         self.path = self.member.submit(self.box)
@@ -51,7 +57,10 @@ class Job:
         assert reply.status == 200, reply
 
     def steps(self) -> list[tuple[str, Any]]:
-        return [(each["name"], each.get("value")) for each in self.member.get(f"{self.path}/steps").get("steps", [])]
+        return [
+            (each["name"], each.get("value"))
+            for each in self.member.get(f"{self.path}/steps").get("steps", [])
+        ]
 
 
 @pytest.fixture
@@ -61,9 +70,16 @@ def job(site: MemoryServer) -> Job:
 
 def test_worker_sleeps_and_finds_its_steps(site: MemoryServer, job: Job) -> None:
     draft = {"text": "Dear Ada", "order": 2**64}
-    job.update(steps=[{"name": "draft", "value": draft}], wait={"delay_ms": 86_400_000, "name": "follow-up"})
+    job.update(
+        steps=[{"name": "draft", "value": draft}],
+        wait={"delay_ms": 86_400_000, "name": "follow-up"},
+    )
     task = job.shop.get(job.full_path)
-    assert (task["state"], task["waiting"]["code"], task["waiting"]["name"]) == ("working", "sleep", "follow-up")
+    assert (task["state"], task["waiting"]["code"], task["waiting"]["name"]) == (
+        "working",
+        "sleep",
+        "follow-up",
+    )
     site.advance(86_000)
     assert not job.fetch(0)
     site.advance(400)
@@ -71,7 +87,9 @@ def test_worker_sleeps_and_finds_its_steps(site: MemoryServer, job: Job) -> None
     job.update(steps=[{"name": "send", "value": None}], state="completed")
     assert job.steps() == [("draft", draft), ("send", None)]
     page = job.shop.get(f"{job.full_path}/steps?limit=1")
-    assert [(each["kind"], each["name"], "value" in each) for each in page["steps"]] == [("step", "draft", False)]
+    assert [(each["kind"], each["name"], "value" in each) for each in page["steps"]] == [
+        ("step", "draft", False)
+    ]
     assert job.shop.get(f"{job.full_path}/steps?after={page['next']}")["steps"][0]["name"] == "send"
 
 
@@ -82,33 +100,56 @@ def test_webhook_continues_a_task_once(job: Job, header: str) -> None:
     url, key = f"{job.full_path}/signals/paid%20in%20full", {header: "evt-1"}
     replies = [job.shop.post(url, b' {"cents": 1200}\r\n', key) for _ in range(2)]
     assert [(each["number"], each.get("duplicate")) for each in replies] == [(1, None), (1, True)]
-    assert [(each["name"], each["value"]) for each in read_reply(listening)["signals"]] == [("paid in full", {"cents": 1200})]
+    assert [(each["name"], each["value"]) for each in read_reply(listening)["signals"]] == [
+        ("paid in full", {"cents": 1200})
+    ]
     assert job.fetch()
     job.shop.post(f"{job.full_path}/signals/shipped")
     assert job.member.get(f"{job.path}/signals?after=1")["signals"][0]["value"] is True
     assert not any("value" in each for each in job.shop.get(f"{job.full_path}/signals")["signals"])
     job.update(state="completed")
-    assert (job.shop.post(url, b"1", key).status, job.shop.post(url, b"1")["code"]) == (200, "TASK_ENDED")
+    assert (job.shop.post(url, b"1", key).status, job.shop.post(url, b"1")["code"]) == (
+        200,
+        "TASK_ENDED",
+    )
 
 
 def test_caller_answers_the_subtask_of_a_parent_that_waits(job: Job) -> None:
     children = f"{job.box}.children"
     job.member.create(children)
-    child, again = (job.post("subtasks", key="approve", to=children, input={"amount": 5}) for _ in range(2))
-    assert (again["task"], again["duplicate"], child["mail_address"]) == (child["task"], True, children)
+    child, again = (
+        job.post("subtasks", key="approve", to=children, input={"amount": 5}) for _ in range(2)
+    )
+    assert (again["task"], again["duplicate"], child["mail_address"]) == (
+        child["task"],
+        True,
+        children,
+    )
     job.update(wait={"children": [child["node"]]})
     waiting = job.shop.begin(f"{job.full_path}?max_wait_ms=60000")
     with closing(waiting):
         (message,) = job.member.fetch(children)
         path = f"{children}/tasks/{child['task']}"
-        job.member.post(f"{path}/update", {"fence": message["fence"], "state": "input-required", "event": message["payload"]})
+        job.member.post(
+            f"{path}/update",
+            {"fence": message["fence"], "state": "input-required", "event": message["payload"]},
+        )
         task = read_reply(waiting)
     (question,) = task["questions"]
-    assert (task["state"], question["question"].split()) == ("working", ["{", '"amount":', "5", "}"])
+    assert (task["state"], question["question"].split()) == (
+        "working",
+        ["{", '"amount":', "5", "}"],
+    )
     assert job.member.get(job.path)["questions"][0]["mail_address"] == children
-    assert job.shop.post(f"{job.full_path}/answer", {"id": question["id"], "answer": True}).status == 200
+    assert (
+        job.shop.post(f"{job.full_path}/answer", {"id": question["id"], "answer": True}).status
+        == 200
+    )
     (answer,) = job.member.fetch(children)
-    job.member.post(f"{path}/update", {"fence": answer["fence"], "state": "completed", "result": answer["payload"]})
+    job.member.post(
+        f"{path}/update",
+        {"fence": answer["fence"], "state": "completed", "result": answer["payload"]},
+    )
     assert job.fetch()["task"] == task["task"]
     assert job.member.get(path)["result"] == "true"
 
@@ -120,18 +161,27 @@ def test_stream_continues_after_withdrawn_output(job: Job) -> None:
         last = next(each for each in events if each.kind == "part")
     job.post("output", number=3, parts=["end"], first=2)
     with job.shop.follow(job.full_path, last.id) as events:
-        assert [last.data["value"], next(each for each in events if each.kind != "state").data["value"]] == ["good", "end"]
+        assert [
+            last.data["value"],
+            next(each for each in events if each.kind != "state").data["value"],
+        ] == ["good", "end"]
 
 
 def test_retry_keeps_the_steps_before_the_chosen_one(job: Job) -> None:
     job.update(steps=[{"name": name, "value": name.upper()} for name in "abc"], state="failed")
-    assert "no such step" in job.shop.post(f"{job.full_path}/retry", {"from_step": "no such step"})["error"]
+    assert (
+        "no such step"
+        in job.shop.post(f"{job.full_path}/retry", {"from_step": "no such step"})["error"]
+    )
     assert job.shop.post(f"{job.full_path}/retry", {"from_step": "b"}).status == 200
     assert (job.fetch()["payload"], job.steps()) == ("work", [("a", "A")])
 
 
 def test_canceled_task_that_waits_gets_its_cleanup(site: MemoryServer, job: Job) -> None:
-    job.update(steps=[{"name": "release", "kind": "cleanup", "value": "room 7"}], wait={"signals": ["paid"]})
+    job.update(
+        steps=[{"name": "release", "kind": "cleanup", "value": "room 7"}],
+        wait={"signals": ["paid"]},
+    )
     job.shop.post(f"{job.full_path}/cancel")
     site.advance(3)
     assert job.fetch()["headers"]["mq9-cleanup"] == job.path.rpartition("/")[2]
@@ -150,5 +200,10 @@ def test_mistakes_get_a_reason_and_change_nothing(job: Job) -> None:
         assert (reply.status, text in reply["error"]) == (400, True), reply
     assert "JSON" in job.member.post(f"{job.path}/signals/paid", b"amount=5")["error"]
     assert job.post("subtasks", key="k", to="nobody", input="x").status == 404
-    assert job.shop.post(f"{job.full_path}/update", {"fence": job.message["fence"], "steps": [{"name": "a"}]}).status == 403
+    assert (
+        job.shop.post(
+            f"{job.full_path}/update", {"fence": job.message["fence"], "steps": [{"name": "a"}]}
+        ).status
+        == 403
+    )
     assert (job.steps(), job.member.get(f"{job.path}/signals")["signals"]) == ([], [])

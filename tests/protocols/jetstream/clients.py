@@ -47,7 +47,9 @@ class JsClient(InProcessClient):
         self.broker = broker
         self._lists: dict[Subscription, list[Message]] = {}
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         if sub in self._lists:
             self._lists[sub].append(Message(subject.decode(), reply.decode(), header, payload))
         else:
@@ -72,24 +74,37 @@ class JsClient(InProcessClient):
             self.broker.broker.core.unsubscribe(sub)
         self.broker.loop.run()
 
-    def post(self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None, reply: str = "") -> None:
+    def post(
+        self,
+        subject: str,
+        body: Body = b"",
+        headers: Mapping[str, object] | None = None,
+        reply: str = "",
+    ) -> None:
         """Publish as a session does, without running the event loop."""
         broker = self.broker.broker
         lines = "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())
         header = f"NATS/1.0\r\n{lines}\r\n".encode() if lines else b""
         message = Publish(
-            subject.encode(), reply.encode(), header, body if isinstance(body, bytes) else msgspec.json.encode(body)
+            subject.encode(),
+            reply.encode(),
+            header,
+            body if isinstance(body, bytes) else msgspec.json.encode(body),
         )
         if message.subject.startswith(JS_REQUESTS):
             broker.parts[StreamEntrance].on_message(self, message)
             return
-        receivers = broker.core.publish(message.subject, message.reply, header, message.payload, None)
+        receivers = broker.core.publish(
+            message.subject, message.reply, header, message.payload, None
+        )
         if stream := broker.parts[Directory].stream_of(message.subject):
             broker.parts[StreamEntrance].on_message(self, message, stream)
         elif reply and receivers <= 0:
             self.reply(message.reply, NO_RESPONDERS, b"")
 
-    def begin(self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None) -> list[Message]:
+    def begin(
+        self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None
+    ) -> list[Message]:
         """Send a request without running the event loop. Its replies and deliveries are appended to the list."""
         sub = Subscription(self, b"_INBOX.js%d" % next(_numbers), b"", b"0")
         messages = self._lists[sub] = []
@@ -97,7 +112,9 @@ class JsClient(InProcessClient):
         self.post(subject, body, headers, sub.subject.decode())
         return messages
 
-    def request(self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None) -> list[Message]:
+    def request(
+        self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None
+    ) -> list[Message]:
         """`begin`, and run the event loop. The clock stands still."""
         messages = self.begin(subject, body, headers)
         self.broker.loop.run()
@@ -107,8 +124,12 @@ class JsClient(InProcessClient):
         """The JSON reply to `$JS.API.` + `call`."""
         return self.put(f"$JS.API.{call}", body)
 
-    def put(self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None) -> dict[str, Any]:
+    def put(
+        self, subject: str, body: Body = b"", headers: Mapping[str, object] | None = None
+    ) -> dict[str, Any]:
         """The JSON reply to a publication. A reply without a body becomes {"status": "503"}."""
         [reply] = self.request(subject, body, headers)
-        decoded: dict[str, Any] = msgspec.json.decode(reply.payload) if reply.payload else {"status": reply.status}
+        decoded: dict[str, Any] = (
+            msgspec.json.decode(reply.payload) if reply.payload else {"status": reply.status}
+        )
         return decoded

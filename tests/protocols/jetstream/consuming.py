@@ -46,7 +46,9 @@ def publish(js: JsClient, subjects: str, payload: bytes = b"x") -> None:
 def create(js: JsClient, name: str = "C", action: str = "", **config: Any) -> dict[str, Any]:
     """By default a durable pull consumer with explicit acknowledgements."""
     config = {"durable_name": name, "ack_policy": "explicit", **config}
-    return js.api(f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config, "action": action})
+    return js.api(
+        f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config, "action": action}
+    )
 
 
 def pull(js: JsClient, name: str = "C", **body: Any) -> list[Message]:

@@ -54,7 +54,11 @@ def _republish(scene: Scene) -> Running:
 
 def _stream_schedule(scene: Scene) -> Running:
     create(user(scene, "boss"), "S", subjects=["s.*"], allow_msg_schedules=True)
-    headers = {"Nats-Schedule": "@every 1s", "Nats-Schedule-Target": "s.to", "Nats-Schedule-Source": "s.from"}
+    headers = {
+        "Nats-Schedule": "@every 1s",
+        "Nats-Schedule-Target": "s.to",
+        "Nats-Schedule-Source": "s.from",
+    }
     assert "error" not in user(scene).put("s.plan", b"", headers)
     return _growing(scene)
 

@@ -28,10 +28,14 @@ PULL: Final = {"stream_name": "S", "config": {"durable_name": "C", "ack_policy":
 def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
     """It has the stream S with one message and the consumer C, and the stream T."""
     (tmp_path / "grants").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600)
+    broker = InProcessBroker(
+        access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600
+    )
     operator = JsClient(broker)
     for name in "ST":
-        operator.api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [f"{name}.>"], "allow_direct": True})
+        operator.api(
+            f"STREAM.CREATE.{name}", {"name": name, "subjects": [f"{name}.>"], "allow_direct": True}
+        )
     operator.put("S.x", b"secret")
     operator.api("CONSUMER.CREATE.S.C", PULL)
     yield broker
@@ -41,17 +45,28 @@ def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
 def eve(broker: InProcessBroker, *grants: str) -> JsClient:
     broker.broker.access.load("\n".join(f"eve may {grant}" for grant in grants))
     client = JsClient(broker, "eve")
-    client.access = broker.broker.access.access_of(Identity(Principal("eve"), "key", ""), "192.0.2.1")
+    client.access = broker.broker.access.access_of(
+        Identity(Principal("eve"), "key", ""), "192.0.2.1"
+    )
     return client
 
 
 @pytest.mark.parametrize("permission", ["receive", "manage"])
 def test_every_request_needs_its_grant(broker: InProcessBroker, permission: str) -> None:
     other = "manage" if permission == "receive" else "receive"
-    client = eve(broker, f"send, {other} $js.S", "receive, manage $js.T", "send, receive, manage, publish, subscribe >")
+    client = eve(
+        broker,
+        f"send, {other} $js.S",
+        "receive, manage $js.T",
+        "send, receive, manage, publish, subscribe >",
+    )
     for name, kind in KINDS.items():
-        if kind.permission == permission and not name.endswith((".INFO", ".NAMES", ".LIST", "CONSUMER.DELETE")):
-            subject = f"$JS.{'' if name in {'ACK', 'FC'} else 'API.'}{name}" + ".S.C"[: 2 * kind.names]
+        if kind.permission == permission and not name.endswith(
+            (".INFO", ".NAMES", ".LIST", "CONSUMER.DELETE")
+        ):
+            subject = (
+                f"$JS.{'' if name in {'ACK', 'FC'} else 'API.'}{name}" + ".S.C"[: 2 * kind.names]
+            )
             [reply] = client.request(subject + ".1.1.1.1.0" * (name == "ACK"), b"{}")
             assert reply.status[:3] in {"403", "503"} or b'"code":403' in reply.payload, name
     assert JsClient(broker).api("CONSUMER.INFO.S.C")["num_pending"] == 1
@@ -76,18 +91,47 @@ def test_mailbox_commands_are_no_way_around(broker: InProcessBroker) -> None:
 
 def test_stream_stores_only_what_its_creator_may_read(broker: InProcessBroker) -> None:
     client = eve(broker, "manage $js.>", "subscribe open.>")
-    for name, subjects in (("A", ["closed"]), ("A", ["open.a", "*.b"]), ("A", []), ("KV_a", ["$KV.b.>"]), ("A", ["_INBOX.>"])):
+    for name, subjects in (
+        ("A", ["closed"]),
+        ("A", ["open.a", "*.b"]),
+        ("A", []),
+        ("KV_a", ["$KV.b.>"]),
+        ("A", ["_INBOX.>"]),
+    ):
         for call in ("CREATE", "UPDATE"):
-            assert client.api(f"STREAM.{call}.{name}", {"name": name, "subjects": subjects})["error"]["code"] == 403
+            assert (
+                client.api(f"STREAM.{call}.{name}", {"name": name, "subjects": subjects})["error"][
+                    "code"
+                ]
+                == 403
+            )
     for name, subject in (("A", "open.*"), ("KV_a", "$KV.a.>"), ("OBJ_a", "$O.a.C.>")):
-        assert "error" not in client.api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [subject]})
+        assert "error" not in client.api(
+            f"STREAM.CREATE.{name}", {"name": name, "subjects": [subject]}
+        )
 
 
 def test_consumer_is_no_way_around_publish(broker: InProcessBroker) -> None:
-    client = eve(broker, "receive $js.S", "publish open", "publish slow rate=1/s", "publish $mq9.>", "publish $JS.>")
-    codes = {"open": None, "_INBOX.x": None, "closed": 403, "slow": 403, "$mq9.AI.MSG.SEND.a": 400, "$JS.API.INFO": 400}
+    client = eve(
+        broker,
+        "receive $js.S",
+        "publish open",
+        "publish slow rate=1/s",
+        "publish $mq9.>",
+        "publish $JS.>",
+    )
+    codes = {
+        "open": None,
+        "_INBOX.x": None,
+        "closed": 403,
+        "slow": 403,
+        "$mq9.AI.MSG.SEND.a": 400,
+        "$JS.API.INFO": 400,
+    }
     for to, code in codes.items():
-        reply = client.api("CONSUMER.CREATE.S", {"stream_name": "S", "config": {"deliver_subject": to}})
+        reply = client.api(
+            "CONSUMER.CREATE.S", {"stream_name": "S", "config": {"deliver_subject": to}}
+        )
         assert reply.get("error", {}).get("code") == code, to
     received = JsClient(broker).listen("closed")
     [message] = client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", b"1")
@@ -112,7 +156,11 @@ def test_requests_have_audit_events(broker: InProcessBroker) -> None:
     broker.advance(1)
     client.api("STREAM.DELETE.S")
     broker.advance(2)
-    found = [(each["command"], each["mailbox"], each["result"]) for each in events(broker) if each["command"].startswith("JS.")]
+    found = [
+        (each["command"], each["mailbox"], each["result"])
+        for each in events(broker)
+        if each["command"].startswith("JS.")
+    ]
     names = ("STREAM.CREATE", "PUBLISH", "CONSUMER.CREATE", "CONSUMER.MSG.NEXT", "ACK")
     assert [each for each in found if each[1] == "$js.S"] == [
         *[(f"JS.{name}", "$js.S", "ok") for name in names],
@@ -122,7 +170,9 @@ def test_requests_have_audit_events(broker: InProcessBroker) -> None:
 
 @pytest.mark.parametrize("action", ["tag", "reject", "quarantine"])
 def test_content_policy_applies_to_publications(broker: InProcessBroker, action: str) -> None:
-    broker.broker.access.load(f"check $js.S card={action}" + " into=review" * (action == "quarantine"))
+    broker.broker.access.load(
+        f"check $js.S card={action}" + " into=review" * (action == "quarantine")
+    )
     client = JsClient(broker)
     reply = client.put("S.y", CARD.encode(), {"Nats-Expected-Last-Subject-Sequence": 0})
     [stored] = client.request("$JS.API.DIRECT.GET.S.S.y")

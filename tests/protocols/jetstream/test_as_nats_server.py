@@ -22,7 +22,13 @@ from tests.protocols.jetstream.consuming import (
     take,
 )
 
-WATCH = {"durable_name": "", "name": "C", "ack_policy": "none", "deliver_subject": "out", "inactive_threshold": 60 * SECOND}
+WATCH = {
+    "durable_name": "",
+    "name": "C",
+    "ack_policy": "none",
+    "deliver_subject": "out",
+    "inactive_threshold": 60 * SECOND,
+}
 
 
 def watch(js: JsClient, **config: object) -> dict[str, object]:
@@ -30,7 +36,9 @@ def watch(js: JsClient, **config: object) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("mem_storage", "expected"), [(False, [1]), (True, [])])
-def test_a_watch_without_mem_storage_survives_a_crash(mem_storage: bool, expected: list[int]) -> None:
+def test_a_watch_without_mem_storage_survives_a_crash(
+    mem_storage: bool, expected: list[int]
+) -> None:
     world = OneBroker()
     js = JsClient(world)
     make_stream(js)
@@ -83,16 +91,30 @@ def test_consumers_keep_to_the_limits_of_their_stream(js: JsClient) -> None:
     make_stream(js, consumer_limits={"max_ack_pending": 20})
     assert create(js, ack_policy="none")["config"]["max_ack_pending"] == 20
     updates = [
-        js.api("STREAM.UPDATE.S", {"subjects": ["s.>"], "consumer_limits": {"max_ack_pending": limit}}) for limit in (19, 21)
+        js.api(
+            "STREAM.UPDATE.S", {"subjects": ["s.>"], "consumer_limits": {"max_ack_pending": limit}}
+        )
+        for limit in (19, 21)
     ]
     assert [update.get("error", {}).get("err_code") for update in updates] == [10069, None]
 
 
 def test_pedantic_refuses_what_would_be_corrected(js: JsClient) -> None:
     make_stream(js, consumer_limits={"max_ack_pending": 20})
-    changes: list[dict[str, object]] = [{"max_ack_pending": 0}, {"max_deliver": -2}, {"max_batch": -1}, {"backoff": [5]}, {}]
-    bodies = [{"stream_name": "S", "config": {"max_ack_pending": 5} | each, "pedantic": True} for each in changes]
-    codes = [js.api("CONSUMER.CREATE.S.C", body).get("error", {}).get("err_code") for body in bodies]
+    changes: list[dict[str, object]] = [
+        {"max_ack_pending": 0},
+        {"max_deliver": -2},
+        {"max_batch": -1},
+        {"backoff": [5]},
+        {},
+    ]
+    bodies = [
+        {"stream_name": "S", "config": {"max_ack_pending": 5} | each, "pedantic": True}
+        for each in changes
+    ]
+    codes = [
+        js.api("CONSUMER.CREATE.S.C", body).get("error", {}).get("err_code") for body in bodies
+    ]
     assert codes == [10157, 10157, 10157, 10157, None]
 
 
@@ -123,6 +145,11 @@ def test_changes_are_reported_as_advisories(js: JsClient) -> None:
 def test_a_request_can_demand_a_level_of_the_api(js: JsClient) -> None:
     assert js.api("INFO")["api"] == {"level": API_LEVEL, "total": 0, "errors": 0}
     levels = (API_LEVEL + 1, "high", "9" * 5000, API_LEVEL)
-    replies = [js.put("$JS.API.STREAM.CREATE.S", {"allow_msg_ttl": True}, {"Nats-Required-Api-Level": each}) for each in levels]
+    replies = [
+        js.put(
+            "$JS.API.STREAM.CREATE.S", {"allow_msg_ttl": True}, {"Nats-Required-Api-Level": each}
+        )
+        for each in levels
+    ]
     assert [reply["error"]["err_code"] for reply in replies[:-1]] == [10185] * 3
     assert replies[-1]["config"]["metadata"]["_nats.req.level"] == "1"

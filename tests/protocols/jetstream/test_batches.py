@@ -31,10 +31,16 @@ def stored(js: JsClient) -> list[tuple[str, bytes]]:
 
 @pytest.mark.parametrize("pattern", ["@every 10s", "*/10 * * * * *"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_schedule_continues_after_a_clock_that_was_far_ahead(js: JsClient, pattern: str, restarts: bool) -> None:
+def test_a_schedule_continues_after_a_clock_that_was_far_ahead(
+    js: JsClient, pattern: str, restarts: bool
+) -> None:
     create(js, allow_msg_schedules=True, allow_rollup_hdrs=True)
     js.put("s.plan", b"x", EVERY | {"Nats-Schedule": pattern})
-    js.put("s.once", b"x", {"Nats-Schedule": "@at 2040-01-01T00:00:00Z", "Nats-Schedule-Target": "s.late"})
+    js.put(
+        "s.once",
+        b"x",
+        {"Nats-Schedule": "@at 2040-01-01T00:00:00Z", "Nats-Schedule-Target": "s.late"},
+    )
     broker = js.broker
     broker.clock.shift_ms = 400 * 86_400_000
     broker.advance(11)
@@ -48,7 +54,9 @@ def test_a_schedule_continues_after_a_clock_that_was_far_ahead(js: JsClient, pat
 
 
 def part(number: int, commit: str = "", batch: str = "b") -> dict[str, object]:
-    return {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": number} | ({"Nats-Batch-Commit": commit} if commit else {})
+    return {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": number} | (
+        {"Nats-Batch-Commit": commit} if commit else {}
+    )
 
 
 @pytest.mark.parametrize("storage", ["file", "memory"])
@@ -82,10 +90,15 @@ def test_one_error_rejects_the_batch(js: JsClient, headers: dict[str, object], c
 def test_open_batches_are_limited_and_end(js: JsClient) -> None:
     create(js, allow_atomic=True)
     advisories = js.listen("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.S")
-    replies = [js.put("s.a", b"", part(1, batch=str(each))) for each in range(STREAM_ATOMIC_BATCHES_MAX + 1)]
+    replies = [
+        js.put("s.a", b"", part(1, batch=str(each)))
+        for each in range(STREAM_ATOMIC_BATCHES_MAX + 1)
+    ]
     assert replies[-1]["error"]["err_code"] == 10210
     js.broker.advance(STREAM_BATCH_IDLE_S + 1)
-    assert [json.loads(each.payload)["reason"] for each in advisories] == ["timeout"] * STREAM_ATOMIC_BATCHES_MAX
+    assert [json.loads(each.payload)["reason"] for each in advisories] == [
+        "timeout"
+    ] * STREAM_ATOMIC_BATCHES_MAX
     assert js.put("s.a", b"", part(1, "1"))["count"] == 1
 
 
@@ -96,7 +109,11 @@ def test_counters_add(js: JsClient) -> None:
     js.put("s.b", b"", part(1) | {"Nats-Incr": "+2"})
     js.put("s.b", b"", part(2, "1") | {"Nats-Incr": "+3"})
     assert stored(js)[1:] == [("s.b", b'{"val":"5"}')]
-    refused = [js.put("s.a"), js.put("s.a", b"x", {"Nats-Incr": 1}), js.put("s.a", b"", {"Nats-Incr": "1.5"})]
+    refused = [
+        js.put("s.a"),
+        js.put("s.a", b"x", {"Nats-Incr": 1}),
+        js.put("s.a", b"", {"Nats-Incr": "1.5"}),
+    ]
     assert [each["error"]["err_code"] for each in refused] == [10169, 10170, 10171]
 
 
@@ -108,7 +125,11 @@ def test_a_fast_batch_reports_gaps(js: JsClient, gaps: str, seq: int, count: int
         js.post("s.a", b"x", reply=f"_INBOX.f.2.{gaps}.{number}.{operation}.$FI")
     js.broker.loop.run()
     replies: list[dict[str, Any]] = [json.loads(each.payload) for each in received]
-    assert [(each["type"], each["seq"]) for each in replies[:3]] == [("ack", 0), ("ack", 2), ("gap", 4)]
+    assert [(each["type"], each["seq"]) for each in replies[:3]] == [
+        ("ack", 0),
+        ("ack", 2),
+        ("gap", 4),
+    ]
     assert {"stream": "S", "seq": seq, "batch": "f", "count": count} in replies
     assert len(stored(js)) == seq
 
@@ -121,7 +142,12 @@ def test_schedules_survive_restarts(js: JsClient) -> None:
     for _ in range(2):
         js.broker.advance(11)
         js.broker.restart()
-    assert stored(js) == [("s.every", b"tick"), ("s.out", b"tick"), ("s.out", b"once"), ("s.out", b"tick")]
+    assert stored(js) == [
+        ("s.every", b"tick"),
+        ("s.out", b"tick"),
+        ("s.out", b"once"),
+        ("s.out", b"tick"),
+    ]
     js.put("s.out", b"end", {"Nats-Scheduler": "s.every", "Nats-Schedule-Next": "purge"})
     js.broker.restart()
     js.broker.advance(30)
@@ -130,12 +156,18 @@ def test_schedules_survive_restarts(js: JsClient) -> None:
 
 def test_each_run_needs_grant_and_policy(tmp_path: Path) -> None:
     (tmp_path / "grants").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600)
+    broker = InProcessBroker(
+        access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600
+    )
     operator = JsClient(broker)
     create(operator, allow_msg_schedules=True)
     assert eve(broker, "publish s.in").put("s.in", b"", EVERY)["error"]["code"] == 403
     assert eve(broker, "publish s.>").put("s.in", CARD.encode(), EVERY)["seq"] == 1
-    for grant, count in (("publish s.in", 1), ("publish s.>\ncheck $js.S card=reject", 1), ("publish s.>", 2)):
+    for grant, count in (
+        ("publish s.in", 1),
+        ("publish s.>\ncheck $js.S card=reject", 1),
+        ("publish s.>", 2),
+    ):
         eve(broker, grant)
         broker.advance(10.5)
         assert len(stored(operator)) == count

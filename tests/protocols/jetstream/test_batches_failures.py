@@ -37,11 +37,16 @@ def test_a_new_leader_has_schedules_and_no_batches() -> None:
 @pytest.mark.anyio
 async def test_a_kill_leaves_only_complete_batches(server: ServerProcess) -> None:
     size, client = 300, await nats.connect(server.url, allow_reconnect=False)
-    await client.request("$JS.API.STREAM.CREATE.S", b'{"name":"S","subjects":["s"],"allow_atomic":true}', 30)
+    await client.request(
+        "$JS.API.STREAM.CREATE.S", b'{"name":"S","subjects":["s"],"allow_atomic":true}', 30
+    )
     replies = await client.subscribe("replies")
     for batch in "abcdef":
         for number in range(1, size + 1):
-            headers = {name: str(value) for name, value in part(number, "1" * (number == size), batch).items()}
+            headers = {
+                name: str(value)
+                for name, value in part(number, "1" * (number == size), batch).items()
+            }
             await client.publish("s", bytes(1000), "replies" * (number == size), headers)
     assert json.loads((await replies.next_msg(30)).data)["count"] == size
     server.kill()

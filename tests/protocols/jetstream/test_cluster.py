@@ -37,7 +37,9 @@ class Brokers(InProcessCluster):
     def create(self, node: str, *subjects: str) -> tuple[str, int]:
         """The name and the slot of a new stream."""
         name = self.name_at(node)
-        assert "error" not in self.clients["b"].api(f"STREAM.CREATE.{name}", {"name": name, "subjects": subjects})
+        assert "error" not in self.clients["b"].api(
+            f"STREAM.CREATE.{name}", {"name": name, "subjects": subjects}
+        )
         return name, self.slot(f"$js.{name}")
 
 
@@ -61,7 +63,9 @@ def test_every_broker_serves_every_stream(cluster: Brokers) -> None:
     for number, client in enumerate(cluster.clients.values(), 1):
         assert [client.put(f"{node}.x", b"m")["seq"] for node in "abc"] == [number] * 3
         assert client.api("STREAM.NAMES")["streams"] == sorted(names)
-        assert [each["state"]["messages"] for each in client.api("STREAM.LIST")["streams"]] == [number] * 3
+        assert [each["state"]["messages"] for each in client.api("STREAM.LIST")["streams"]] == [
+            number
+        ] * 3
         assert client.api("INFO")["streams"] == 3
         assert client.api("STREAM.INFO.none")["error"]["err_code"] == 10059
 
@@ -70,7 +74,9 @@ def test_reply_to_create_waits_for_all_brokers(cluster: Brokers) -> None:
     name, directory = cluster.name_at("a"), cluster["c"].broker.parts[Directory]
     cluster.relieve("c")
     cluster.network.hold("a", "c")
-    replies = cluster.clients["a"].request(f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["x"]})
+    replies = cluster.clients["a"].request(
+        f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["x"]}
+    )
     assert cluster["b"].broker.parts[Directory].stream_of(b"x")
     assert not replies
     cluster.network.release("a", "c")
@@ -100,7 +106,9 @@ def test_broker_learns_of_a_slot_without_a_leader(cluster: Brokers) -> None:
     cluster.relieve("c")
     for pair in ("ac", "ca", "bc", "cb"):
         cluster.network.cut(*pair)
-    assert "error" not in cluster.clients["a"].api(f"STREAM.UPDATE.{name}", {"name": name, "subjects": ["new"]})
+    assert "error" not in cluster.clients["a"].api(
+        f"STREAM.UPDATE.{name}", {"name": name, "subjects": ["new"]}
+    )
     cluster.remove_leader(cluster.slot(f"$js.{name}"))
     cluster.network.connect("b", "c")
     cluster.run()
@@ -128,7 +136,9 @@ def test_only_one_of_overlapping_streams_is_created(cluster: Brokers, seed: int)
     for node, subject in zip("abca", ("x.>", "x.*.z", "x.y.*", "x.y.z"), strict=True):
         name = cluster.name_at(node, f"{rng.choice('ABC')}{len(requests)}_")
         client = cluster.clients[rng.choice("abc")]
-        requests[name] = client.begin(f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": [subject]})
+        requests[name] = client.begin(
+            f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": [subject]}
+        )
         for _ in range(rng.randrange(3)):
             cluster.network.step()
         if seed % 2:
@@ -136,8 +146,12 @@ def test_only_one_of_overlapping_streams_is_created(cluster: Brokers, seed: int)
             cluster.move(rng.randrange(SLOTS), rng.choice("abc"))
             cluster.network.connect_all()
     cluster.advance(10)
-    codes = {name: body(replies).get("error", {}).get("err_code") for name, replies in requests.items()}
-    existing = [name for name in requests if "error" not in cluster.clients["a"].api(f"STREAM.INFO.{name}")]
+    codes = {
+        name: body(replies).get("error", {}).get("err_code") for name, replies in requests.items()
+    }
+    existing = [
+        name for name in requests if "error" not in cluster.clients["a"].api(f"STREAM.INFO.{name}")
+    ]
     assert len(existing) == 1
     assert codes.pop(existing[0]) is None
     assert set(codes.values()) <= ({10065, 10008} if seed % 2 else {10065})
@@ -148,7 +162,12 @@ def test_only_safe_publications_are_repeated(cluster: Brokers) -> None:
     name, _ = cluster.create("a", "x.*")
     client = cluster.clients["b"]
     condition = {"Nats-Expected-Last-Subject-Sequence": 0}
-    headers: list[dict[str, Any]] = [{}, condition, {"Nats-Msg-Id": "1", **condition}, {"Nats-Msg-Id": "2"}]
+    headers: list[dict[str, Any]] = [
+        {},
+        condition,
+        {"Nats-Msg-Id": "1", **condition},
+        {"Nats-Msg-Id": "2"},
+    ]
     replies = [client.begin(f"x.{number}", b"m", each) for number, each in enumerate(headers)]
     cluster.network.step()  # the leader has the messages
     cluster.network.cut("b", "a")
@@ -188,7 +207,9 @@ def test_queue_group_has_members_on_all_brokers(cluster: Brokers) -> None:
     for number in range(300):
         cluster["a"].broker.parts[StreamHost].outlet.send(b"to", b"s", b"", b"", b"%d" % number)
     cluster.run()
-    assert sorted(int(each.payload) for messages in members for each in messages) == list(range(300))
+    assert sorted(int(each.payload) for messages in members for each in messages) == list(
+        range(300)
+    )
     assert all(members)
 
 
@@ -198,7 +219,9 @@ def test_pull_consumer_continues_after_a_failover(cluster: Brokers) -> None:
     for number in range(4):
         client.put(f"x.{number}", b"m")
     config = {"durable_name": "C", "ack_policy": "explicit"}
-    assert "error" not in client.api(f"CONSUMER.CREATE.{name}.C", {"stream_name": name, "config": config})
+    assert "error" not in client.api(
+        f"CONSUMER.CREATE.{name}.C", {"stream_name": name, "config": config}
+    )
     first = client.request(f"$JS.API.CONSUMER.MSG.NEXT.{name}.C", {"batch": 2})
     assert [each.subject for each in first] == ["x.0", "x.1"]
     client.post(first[0].reply, b"+ACK")

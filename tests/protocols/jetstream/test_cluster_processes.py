@@ -57,7 +57,9 @@ class Count:
         assert entry.revision is not None
         self.stale_reads += entry.revision < newest
         try:
-            self.confirmed[name] = await bucket.update("counter", b"%b %b" % (entry.value or b"", name), entry.revision)
+            self.confirmed[name] = await bucket.update(
+                "counter", b"%b %b" % (entry.value or b"", name), entry.revision
+            )
             self._newest = max(self._newest, self.confirmed[name])
         except (KeyWrongLastSequenceError, NoStreamResponseError):  # a program would apply it again
             self.rejected.add(name)
@@ -81,7 +83,13 @@ async def _ignore(_: Exception) -> None:
 async def _connect(cluster: Cluster, number: int) -> Client:
     servers = [broker.url for broker in cluster.brokers.values()]
     servers = servers[number % 3 :] + servers[: number % 3]
-    return await nats.connect(servers, dont_randomize=True, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore)
+    return await nats.connect(
+        servers,
+        dont_randomize=True,
+        max_reconnect_attempts=-1,
+        reconnect_time_wait=0.05,
+        error_cb=_ignore,
+    )
 
 
 async def _repeated(request: Callable[[], Awaitable[T]]) -> T:
@@ -111,14 +119,23 @@ async def _kill_brokers(cluster: Cluster, counter: Count, kills: int) -> None:
     await counter.step()
 
 
-@pytest.mark.parametrize("kills", [pytest.param(1, marks=pytest.mark.slow), pytest.param(15, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "kills", [pytest.param(1, marks=pytest.mark.slow), pytest.param(15, marks=pytest.mark.long)]
+)
 async def test_no_update_is_lost_or_applied_twice(tmp_path: Path, kills: int) -> None:
     counter = Count()
     async with Cluster(tmp_path, metas=1) as cluster:
         clients = [await _connect(cluster, number) for number in range(CLIENTS)]
         contexts = [client.jetstream(timeout=TIMEOUT_S) for client in clients]
-        buckets = [await _repeated(partial(each.create_key_value, bucket="state", replicas=3)) for each in contexts]
-        await _repeated(partial(contexts[0].publish, "$KV.state.counter", b"start", headers={"Nats-Msg-Id": "first"}))
+        buckets = [
+            await _repeated(partial(each.create_key_value, bucket="state", replicas=3))
+            for each in contexts
+        ]
+        await _repeated(
+            partial(
+                contexts[0].publish, "$KV.state.counter", b"start", headers={"Nats-Msg-Id": "first"}
+            )
+        )
         shown = (await _repeated(partial(contexts[0].stream_info, "KV_state"))).cluster
         assert {shown.leader, *(each.name for each in shown.replicas)} == set(cluster.names)
         workers = asyncio.gather(*map(counter.work, buckets))
@@ -137,6 +154,8 @@ async def test_no_update_is_lost_or_applied_twice(tmp_path: Path, kills: int) ->
     assert counter.confirmed.items() <= revisions.items(), "an update is lost"
     assert max(Counter(applied).values()) == 1
     assert entry.revision == 1 + len(applied), "an update has replaced another one"
-    assert revisions.keys() - counter.confirmed.keys() <= counter.unknown, "a rejected update was applied"
+    assert revisions.keys() - counter.confirmed.keys() <= counter.unknown, (
+        "a rejected update was applied"
+    )
     assert counter.rejected
     assert not counter.stale_reads

@@ -14,7 +14,16 @@ from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.mailbox.unreliable import OneBroker
 from tests.protocols.jetstream.clients import JsClient, Message
-from tests.protocols.jetstream.consuming import SECOND, ack, create, info, make_stream, numbers, stored, take
+from tests.protocols.jetstream.consuming import (
+    SECOND,
+    ack,
+    create,
+    info,
+    make_stream,
+    numbers,
+    stored,
+    take,
+)
 from tests.protocols.jetstream.test_cluster import Brokers
 
 ACK_WAIT_S = 10
@@ -38,7 +47,13 @@ class Model:
         make_stream(self.js, retention=retention)
         for name, subjects in FILTERS.items():
             filters = [f"s.{each}" for each in subjects]
-            create(self.js, name, filter_subjects=filters, ack_wait=ACK_WAIT_S * SECOND, max_ack_pending=MAX_ACK_PENDING)
+            create(
+                self.js,
+                name,
+                filter_subjects=filters,
+                ack_wait=ACK_WAIT_S * SECOND,
+                max_ack_pending=MAX_ACK_PENDING,
+            )
         # with these, the consumers get the changes in rounds
         for number in range(0 if seed % 2 else FEW_CONSUMERS):
             create(self.js, f"idle{number}", filter_subject=f"s.*.{number}")
@@ -66,20 +81,28 @@ class Model:
         new, waiting = self.new[name], self.open[name]
         due = sorted(seq for seq, due_s in waiting.items() if due_s <= self.now_s)
         got = take(self.js, batch, name)
-        assert [numbers(each).seq for each in got] == (due + sorted(new)[: MAX_ACK_PENDING - len(waiting)])[:batch]
+        assert [numbers(each).seq for each in got] == (
+            due + sorted(new)[: MAX_ACK_PENDING - len(waiting)]
+        )[:batch]
         for message in got:
             seq = numbers(message).seq
             new.discard(seq)
             waiting[seq] = self.now_s + ACK_WAIT_S
             self.deliveries[seq] += 1
-            assert (numbers(message).deliveries, numbers(message).pending) == (self.deliveries[seq], len(new))
+            assert (numbers(message).deliveries, numbers(message).pending) == (
+                self.deliveries[seq],
+                len(new),
+            )
             self.held.append((name, message))
 
     def answer(self) -> None:
         if not self.held:
             return
         name, message = self.held.pop(self.random.randrange(len(self.held)))
-        seq, body = numbers(message).seq, self.random.choice((b"+ACK", b"+ACK", b"+TERM", b"+WPI", b"-NAK 2s"))
+        seq, body = (
+            numbers(message).seq,
+            self.random.choice((b"+ACK", b"+ACK", b"+TERM", b"+WPI", b"-NAK 2s")),
+        )
         assert ack(self.js, message, body)
         if body in (b"+ACK", b"+TERM"):
             self.finish(name, seq)
@@ -123,10 +146,20 @@ class Model:
         assert stored(self.js) == len(self.subjects)
         for name in FILTERS:
             state = info(self.js, name)
-            assert (state["num_pending"], state["num_ack_pending"]) == (len(self.new[name]), len(self.open[name]))
+            assert (state["num_pending"], state["num_ack_pending"]) == (
+                len(self.new[name]),
+                len(self.open[name]),
+            )
 
     def run(self, restart: Callable[[], None], *others: Callable[[], None]) -> None:
-        steps = {self.publish: 30, self.pull: 20, self.answer: 25, self.wait: 6, self.delete: 4, **dict.fromkeys(others, 2)}
+        steps = {
+            self.publish: 30,
+            self.pull: 20,
+            self.answer: 25,
+            self.wait: 6,
+            self.delete: 4,
+            **dict.fromkeys(others, 2),
+        }
         steps |= {partial(self.fail, restart): 1, partial(self.fail_during_a_delivery, restart): 1}
         for step in self.random.choices(list(steps), list(steps.values()), k=300):
             with WorkCounter(self.js.broker.loop) as work:
@@ -139,7 +172,9 @@ RETENTIONS = ("limits", "workqueue", "interest")
 LONG = [pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 30)]
 
 
-@pytest.mark.parametrize("seed", [*[pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1)], 2, *LONG])
+@pytest.mark.parametrize(
+    "seed", [*[pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1)], 2, *LONG]
+)
 def test_model_with_crashes_and_full_disks(seed: int) -> None:
     world = OneBroker()
     model = Model(seed, RETENTIONS[seed % 3], JsClient(world))
@@ -147,7 +182,9 @@ def test_model_with_crashes_and_full_disks(seed: int) -> None:
     world.close()
 
 
-@pytest.mark.parametrize("seed", [*[pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1, 2)], *LONG[:6]])
+@pytest.mark.parametrize(
+    "seed", [*[pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1, 2)], *LONG[:6]]
+)
 def test_model_with_changes_of_leader(seed: int) -> None:
     cluster = Brokers()
     model = Model(seed, RETENTIONS[seed % 3], cluster.clients["a"])

@@ -42,4 +42,8 @@ async def test_acks_survive_a_kill_and_a_stop_ends_pulls(server: ServerProcess) 
     stopped = asyncio.create_task(asyncio.to_thread(server.stop))
     status = await asyncio.wait_for(statuses.get(), 30)
     await client.close()
-    assert (status["Description"], status["Nats-Pending-Messages"], await stopped) == ("Server Shutdown", "7", 0)
+    assert (status["Description"], status["Nats-Pending-Messages"], await stopped) == (
+        "Server Shutdown",
+        "7",
+        0,
+    )

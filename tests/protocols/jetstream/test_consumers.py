@@ -7,7 +7,18 @@ from typing import Any
 from broker_node.storage.interface import Table
 from tests.mailbox.unreliable import OneBroker
 from tests.protocols.jetstream.clients import JsClient
-from tests.protocols.jetstream.consuming import SECOND, ack, create, info, make_stream, publish, pull, seqs, stored, take
+from tests.protocols.jetstream.consuming import (
+    SECOND,
+    ack,
+    create,
+    info,
+    make_stream,
+    publish,
+    pull,
+    seqs,
+    stored,
+    take,
+)
 
 REFUSED: list[tuple[dict[str, Any], int]] = [
     ({"durable_name": "other"}, 10017),
@@ -47,13 +58,24 @@ def test_wrong_configurations_get_their_error_codes(js: JsClient) -> None:
 def test_all_forms_of_create_and_their_defaults(js: JsClient) -> None:
     make_stream(js, max_consumers=3)
     unnamed = js.api("CONSUMER.CREATE.S", {"stream_name": "S", "config": {}})
-    js.api("CONSUMER.DURABLE.CREATE.S.y", {"stream_name": "S", "config": {"durable_name": "y", "ack_policy": "all"}})
+    js.api(
+        "CONSUMER.DURABLE.CREATE.S.y",
+        {"stream_name": "S", "config": {"durable_name": "y", "ack_policy": "all"}},
+    )
     js.api("CONSUMER.CREATE.S.z.s.>", {"stream_name": "S", "config": {"filter_subject": "s.>"}})
     assert js.api("CONSUMER.NAMES.S")["consumers"] == [unnamed["name"], "y", "z"]
     assert unnamed["config"]["inactive_threshold"] == 5 * SECOND
     assert js.api("CONSUMER.LIST.S", {"offset": 1})["consumers"][0]["config"] == {
-        "name": "y", "durable_name": "y", "deliver_policy": "all", "ack_policy": "all", "ack_wait": 30 * SECOND,
-        "max_deliver": -1, "replay_policy": "instant", "max_waiting": 512, "max_ack_pending": 1000, "num_replicas": 0,
+        "name": "y",
+        "durable_name": "y",
+        "deliver_policy": "all",
+        "ack_policy": "all",
+        "ack_wait": 30 * SECOND,
+        "max_deliver": -1,
+        "replay_policy": "instant",
+        "max_waiting": 512,
+        "max_ack_pending": 1000,
+        "num_replicas": 0,
         "metadata": {"_nats.level": "4", "_nats.req.level": "0"},
     }
     assert create(js)["error"]["err_code"] == 10026
@@ -96,12 +118,19 @@ def test_changes_on_a_full_disk_have_no_effect() -> None:
     for call, body in (
         ("DELETE.S.C", {}),
         ("RESET.S.C", {"seq": 9}),
-        ("CREATE.S.C", {"stream_name": "S", "config": {"ack_policy": "explicit", "filter_subject": "s.b"}}),
+        (
+            "CREATE.S.C",
+            {"stream_name": "S", "config": {"ack_policy": "explicit", "filter_subject": "s.b"}},
+        ),
         ("CREATE.S.D", {"stream_name": "S", "config": {"durable_name": "D"}}),
     ):
         with world.full_disk():
             assert js.api(f"CONSUMER.{call}", body)["error"]["err_code"] == 10023
-        assert (js.api("CONSUMER.NAMES.S")["consumers"], info(js)["num_pending"], stored(js)) == (["C"], 1, 1)
+        assert (js.api("CONSUMER.NAMES.S")["consumers"], info(js)["num_pending"], stored(js)) == (
+            ["C"],
+            1,
+            1,
+        )
     world.close()
 
 
@@ -119,8 +148,18 @@ def test_a_removed_consumer_leaves_no_rows(js: JsClient) -> None:
 def test_a_work_queue_has_one_consumer_for_a_subject(js: JsClient) -> None:
     make_stream(js, "a a b", retention="workqueue")
     create(js, filter_subject="s.a", max_deliver=1)
-    wrong: list[dict[str, Any]] = [{}, {"filter_subject": "s.*"}, {"ack_policy": "all"}, {"deliver_policy": "new"}]
-    assert [create(js, "D", **config)["error"]["err_code"] for config in wrong] == [10099, 10100, 10098, 10101]
+    wrong: list[dict[str, Any]] = [
+        {},
+        {"filter_subject": "s.*"},
+        {"ack_policy": "all"},
+        {"deliver_policy": "new"},
+    ]
+    assert [create(js, "D", **config)["error"]["err_code"] for config in wrong] == [
+        10099,
+        10100,
+        10098,
+        10101,
+    ]
     first, second = take(js)
     ack(js, first)
     js.broker.advance(60)

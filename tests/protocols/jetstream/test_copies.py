@@ -22,7 +22,9 @@ from tests.protocols.jetstream.test_cluster import Brokers
 def guarded(tmp_path: Path) -> Iterator[InProcessBroker]:
     """A broker with grants and an audit log."""
     (tmp_path / "grants").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600)
+    broker = InProcessBroker(
+        access_file=str(tmp_path / "grants"), embedding="none", audit_retention_s=3600
+    )
     yield broker
     broker.close()
 
@@ -36,7 +38,9 @@ def create(js: JsClient, name: str, **config: object) -> dict[str, Any]:
 def stored(js: JsClient, name: str) -> list[tuple[int, str]]:
     """The sequences and subjects of a stream."""
     found: list[tuple[int, str]] = []
-    while each := js.api(f"STREAM.MSG.GET.{name}", {"seq": found[-1][0] + 1 if found else 1, "next_by_subj": ">"}).get("message"):
+    while each := js.api(
+        f"STREAM.MSG.GET.{name}", {"seq": found[-1][0] + 1 if found else 1, "next_by_subj": ">"}
+    ).get("message"):
         found.append((each["seq"], each["subject"]))
     return found
 
@@ -52,15 +56,27 @@ def test_a_mirror_has_the_sequences_and_times(js: JsClient) -> None:
     create(js, "O", subjects=["o.*"], first_seq=first, allow_direct=True)
     put(js, "o.a", "o.b", "o.a")
     js.broker.advance(1)
-    assert create(js, "M", mirror={"name": "O", "filter_subject": "o.a"}, max_msgs=2)["config"]["mirror_direct"]
-    js.api("CONSUMER.CREATE.M.C", {"stream_name": "M", "config": {"durable_name": "C", "ack_policy": "explicit"}})
-    assert js.api("STREAM.INFO.M")["state"]["last_ts"] == js.api("STREAM.INFO.O")["state"]["last_ts"]
+    assert create(js, "M", mirror={"name": "O", "filter_subject": "o.a"}, max_msgs=2)["config"][
+        "mirror_direct"
+    ]
+    js.api(
+        "CONSUMER.CREATE.M.C",
+        {"stream_name": "M", "config": {"durable_name": "C", "ack_policy": "explicit"}},
+    )
+    assert (
+        js.api("STREAM.INFO.M")["state"]["last_ts"] == js.api("STREAM.INFO.O")["state"]["last_ts"]
+    )
     put(js, "o.b", "o.a")
     assert stored(js, "M") == [(first + 2, "o.a"), (first + 4, "o.a")]
     pulled = js.request("$JS.API.CONSUMER.MSG.NEXT.M.C", {"batch": 2})
     assert [int(each.reply.split(".")[5]) for each in pulled] == [first + 2, first + 4]
     js.broker.advance(1)
-    assert js.api("STREAM.INFO.M")["mirror"] == {"name": "O", "lag": 0, "active": pytest.approx(1e9), "filter_subject": "o.a"}
+    assert js.api("STREAM.INFO.M")["mirror"] == {
+        "name": "O",
+        "lag": 0,
+        "active": pytest.approx(1e9),
+        "filter_subject": "o.a",
+    }
     assert js.api("STREAM.UPDATE.M", {"mirror": {"name": "O"}})["error"]["err_code"] == 10055
     assert "mirror" not in js.api("STREAM.UPDATE.M", {"subjects": ["m"]})
     put(js, "o.a", "m")
@@ -68,7 +84,10 @@ def test_a_mirror_has_the_sequences_and_times(js: JsClient) -> None:
 
 
 def test_sources_continue_at_their_positions(js: JsClient) -> None:
-    sources = [{"name": "A", "opt_start_seq": 2}, {"name": "B", "subject_transforms": [{"src": "b.*", "dest": "c.$1"}]}]
+    sources = [
+        {"name": "A", "opt_start_seq": 2},
+        {"name": "B", "subject_transforms": [{"src": "b.*", "dest": "c.$1"}]},
+    ]
     create(js, "A", subjects=["a.*"])
     create(js, "S", sources=sources)
     assert js.api("STREAM.INFO.S")["sources"][1]["error"]["err_code"] == 10059
@@ -109,7 +128,14 @@ def test_a_copy_of_a_bucket_replaces_values(js: JsClient, storage: str) -> None:
     create(js, "O", subjects=["o.*"], allow_rollup_hdrs=True)
     put(js, *["o.a"] * 600, "o.b", "o.b", "o.b")
     create(js, "M", mirror={"name": "O"}, allow_rollup_hdrs=True, storage=storage)
-    create(js, "S", sources=[{"name": "O"}], allow_rollup_hdrs=True, storage=storage, max_msgs_per_subject=2)
+    create(
+        js,
+        "S",
+        sources=[{"name": "O"}],
+        allow_rollup_hdrs=True,
+        storage=storage,
+        max_msgs_per_subject=2,
+    )
     js.put("o.a", b"", {"Nats-Rollup": "sub", "mq9-copied-from": "S"})
     assert [seq for seq, _ in stored(js, "M")] == [601, 602, 603, 604]
     assert stored(js, "S") == [(602, "o.b"), (603, "o.b"), (604, "o.a")]
@@ -117,16 +143,33 @@ def test_a_copy_of_a_bucket_replaces_values(js: JsClient, storage: str) -> None:
 
 def test_no_message_returns_to_its_stream(js: JsClient) -> None:
     create(js, "A", subjects=["a"], sources=[{"name": "B"}])
-    assert js.api("STREAM.CREATE.B", {"mirror": {"name": "A"}})["error"]["description"] == "detected cycle"
-    js.api("STREAM.UPDATE.A", {"subjects": ["a"], "sources": [{"name": "B", "subject_transforms": [{"src": "x", "dest": "a"}]}]})
-    create(js, "B", subjects=["b"], sources=[{"name": "A", "subject_transforms": [{"src": "a", "dest": "x"}]}])
+    assert (
+        js.api("STREAM.CREATE.B", {"mirror": {"name": "A"}})["error"]["description"]
+        == "detected cycle"
+    )
+    js.api(
+        "STREAM.UPDATE.A",
+        {
+            "subjects": ["a"],
+            "sources": [{"name": "B", "subject_transforms": [{"src": "x", "dest": "a"}]}],
+        },
+    )
+    create(
+        js,
+        "B",
+        subjects=["b"],
+        sources=[{"name": "A", "subject_transforms": [{"src": "a", "dest": "x"}]}],
+    )
     put(js, "a")
     js.broker.advance(STREAM_COPY_WAIT_S)
     assert (stored(js, "A"), stored(js, "B")) == ([(1, "a")], [(1, "x")])
 
 
 def test_each_source_counts_as_a_consumer(js: JsClient) -> None:
-    places, sources = js.broker.broker.partition.parts[StreamHost].consumer_places, [{"name": name} for name in "ABC"]
+    places, sources = (
+        js.broker.broker.partition.parts[StreamHost].consumer_places,
+        [{"name": name} for name in "ABC"],
+    )
     places.limit = 2
     assert js.api("STREAM.CREATE.S", {"sources": sources})["error"]["err_code"] == 10026
     create(js, "S", sources=sources[:2])
@@ -171,7 +214,11 @@ def test_a_copy_needs_the_grant_for_its_origin(guarded: InProcessBroker) -> None
 
 def test_copies_follow_changes_of_leaders() -> None:
     cluster = Brokers()
-    js, (origin, origin_slot), name = cluster.clients["b"], cluster.create("a", "o.*"), cluster.name_at("c", "C")
+    js, (origin, origin_slot), name = (
+        cluster.clients["b"],
+        cluster.create("a", "o.*"),
+        cluster.name_at("c", "C"),
+    )
     create(js, name, sources=[{"name": origin}])
     for number in range(12):
         assert js.put(f"o.{number}", b"m")["seq"] == number + 1
@@ -191,7 +238,10 @@ def test_streams_store_republished_messages(js: JsClient) -> None:
 
 
 def test_republish_needs_the_grants_of_its_author(guarded: InProcessBroker) -> None:
-    operator, config = JsClient(guarded), {"subjects": ["s.*"], "republish": {"src": "s.*", "dest": "r.$1"}}
+    operator, config = (
+        JsClient(guarded),
+        {"subjects": ["s.*"], "republish": {"src": "s.*", "dest": "r.$1"}},
+    )
     received = operator.listen("r.*")
     own = "manage $js.S", "subscribe s.*"
     for grants in (("publish r.*",), ("receive $js.S",), ("receive $js.S", "publish r.a")):

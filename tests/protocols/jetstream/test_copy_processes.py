@@ -65,7 +65,9 @@ async def test_copies_continue_after_a_kill(server: ServerProcess) -> None:
 
 
 @pytest.mark.long
-async def test_copies_and_schedules_after_backup_and_conversion(start_server: MakeServer, tmp_path: Path) -> None:
+async def test_copies_and_schedules_after_backup_and_conversion(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     server = start_server(data_dir=tmp_path / "original")
     async with await nats.connect(server.url) as client:
         js = client.jetstream(timeout=30)
@@ -73,14 +75,22 @@ async def test_copies_and_schedules_after_backup_and_conversion(start_server: Ma
         await js.publish("o.before", b"m")
         await create_copies(js)
         await check_copies(js)
-        await client.request("$JS.API.STREAM.CREATE.CLOCK", b'{"name":"CLOCK","subjects":["c.*"],"allow_msg_schedules":true}', 30)
-        await js.publish("c.plan", b"m", headers={"Nats-Schedule": "@every 1s", "Nats-Schedule-Target": "c.tick"})
+        await client.request(
+            "$JS.API.STREAM.CREATE.CLOCK",
+            b'{"name":"CLOCK","subjects":["c.*"],"allow_msg_schedules":true}',
+            30,
+        )
+        await js.publish(
+            "c.plan", b"m", headers={"Nats-Schedule": "@every 1s", "Nats-Schedule-Target": "c.tick"}
+        )
     server.kill()
     Cli(None).ok("backup", str(tmp_path / "original"), str(tmp_path / "backup"))
     Cli(None).ok("restore", str(tmp_path / "backup"), str(tmp_path / "restored"))
     Cli(None).ok("verify", str(tmp_path / "restored"))
 
-    (tmp_path / "access").write_text("anyone may publish, subscribe >\nanyone may receive, manage $js.>\n")
+    (tmp_path / "access").write_text(
+        "anyone may publish, subscribe >\nanyone may receive, manage $js.>\n"
+    )
     with running(tmp_path / "restored", "--workers", "2") as workers:
         async with await nats.connect(f"nats://{workers.url.rpartition('@')[2]}") as client:
             js = client.jetstream(timeout=30)
@@ -105,7 +115,11 @@ async def test_copies_are_exact_while_leaders_are_killed(tmp_path: Path) -> None
         async def publish() -> None:
             for number in range(50_000):
                 if not is_over.is_set():
-                    await _repeated(partial(js.publish, f"o.{number}", b"m", headers={"Nats-Msg-Id": str(number)}))
+                    await _repeated(
+                        partial(
+                            js.publish, f"o.{number}", b"m", headers={"Nats-Msg-Id": str(number)}
+                        )
+                    )
 
         publisher = asyncio.create_task(publish())
         try:

@@ -22,7 +22,9 @@ def test_a_bucket_has_conditional_updates(server_url: str, direct: bool) -> None
 async def use_bucket(js: JetStreamContext, direct: bool) -> None:
     kv = await js.create_key_value(bucket=f"conditions{direct}", history=2, direct=direct)
     assert [await kv.put("a.b", b"1"), await kv.create("c", b"x")] == [1, 2]
-    results = await asyncio.gather(*(kv.update("a.b", b"%d" % number, last=1) for number in range(10)), return_exceptions=True)
+    results = await asyncio.gather(
+        *(kv.update("a.b", b"%d" % number, last=1) for number in range(10)), return_exceptions=True
+    )
     assert results[0] == 3
     assert all(isinstance(result, KeyWrongLastSequenceError) for result in results[1:])
     entry = await kv.get("a.b")

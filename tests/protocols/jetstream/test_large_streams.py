@@ -20,11 +20,21 @@ pytestmark = pytest.mark.slow
 
 def test_a_search_skips_no_subject_that_matches(js: JsClient) -> None:
     create(js, "S", **CONFIG)
-    subjects = sorted(".".join(("s", *each)) for size in (1, 2, 3) for each in product(("a", "b", "b-", "b/", "c"), repeat=size))
+    subjects = sorted(
+        ".".join(("s", *each))
+        for size in (1, 2, 3)
+        for each in product(("a", "b", "b-", "b/", "c"), repeat=size)
+    )
     put(js, *subjects)
     stream = js.broker.broker.partition.parts[Streams].find("S")
-    for pattern, rows in product((b"s.*.b", b"*.b.>", b"s.*.b.*", b"s.*.*.b-", b"*.b/.*.a", b"s.*", b"s.*.bb"), (1, 2, 7)):
-        found = [head.subject.decode() for heads in stream.heads(Filter([pattern]), rows) for head in heads]
+    for pattern, rows in product(
+        (b"s.*.b", b"*.b.>", b"s.*.b.*", b"s.*.*.b-", b"*.b/.*.a", b"s.*", b"s.*.bb"), (1, 2, 7)
+    ):
+        found = [
+            head.subject.decode()
+            for heads in stream.heads(Filter([pattern]), rows)
+            for head in heads
+        ]
         assert found == [each for each in subjects if matches(pattern, each.encode())]
 
 
@@ -37,7 +47,11 @@ def test_gets_and_counts_do_not_read_the_whole_stream(js: JsClient) -> None:
         for get in ("next_by_subj", "last_by_subj"):
             assert js.api("STREAM.MSG.GET.S", {get: "s.*.new"})["message"]["seq"] == 12_001
         counts = ((b"s.>", 301), (b"s.a.*", 0), (b"s.a.old", 9900))
-        assert [result_of(stream.count(Filter([pattern]), after)) for pattern, after in counts] == [12_000, 10_300, 400]
+        assert [result_of(stream.count(Filter([pattern]), after)) for pattern, after in counts] == [
+            12_000,
+            10_300,
+            400,
+        ]
     assert work.total < 15_000
 
 
@@ -61,8 +75,12 @@ def test_removals_by_subject_take_exactly_their_messages(js: JsClient) -> None:
     assert state(js)[::2] == (2249, {"s.a.x": 1, "s.c.y": 2, "s.298.x": 1, "s.299.x": 1})
 
 
-@pytest.mark.parametrize(("seqs", "head"), [([1, 3], (4, 2)), ([4, 3, 9], (2, 2)), ([1, 2, 3, 4], (0, 0))])
-def test_a_removal_of_several_messages_leaves_the_right_last_one(js: JsClient, seqs: list[int], head: tuple[int, int]) -> None:
+@pytest.mark.parametrize(
+    ("seqs", "head"), [([1, 3], (4, 2)), ([4, 3, 9], (2, 2)), ([1, 2, 3, 4], (0, 0))]
+)
+def test_a_removal_of_several_messages_leaves_the_right_last_one(
+    js: JsClient, seqs: list[int], head: tuple[int, int]
+) -> None:
     create(js, "S", **CONFIG)
     fill(js, "s.a", 4)
     stream = js.broker.broker.partition.parts[Streams].find("S")

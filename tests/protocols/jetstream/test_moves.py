@@ -13,8 +13,15 @@ from tests.protocols.jetstream.clients import JsClient, Message
 from tests.protocols.jetstream.consuming import SECOND, numbers, seqs, statuses
 from tests.protocols.jetstream.test_cluster import Brokers
 
-WATCH = {"ack_policy": "none", "mem_storage": True, "deliver_subject": "out", "idle_heartbeat": 5 * SECOND}
-EVERYWHERE = pytest.mark.parametrize("node", ["a", "b", "c"], ids=["old leader", "other broker", "new leader"])
+WATCH = {
+    "ack_policy": "none",
+    "mem_storage": True,
+    "deliver_subject": "out",
+    "idle_heartbeat": 5 * SECOND,
+}
+EVERYWHERE = pytest.mark.parametrize(
+    "node", ["a", "b", "c"], ids=["old leader", "other broker", "new leader"]
+)
 
 
 class Moves(Brokers):
@@ -34,7 +41,9 @@ class Moves(Brokers):
 
     def pull(self, node: str, **body: Any) -> list[Message]:
         got = self.clients[node].listen("_INBOX.own.*")
-        self.clients[node].post(f"$JS.API.CONSUMER.MSG.NEXT.{self.name}.C", body, reply="_INBOX.own.1")
+        self.clients[node].post(
+            f"$JS.API.CONSUMER.MSG.NEXT.{self.name}.C", body, reply="_INBOX.own.1"
+        )
         self.run()
         return got
 
@@ -62,7 +71,9 @@ def test_a_watch_continues_without_a_gap(cluster: Moves, node: str) -> None:
     cluster.put(2)
     cluster.hand_over("c")
     cluster.put(2)
-    assert [numbers(each).consumer_seq for each in got if not each.status] == seqs(got) == [1, 2, 3, 4]
+    assert (
+        [numbers(each).consumer_seq for each in got if not each.status] == seqs(got) == [1, 2, 3, 4]
+    )
 
 
 def test_a_watch_gets_its_position_after_a_failover(cluster: Moves) -> None:
@@ -100,7 +111,9 @@ def test_a_watch_that_has_ended_does_not_return(cluster: Moves, is_deleted: bool
 
 @EVERYWHERE
 @pytest.mark.parametrize("config", [{"durable_name": "C"}, {"mem_storage": True}])
-def test_a_waiting_pull_gets_the_rest_of_its_batch(cluster: Moves, node: str, config: dict[str, Any]) -> None:
+def test_a_waiting_pull_gets_the_rest_of_its_batch(
+    cluster: Moves, node: str, config: dict[str, Any]
+) -> None:
     cluster.consumer(ack_policy="none", **config)
     observed = JsClient(cluster[node]).listen("_INBOX.>")
     got = cluster.pull(node, batch=3, expires=30 * SECOND)
@@ -118,7 +131,10 @@ def test_a_moved_pull_keeps_its_end(cluster: Moves) -> None:
     cluster.hand_over("c")
     assert "408 Request Timeout" not in statuses(got)
     cluster.advance(3)
-    assert (got[-1].status, got[-1].headers["Nats-Pending-Messages"]) == ("408 Request Timeout", "3")
+    assert (got[-1].status, got[-1].headers["Nats-Pending-Messages"]) == (
+        "408 Request Timeout",
+        "3",
+    )
 
 
 def test_a_pull_ends_if_no_broker_takes_over(cluster: Moves) -> None:

@@ -26,11 +26,17 @@ from tests.protocols.jetstream.consuming import (
 def test_requests_take_turns_until_they_expire(js: JsClient) -> None:
     make_stream(js)
     create(js)
-    first, second = pull(js, batch=2), pull(js, batch=5, expires=5 * SECOND, idle_heartbeat=2 * SECOND)
+    first, second = (
+        pull(js, batch=2),
+        pull(js, batch=5, expires=5 * SECOND, idle_heartbeat=2 * SECOND),
+    )
     publish(js, "a a a a a")
     assert (seqs(first), seqs(second), info(js)["num_waiting"]) == ([1, 3], [2, 4, 5], 1)
     js.broker.advance(6)
-    assert (statuses(first), statuses(second)) == ([], ["100 Idle Heartbeat", "100 Idle Heartbeat", "408 Request Timeout"])
+    assert (statuses(first), statuses(second)) == (
+        [],
+        ["100 Idle Heartbeat", "100 Idle Heartbeat", "408 Request Timeout"],
+    )
     assert second[-1].headers == {"Nats-Pending-Messages": "2", "Nats-Pending-Bytes": "0"}
 
 
@@ -44,12 +50,22 @@ def test_requests_take_turns_until_they_expire(js: JsClient) -> None:
         ({"batch": 11}, 0, "409 Exceeded MaxRequestBatch of 10"),
         ({"expires": 3 * SECOND}, 0, "409 Exceeded MaxRequestExpires of 2s"),
         ({"max_bytes": 101}, 0, "409 Exceeded MaxRequestMaxBytes of 100"),
-        ({"expires": SECOND, "idle_heartbeat": SECOND}, 0, "400 Bad Request - heartbeat value too large"),
-        ({"batch": "many"}, 0, "400 Bad Request - invalid JSON: Expected `int | null`, got `str` - at `$.batch`"),
+        (
+            {"expires": SECOND, "idle_heartbeat": SECOND},
+            0,
+            "400 Bad Request - heartbeat value too large",
+        ),
+        (
+            {"batch": "many"},
+            0,
+            "400 Bad Request - invalid JSON: Expected `int | null`, got `str` - at `$.batch`",
+        ),
         ({"min_pending": 3}, 0, "400 Bad Request - Not a Overflow Priority consumer"),
     ],
 )
-def test_a_request_ends_with_a_status(js: JsClient, body: dict[str, Any], count: int, status: str) -> None:
+def test_a_request_ends_with_a_status(
+    js: JsClient, body: dict[str, Any], count: int, status: str
+) -> None:
     make_stream(js, "a a")
     create(js, max_batch=10, max_expires=2 * SECOND, max_bytes=100)
     got = pull(js, **body)
@@ -90,7 +106,11 @@ def test_each_kind_of_acknowledgement_has_its_effect(js: JsClient) -> None:
     create(js, ack_wait=10 * SECOND)
     got = take(js, 6)
     js.broker.advance(5)
-    for message, body in zip(got, (b"", b"-NAK", b'-NAK {"delay": 2000000000}', b"-NAK 1m", b"+WPI", b"+TERM bad"), strict=True):
+    for message, body in zip(
+        got,
+        (b"", b"-NAK", b'-NAK {"delay": 2000000000}', b"-NAK 1m", b"+WPI", b"+TERM bad"),
+        strict=True,
+    ):
         assert ack(js, message, body)
     again = take(js, 1)
     assert seqs(again) == [2]
@@ -118,7 +138,10 @@ def test_overflow_and_priorities_select_the_request(js: JsClient) -> None:
     assert statuses(pull(js)) == ["400 Bad Request - Priority Group missing"]
     assert seqs(pull(js, group="g", batch=9, min_pending=2)) == [1, 2]
     create(js, "D", deliver_policy="new", priority_groups=["g"], priority_policy="prioritized")
-    far, near = pull(js, "D", group="g", batch=9, priority=5), pull(js, "D", group="g", batch=2, priority=1)
+    far, near = (
+        pull(js, "D", group="g", batch=9, priority=5),
+        pull(js, "D", group="g", batch=2, priority=1),
+    )
     publish(js, "a a a")
     assert (seqs(near), seqs(far)) == ([4, 5], [6])
 

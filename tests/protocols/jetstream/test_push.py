@@ -8,9 +8,25 @@ import pytest
 
 from mq9.limits import CONSUMER_FLOW_BYTES
 from tests.protocols.jetstream.clients import JsClient
-from tests.protocols.jetstream.consuming import SECOND, ack, create, info, make_stream, numbers, publish, pull, seqs, statuses
+from tests.protocols.jetstream.consuming import (
+    SECOND,
+    ack,
+    create,
+    info,
+    make_stream,
+    numbers,
+    publish,
+    pull,
+    seqs,
+    statuses,
+)
 
-ORDERED: dict[str, Any] = {"durable_name": None, "ack_policy": "none", "deliver_subject": "out", "mem_storage": True}
+ORDERED: dict[str, Any] = {
+    "durable_name": None,
+    "ack_policy": "none",
+    "deliver_subject": "out",
+    "mem_storage": True,
+}
 
 
 def test_delivery_begins_with_the_subscription(js: JsClient) -> None:
@@ -20,7 +36,12 @@ def test_delivery_begins_with_the_subscription(js: JsClient) -> None:
     assert (created["num_pending"], "push_bound" in created) == (3, False)
     got = js.listen("out")
     publish(js, "c")
-    assert [(each.subject, numbers(each).pending) for each in got] == [("s.a", 2), ("s.b", 1), ("s.a", 0), ("s.c", 0)]
+    assert [(each.subject, numbers(each).pending) for each in got] == [
+        ("s.a", 2),
+        ("s.b", 1),
+        ("s.a", 0),
+        ("s.c", 0),
+    ]
     assert info(js)["push_bound"]
     assert statuses(pull(js)) == ["409 Consumer is push based"]
 
@@ -33,14 +54,25 @@ def test_delivery_begins_with_the_subscription(js: JsClient) -> None:
         ({"deliver_policy": "new"}, [6]),
         ({"deliver_policy": "by_start_sequence", "opt_start_seq": 4}, [4, 5, 6]),
         ({"deliver_policy": "by_start_sequence", "opt_start_seq": 7}, []),
-        ({"deliver_policy": "by_start_time", "opt_start_time": "2000-01-01T00:00:00Z"}, [1, 2, 3, 4, 5, 6]),
-        ({"deliver_policy": "by_start_time", "opt_start_time": "2999-01-01T00:00:00.123456789+02:00"}, [6]),
+        (
+            {"deliver_policy": "by_start_time", "opt_start_time": "2000-01-01T00:00:00Z"},
+            [1, 2, 3, 4, 5, 6],
+        ),
+        (
+            {
+                "deliver_policy": "by_start_time",
+                "opt_start_time": "2999-01-01T00:00:00.123456789+02:00",
+            },
+            [6],
+        ),
         ({"deliver_policy": "last_per_subject", "filter_subject": "s.>"}, [3, 4, 5, 6]),
         ({"deliver_policy": "last_per_subject", "filter_subjects": ["s.a", "s.*.d"]}, [3, 5, 6]),
         ({"filter_subject": "s.*"}, [1, 2, 3, 4, 6]),
     ],
 )
-def test_policies_and_filters_select_messages(js: JsClient, config: dict[str, Any], expected: list[int]) -> None:
+def test_policies_and_filters_select_messages(
+    js: JsClient, config: dict[str, Any], expected: list[int]
+) -> None:
     make_stream(js, "a b a b c.d")
     got = js.listen("out")
     create(js, **ORDERED, **config)
@@ -68,7 +100,10 @@ def test_headers_only_names_the_size(js: JsClient) -> None:
     js.put("s.b", b"12345", {"Colour": "red"})
     got = js.listen("out")
     create(js, **ORDERED, headers_only=True)
-    assert [each.headers for each in got] == [{"Nats-Msg-Size": "1"}, {"Colour": "red", "Nats-Msg-Size": "5"}]
+    assert [each.headers for each in got] == [
+        {"Nats-Msg-Size": "1"},
+        {"Colour": "red", "Nats-Msg-Size": "5"},
+    ]
     assert not any(each.payload for each in got)
 
 
@@ -78,8 +113,15 @@ def test_flow_control_waits_and_heartbeats_say_so(js: JsClient) -> None:
     got = js.listen("out")
     create(js, **ORDERED, flow_control=True, idle_heartbeat=SECOND)
     js.broker.advance(1.5)
-    assert (seqs(got), statuses(got)) == ([1, 2, 3, 4], ["100 FlowControl Request", "100 Idle Heartbeat"])
-    assert got[-1].headers == {"Nats-Last-Consumer": "4", "Nats-Last-Stream": "4", "Nats-Consumer-Stalled": got[2].reply}
+    assert (seqs(got), statuses(got)) == (
+        [1, 2, 3, 4],
+        ["100 FlowControl Request", "100 Idle Heartbeat"],
+    )
+    assert got[-1].headers == {
+        "Nats-Last-Consumer": "4",
+        "Nats-Last-Stream": "4",
+        "Nats-Consumer-Stalled": got[2].reply,
+    }
     js.post(got[2].reply)
     js.broker.loop.run()
     assert seqs(got) == [1, 2, 3, 4, 5, 6]

@@ -49,12 +49,24 @@ class Site:
         """Continue like another replica: it has the same messages, but was restored later."""
         self.broker.close()
         mark_restored(self._backup / "data.mdb", "", self.broker.clock.real_ms())
-        with lmdb.open(str(self._backup), max_dbs=len(Table)) as other, lmdb.open(str(self._data), max_dbs=len(Table)) as own:
-            definitions, batch, tables = existing_tables(other)[Table.MAILBOX], Batch(), existing_tables(own)
+        with (
+            lmdb.open(str(self._backup), max_dbs=len(Table)) as other,
+            lmdb.open(str(self._data), max_dbs=len(Table)) as own,
+        ):
+            definitions, batch, tables = (
+                existing_tables(other)[Table.MAILBOX],
+                Batch(),
+                existing_tables(own),
+            )
             with other.begin(definitions) as reading, own.begin(write=True) as writing:
                 for key, row in reading.cursor():
                     batch.put(Table.MAILBOX, key, row)
-                write_rows(writing, tables, batch, read_commit_row(writing.get(COMMIT_KEY, db=tables[Table.META]))[1])
+                write_rows(
+                    writing,
+                    tables,
+                    batch,
+                    read_commit_row(writing.get(COMMIT_KEY, db=tables[Table.META]))[1],
+                )
         self.restart()
 
     def restart(self) -> None:
@@ -68,15 +80,21 @@ class Site:
         """What an ordered consumer gets that is created again."""
         got = self.js.listen("watch")
         config = {**ORDERED, "deliver_subject": "watch", "opt_start_seq": after + 1}
-        name = self.js.api(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config})["name"]
+        name = self.js.api(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config})[
+            "name"
+        ]
         self.broker.advance(0.1)
         self.js.api(f"CONSUMER.DELETE.{stream}.{name}")
         self.js.stop_listening("watch")
         return [each.payload.decode() for each in got if each.reply]
 
     def pull(self, name: str, count: int, **config: Any) -> list[Message]:
-        assert "error" not in self.js.api(f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config})
-        got = self.js.request(f"$JS.API.CONSUMER.MSG.NEXT.S.{name}", {"batch": count, "no_wait": True})
+        assert "error" not in self.js.api(
+            f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config}
+        )
+        got = self.js.request(
+            f"$JS.API.CONSUMER.MSG.NEXT.S.{name}", {"batch": count, "no_wait": True}
+        )
         self.broker.advance(0.1)
         return [each for each in got if not each.status]
 
@@ -111,14 +129,21 @@ def test_mailbox_gives_out_no_id_twice(site: Site) -> None:
         assert site.js.command("MAILBOX.INFO.box")["last_msg_id"] == 1
         new = site.js.send("box", b"new")["msg_id"]
         assert last < new < 2**53
-        found = site.js.command("MSG.FETCH.box", {"deliver": "from_id", "from_id": last + 1})["messages"]
+        found = site.js.command("MSG.FETCH.box", {"deliver": "from_id", "from_id": last + 1})[
+            "messages"
+        ]
         assert [each["msg_id"] for each in found] == [new]
         fetch = {"group_name": "g", "deliver": "earliest"}
-        assert [each["msg_id"] for each in site.js.command("MSG.FETCH.box", fetch)["messages"]] == [1, new]
+        assert [each["msg_id"] for each in site.js.command("MSG.FETCH.box", fetch)["messages"]] == [
+            1,
+            new,
+        ]
         for msg_id in (1, last):
             site.js.command("MSG.ACK.box", {"group_name": "g", "msg_id": msg_id})
         site.restart()
-        assert [each["msg_id"] for each in site.js.command("MSG.FETCH.box", fetch)["messages"]] == [new]
+        assert [each["msg_id"] for each in site.js.command("MSG.FETCH.box", fetch)["messages"]] == [
+            new
+        ]
         last = new
 
 
@@ -131,7 +156,12 @@ def test_watch_of_a_bucket_starts_again(site: Site) -> None:
     assert site.resume("KV_state", lost) == ["saved", "a", "b"]
     assert site.resume("KV_state", first) == ["b"]
     assert site.resume("KV_state", 1) == site.resume("KV_copy", lost)[-3::2] == ["a", "b"]
-    assert site.js.put("s.b", b"", {"Nats-Expected-Last-Subject-Sequence": first + 1})["error"]["err_code"] == 10071
+    assert (
+        site.js.put("s.b", b"", {"Nats-Expected-Last-Subject-Sequence": first + 1})["error"][
+            "err_code"
+        ]
+        == 10071
+    )
     assert site.js.api("STREAM.PURGE.KV_state", {"keep": 1})["purged"] == 2
 
 
@@ -181,8 +211,13 @@ def test_reader_of_lost_events_of_a_task_gets_an_error(site: Site) -> None:
     site.js.command("MAILBOX.CREATE", {"name": "box"})
     task = site.js.send("box", b"work", task="new")["task"]
     site.back_up()
-    site.js.command("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": {"fence": True}})
+    site.js.command(
+        "MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
+    )
     assert site.js.command(f"TASK.GET.box.{task}")["generation"] == 2
     site.restore()
-    codes = [site.js.command(f"TASK.GET.box.{task}", {"after": after}).get("code") for after in (1, 2, 2**53)]
+    codes = [
+        site.js.command(f"TASK.GET.box.{task}", {"after": after}).get("code")
+        for after in (1, 2, 2**53)
+    ]
     assert codes == [None, "TASK_CHANGED", None]

@@ -30,7 +30,15 @@ def test_subjects_name_their_call() -> None:
         b"$JS.ACK.S.C.1.2.3.4.5": Call("ACK", "S", "C", b"1.2.3.4.5"),
     }
     assert {subject: parse(subject) for subject in calls} == calls
-    for tail in (b"", b"INFO.x", b"STREAM.INFO", b"STREAM.INFO.a.b", b"STREAM.INFO.\xff", b"CONSUMER.INFO.S.", b"PUBLISH.S.a"):
+    for tail in (
+        b"",
+        b"INFO.x",
+        b"STREAM.INFO",
+        b"STREAM.INFO.a.b",
+        b"STREAM.INFO.\xff",
+        b"CONSUMER.INFO.S.",
+        b"PUBLISH.S.a",
+    ):
         assert parse(b"$JS.API." + tail) == UNKNOWN
 
 
@@ -42,7 +50,15 @@ def test_unknown_requests_get_an_error(js: JsClient) -> None:
 
 
 def test_no_request_is_met_with_silence(js: JsClient) -> None:
-    for body in (b"", b"{", b"[]", b"null", b'{"offset":-1,"config":7,"subjects":7}', b'{"subject":"\xff"}', b"[" * 5000):
+    for body in (
+        b"",
+        b"{",
+        b"[]",
+        b"null",
+        b'{"offset":-1,"config":7,"subjects":7}',
+        b'{"subject":"\xff"}',
+        b"[" * 5000,
+    ):
         for name, kind in KINDS.items():
             subject = f"$JS.{'' if name in {'ACK', 'FC'} else 'API.'}{name}" + ".X" * kind.names
             assert len(js.request(subject, body)) == 1, (name, body)
@@ -58,7 +74,10 @@ def test_lists_have_pages_and_a_filter(js: JsClient) -> None:
     assert js.api("STREAM.NAMES", {"subject": "other"})["streams"] is None
     page = js.api("STREAM.LIST", {"offset": 1})
     assert (page["total"], page["offset"]) == (3, 1)
-    assert [(each["config"]["name"], each["state"]["messages"]) for each in page["streams"]] == [("B", 1), ("C", 0)]
+    assert [(each["config"]["name"], each["state"]["messages"]) for each in page["streams"]] == [
+        ("B", 1),
+        ("C", 0),
+    ]
     account = js.api("INFO")
     assert (account["streams"], account["storage"]) == (3, page["streams"][0]["state"]["bytes"])
 
@@ -74,13 +93,20 @@ def test_subjects_follow_their_stream(js: JsClient) -> None:
 
 
 def test_one_of_two_overlapping_streams_in_a_commit(js: JsClient) -> None:
-    replies = [js.begin(f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["a.>"]}) for name in "BA"]
+    replies = [
+        js.begin(f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["a.>"]})
+        for name in "BA"
+    ]
     js.broker.advance(1)
     assert [b"10065" in reply.payload for [reply] in replies] == [False, True]
 
 
 def test_directory_finds_every_overlap(js: JsClient) -> None:
-    joined = (b".".join(tokens) for count in (1, 2, 3) for tokens in product((b"a", b"b", b"*", b">"), repeat=count))
+    joined = (
+        b".".join(tokens)
+        for count in (1, 2, 3)
+        for tokens in product((b"a", b"b", b"*", b">"), repeat=count)
+    )
     patterns = list(filter(is_valid, joined))
     directory = js.broker.broker.parts[Directory]
     for pattern in patterns:
@@ -89,7 +115,9 @@ def test_directory_finds_every_overlap(js: JsClient) -> None:
         for some in (asked[:1], asked):
             with pytest.raises(StopIteration) as end:
                 next(directory.names(some))
-            assert end.value.value == {each.decode() for each in patterns if any(overlap(each, one) for one in some)}
+            assert end.value.value == {
+                each.decode() for each in patterns if any(overlap(each, one) for one in some)
+            }
     for a, b in product(patterns, repeat=2):
         assert first_overlap([a, b]) == ((a, b) if overlap(a, b) else None)
         assert has_included([a, b]) == (matches(a, b) or matches(b, a))
@@ -117,7 +145,9 @@ def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
 
 def test_outlet_reports_interest_and_room(js: JsClient) -> None:
     outlet, calls = js.broker.broker.parts[StreamHost].outlet, []
-    outlet.watch(b"to.x", lambda: calls.append((outlet.has_interest(b"to.x"), outlet.is_ready(b"to.x"))))
+    outlet.watch(
+        b"to.x", lambda: calls.append((outlet.has_interest(b"to.x"), outlet.is_ready(b"to.x")))
+    )
     assert not outlet.send(b"to.x", b"a", b"", b"", b"lost")
     messages = js.listen("to.*")
     assert outlet.send(b"to.x", b"a", b"r", b"", b"1")
@@ -138,13 +168,21 @@ def test_slow_observer_does_not_stop_a_consumer(js: JsClient) -> None:
 
 
 def test_stream_stores_advisories(js: JsClient) -> None:
-    js.api("STREAM.CREATE.DEAD", {"name": "DEAD", "subjects": ["$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.>"]})
+    js.api(
+        "STREAM.CREATE.DEAD",
+        {"name": "DEAD", "subjects": ["$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.>"]},
+    )
     js.api("STREAM.CREATE.S", {"name": "S"})
-    js.api("CONSUMER.CREATE.S.C", {"stream_name": "S", "config": {"durable_name": "C", "ack_policy": "explicit"}})
+    js.api(
+        "CONSUMER.CREATE.S.C",
+        {"stream_name": "S", "config": {"durable_name": "C", "ack_policy": "explicit"}},
+    )
     js.put("S", b"m")
     [message] = js.request("$JS.API.CONSUMER.MSG.NEXT.S.C", b"1")
     js.request(message.reply, b"+TERM")
-    assert js.api("STREAM.MSG.GET.DEAD", {"seq": 1})["message"]["subject"].endswith("MSG_TERMINATED.S.C")
+    assert js.api("STREAM.MSG.GET.DEAD", {"seq": 1})["message"]["subject"].endswith(
+        "MSG_TERMINATED.S.C"
+    )
 
 
 @pytest.mark.anyio

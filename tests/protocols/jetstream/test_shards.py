@@ -52,7 +52,12 @@ def test_a_watch_a_pull_and_a_mirror_continue(cluster: Moves, storage: str, last
         assert js.put("x", b"m", {"Nats-Msg-Id": f"id-{count - 1}"})["duplicate"]
         js.put("x", b"m", {"Nats-Msg-Id": f"id-{count}"})
     cluster.advance(2)
-    assert [numbers(each).consumer_seq for each in watched if not each.status] == seqs(watched) == seqs(pulled) == [1, 2, 3, 4]
+    assert (
+        [numbers(each).consumer_seq for each in watched if not each.status]
+        == seqs(watched)
+        == seqs(pulled)
+        == [1, 2, 3, 4]
+    )
     assert statuses(pulled) == []
     assert js.api(f"CONSUMER.INFO.{name}.C")["num_ack_pending"] == 1
     assert js.api("STREAM.INFO.M")["state"]["messages"] == 4
@@ -69,7 +74,10 @@ def test_subjects_and_expiry_stay_with_the_slot_of_their_stream(cluster: Moves) 
     assert [cluster.clients["c"].put(name, b"m")["seq"] for name in names] == [2] * 6
     assert create(cluster, "other", subjects=names[-1:])["error"]["err_code"] == 10065
     cluster.advance(3)
-    listed = {each["config"]["name"]: each["state"]["messages"] for each in js.api("STREAM.LIST")["streams"]}
+    listed = {
+        each["config"]["name"]: each["state"]["messages"]
+        for each in js.api("STREAM.LIST")["streams"]
+    }
     assert listed == dict.fromkeys(names, 1)
 
 
@@ -77,7 +85,10 @@ def test_one_of_two_slots_of_a_shard_gets_a_subject(cluster: Moves) -> None:
     cluster.reshape({ALL[:-1]: "a", ALL[-1:]: "c"})
     names = {cluster.slot(f"$js.T{number}"): f"T{number}" for number in range(50)}
     begin = cluster.clients["b"].begin
-    replies = [begin(f"$JS.API.STREAM.CREATE.{names[slot]}", {"name": names[slot], "subjects": ["y"]}) for slot in (1, 2)]
+    replies = [
+        begin(f"$JS.API.STREAM.CREATE.{names[slot]}", {"name": names[slot], "subjects": ["y"]})
+        for slot in (1, 2)
+    ]
     cluster.advance(1)
     assert sorted(body(each).get("error", {}).get("err_code", 0) for each in replies) == [0, 10065]
 

@@ -36,7 +36,9 @@ SMALL = {"chunk_size": 1024, "window_size": 1024}
 
 @pytest.fixture(params=["server", *(pytest.param(name, marks=pytest.mark.slow) for name in "ab")])
 def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Scene]:
-    with open_scene(request.param, **({"directory": tmp_path} if request.param == "server" else {})) as scene:
+    with open_scene(
+        request.param, **({"directory": tmp_path} if request.param == "server" else {})
+    ) as scene:
         yield scene
         assert not any(each.broker.parts[StreamHost].batch_bytes.used for each in scene.brokers)
 
@@ -48,7 +50,12 @@ def client(scene: Scene) -> JsClient:
 
 class Backup:
     def __init__(self, js: JsClient, **fields: object) -> None:
-        self.js, self.reply = js, js.api("STREAM.SNAPSHOT.S", {"deliver_subject": "_INBOX.backup", "jsck": True, **fields})
+        self.js, self.reply = (
+            js,
+            js.api(
+                "STREAM.SNAPSHOT.S", {"deliver_subject": "_INBOX.backup", "jsck": True, **fields}
+            ),
+        )
         self.chunks = js.listen("_INBOX.backup")
 
     def finish(self, status: str = "204") -> bytes:
@@ -80,25 +87,35 @@ def archive_of(*records: Record) -> bytes:
     return BEGINNING + encode([Start(1, []), *records, End(0, 0, 1 + len(records))])
 
 
-def message(seq: int = 1, subject: bytes = b"S", header: bytes = b"", payload: bytes = b"", due_ms: int = 0) -> SavedMessage:
+def message(
+    seq: int = 1, subject: bytes = b"S", header: bytes = b"", payload: bytes = b"", due_ms: int = 0
+) -> SavedMessage:
     return SavedMessage(seq, 1, 0, subject, header, payload, due_ms)
 
 
 @pytest.mark.parametrize("retention", ["limits", "interest", "workqueue"])
 def test_messages_and_consumers_return(scene: Scene, client: JsClient, retention: str) -> None:
     create(client, "S", retention=retention)
-    client.api("CONSUMER.CREATE.S.C", {"stream_name": "S", "config": {"durable_name": "C", "ack_policy": "explicit"}})
+    client.api(
+        "CONSUMER.CREATE.S.C",
+        {"stream_name": "S", "config": {"durable_name": "C", "ack_policy": "explicit"}},
+    )
     for number in range(5):
         client.put("S", b"m" * 900, {"Nats-Msg-Id": number})
     client.request(client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", b"3")[1].reply)
     client.api("STREAM.MSG.DELETE.S", {"seq": 5})
     client.broker.advance(1)
-    events, first = client.listen("$JS.EVENT.ADVISORY.STREAM.>"), client.api("STREAM.MSG.GET.S", {"seq": 1})
+    events, first = (
+        client.listen("$JS.EVENT.ADVISORY.STREAM.>"),
+        client.api("STREAM.MSG.GET.S", {"seq": 1}),
+    )
     backup = Backup(client, **SMALL)
     assert len(backup.chunks) == 1
     assert backup.replace_stream()["state"] == backup.reply["state"]
     names = " ".join(each.subject.split(".")[4] for each in events)
-    assert names == "SNAPSHOT_CREATE SNAPSHOT_COMPLETE DELETED RESTORE_CREATE CREATED RESTORE_COMPLETE"
+    assert (
+        names == "SNAPSHOT_CREATE SNAPSHOT_COMPLETE DELETED RESTORE_CREATE CREATED RESTORE_COMPLETE"
+    )
     if len(scene.brokers) == 1:
         scene.host.restart()
     assert client.api("STREAM.MSG.GET.S", {"seq": 1}) == first
@@ -106,7 +123,12 @@ def test_messages_and_consumers_return(scene: Scene, client: JsClient, retention
     put(client, "S")
     client.broker.advance(30)
     got = client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", b"4")
-    assert [each.reply.split(".")[4:6] for each in got] == [["2", "1"], ["2", "3"], ["1", "4"], ["1", "6"]]
+    assert [each.reply.split(".")[4:6] for each in got] == [
+        ["2", "1"],
+        ["2", "3"],
+        ["1", "4"],
+        ["1", "6"],
+    ]
 
 
 def test_key_that_changes_during_the_snapshot_is_there(client: JsClient) -> None:
@@ -130,7 +152,9 @@ def test_copy_continues(client: JsClient, config: dict[str, object]) -> None:
 
 
 def test_schedules_times_to_live_and_seals_stay(client: JsClient) -> None:
-    config = create(client, "S", subjects=["s.*"], allow_msg_schedules=True, allow_msg_ttl=True)["config"]
+    config = create(client, "S", subjects=["s.*"], allow_msg_schedules=True, allow_msg_ttl=True)[
+        "config"
+    ]
     client.put("s.plan", b"", {"Nats-Schedule": "@every 3s", "Nats-Schedule-Target": "s.run"})
     client.put("s.brief", b"", {"Nats-TTL": "2s"})
     Backup(client).replace_stream()
@@ -151,7 +175,9 @@ def test_wrong_archive_leaves_nothing(client: JsClient) -> None:
         "message 2": archive_of(message(2, b"a b")),
         "message 3": archive_of(message(3, header=b"no end")),
         "target": archive_of(message(due_ms=1)),
-        "state of a consumer": archive_of(SavedConsumer(config, 1, 1, UNACKED.pack(1, 1, 1, float("nan")))),
+        "state of a consumer": archive_of(
+            SavedConsumer(config, 1, 1, UNACKED.pack(1, 1, 1, float("nan")))
+        ),
         "name of a consumer": archive_of(*[SavedConsumer(config, 0, 0, b"")] * 2),
     }
     for reason, archive in archives.items():
@@ -163,7 +189,9 @@ def test_wrong_archive_leaves_nothing(client: JsClient) -> None:
 
 def test_archive_of_this_format_stays_readable() -> None:
     data = bytes.fromhex("ff06000053327354774f01110000e62f68dd6d71392073747265616d20310a")
-    data += bytes.fromhex("01260000dac60d9100000004930001900000000d9802010100c40153c400c40000000000059403000002")
+    data += bytes.fromhex(
+        "01260000dac60d9100000004930001900000000d9802010100c40153c400c40000000000059403000002"
+    )
     decoder = Decoder()
     records = [each for byte in data for each in decoder.feed(bytes([byte])) if each is not None]
     assert records == [Start(1, []), message(), End(0, 0, 2)]
@@ -206,13 +234,27 @@ def test_snapshot_ends_without_client_right_or_stream(scene: Scene) -> None:
 
 
 def test_restore_needs_the_rights_for_its_content(scene: Scene) -> None:
-    scene.grant("eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S card=reject")
+    scene.grant(
+        "eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S card=reject"
+    )
     eve, push = user(scene), json.dumps({"name": "C", "deliver_subject": "hr"}).encode()
     assert restore(eve, archive_of(), subjects=["hr"])["error"]["code"] == 403
-    for record in (message(subject=b"hr"), message(payload=CARD.encode()), SavedConsumer(push, 0, 0, b"")):
+    for record in (
+        message(subject=b"hr"),
+        message(payload=CARD.encode()),
+        SavedConsumer(push, 0, 0, b""),
+    ):
         assert restore(eve, archive_of(record))["error"]["code"] == 403
-    restore(eve, archive_of(message(header=b"NATS/1.0 409\r\nmq9-from: boss\r\nNats-Marker-Reason: MaxAge\r\n\r\n")))
-    assert b64decode(eve.api("STREAM.MSG.GET.S", {"seq": 1})["message"]["hdrs"]) == b"NATS/1.0\r\nKV-Operation: PURGE\r\n\r\n"
+    restore(
+        eve,
+        archive_of(
+            message(header=b"NATS/1.0 409\r\nmq9-from: boss\r\nNats-Marker-Reason: MaxAge\r\n\r\n")
+        ),
+    )
+    assert (
+        b64decode(eve.api("STREAM.MSG.GET.S", {"seq": 1})["message"]["hdrs"])
+        == b"NATS/1.0\r\nKV-Operation: PURGE\r\n\r\n"
+    )
 
 
 @pytest.mark.slow

@@ -34,16 +34,22 @@ def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
         yield scene
 
 
-def publish_on_each_way(js: JsClient, subject: str, lines: bytes = b"", status: bytes = b"") -> None:
+def publish_on_each_way(
+    js: JsClient, subject: str, lines: bytes = b"", status: bytes = b""
+) -> None:
     """Six messages: alone, in a run, in both kinds of batches, and as MQTT publishes."""
     entrance = js.broker.broker.parts[StreamEntrance]
 
     def message(reply: bytes = b"", more: bytes = b"") -> Publish:
-        return Publish(subject.encode(), reply, b"NATS/1.0%b\r\n%b%b\r\n" % (status, lines, more), b"m")
+        return Publish(
+            subject.encode(), reply, b"NATS/1.0%b\r\n%b%b\r\n" % (status, lines, more), b"m"
+        )
 
     entrance.take(js, message())
     entrance.take_burst(js, [message(), message()])
-    entrance.take(js, message(more=b"Nats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n"))
+    entrance.take(
+        js, message(more=b"Nats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n")
+    )
     entrance.take(js, message(b"_INBOX.b.10.ok.1.2.$FI"))
     entrance.store(js, message(), Terms(), None)
     js.broker.loop.run()
@@ -95,7 +101,9 @@ def test_an_atomic_batch_needs_the_rights_at_its_end(scene: Scene, lost: str) ->
     create(user(scene), "S", subjects=["s.>"], **BATCHES)
     user(scene).put("s.a", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": 1})
     scene.grant(*OWN, f"eve never {lost} s.a")
-    assert "error" in user(scene).put("s.b", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": 2, "Nats-Batch-Commit": 1})
+    assert "error" in user(scene).put(
+        "s.b", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": 2, "Nats-Batch-Commit": 1}
+    )
 
 
 def test_a_writer_of_keys_cannot_empty_the_bucket(scene: Scene) -> None:
@@ -104,7 +112,9 @@ def test_a_writer_of_keys_cannot_empty_the_bucket(scene: Scene) -> None:
     put(boss, "$KV.b.other", "$KV.b.own")
     publish_on_each_way(eve, "$KV.b.own", b"Nats-Rollup: ALL\r\n")
     publish_on_each_way(eve, "$KV.b.*", b"Nats-Rollup: sub\r\n")
-    publish_on_each_way(eve, "$KV.b.>", b"Nats-Schedule: @every 1h\r\nNats-Schedule-Target: $KV.b.own\r\n")
+    publish_on_each_way(
+        eve, "$KV.b.>", b"Nats-Schedule: @every 1h\r\nNats-Schedule-Target: $KV.b.own\r\n"
+    )
     eve.put("$KV.b.own", b"", {"Nats-Rollup": "sub", "KV-Operation": "PURGE"})
     assert stored(boss, "KV_b") == [(1, "$KV.b.other"), (3, "$KV.b.own")]
     boss.put("$KV.b.last", b"", {"Nats-Rollup": "all"})
@@ -116,7 +126,13 @@ def test_a_rollup_does_not_empty_the_next_stream(scene: Scene, way: str) -> None
     eve, boss = user(scene), user(scene, "boss")
     republish = {"src": "s.>", "dest": "$KV.b.>"} if way == "republish" else None
     create(eve, "S", subjects=["s.>"], allow_rollup_hdrs=True, republish=republish)
-    create(boss, "KV_b", subjects=["$KV.b.>"], allow_rollup_hdrs=True, sources=[{"name": "S"}] * (way == "source"))
+    create(
+        boss,
+        "KV_b",
+        subjects=["$KV.b.>"],
+        allow_rollup_hdrs=True,
+        sources=[{"name": "S"}] * (way == "source"),
+    )
     create(boss, "M", mirror={"name": "KV_b"}, allow_rollup_hdrs=True)
     put(boss, "$KV.b.other")
     eve.put("s.own", b"", {"Nats-Rollup": "all"})
@@ -128,27 +144,48 @@ def test_a_rollup_does_not_empty_the_next_stream(scene: Scene, way: str) -> None
 def test_a_publisher_writes_no_header_of_the_broker(scene: Scene) -> None:
     eve = user(scene)
     create(eve, "S", subjects=["s.>"], **BATCHES)
-    for name in (b"Nats-Marker-Reason", b"nats-pin-id", b" Nats-Last-Consumer ", b"Nats-Scheduler", b"nats-scheduler"):
+    for name in (
+        b"Nats-Marker-Reason",
+        b"nats-pin-id",
+        b" Nats-Last-Consumer ",
+        b"Nats-Scheduler",
+        b"nats-scheduler",
+    ):
         publish_on_each_way(eve, "s.x", name + b": forged\r\n")
     publish_on_each_way(eve, "s.x", status=b" 409 forged")
     assert [b"forged" in header_of(eve, "S", seq) for seq, _ in stored(eve, "S")] == [False] * 24
 
 
-@pytest.mark.parametrize("name", [b"Nats-Sequence", b"nats-stream", b" Nats-Subject ", b"Nats-Time-Stamp", b"Nats-Msg-Size"])
+@pytest.mark.parametrize(
+    "name",
+    [b"Nats-Sequence", b"nats-stream", b" Nats-Subject ", b"Nats-Time-Stamp", b"Nats-Msg-Size"],
+)
 def test_a_publisher_keeps_the_place_of_a_copy(js: JsClient, name: bytes) -> None:
     """Where the broker writes such a header, a client finds only that of the broker."""
-    create(js, "S", subjects=["s.>"], republish={"src": "s.>", "dest": "t.>", "headers_only": True}, **BATCHES)
+    create(
+        js,
+        "S",
+        subjects=["s.>"],
+        republish={"src": "s.>", "dest": "t.>", "headers_only": True},
+        **BATCHES,
+    )
     create(js, "T", subjects=["t.>"])
     publish_on_each_way(js, "s.x", name + b": own\r\n")
     assert [name + b": own" in header_of(js, "S", seq) for seq, _ in stored(js, "S")] == [True] * 6
     assert b"mq9-republished-by" not in header_of(js, "S", 1)
-    assert (b"mq9-republished-by: S" in header_of(js, "T", 1), b"own" in header_of(js, "T", 1)) == (True, False)
+    assert (b"mq9-republished-by: S" in header_of(js, "T", 1), b"own" in header_of(js, "T", 1)) == (
+        True,
+        False,
+    )
 
 
 def test_a_transform_makes_no_header_line_and_no_request(js: JsClient) -> None:
     transform = {"src": "in.*", "dest": "out.{{split(1,\r\nmq9-from: boss\r\nX: )}}"}
     assert (
-        js.api("STREAM.CREATE.C", {"sources": [{"name": "S", "subject_transforms": [transform]}]})["error"]["err_code"] == 10146
+        js.api("STREAM.CREATE.C", {"sources": [{"name": "S", "subject_transforms": [transform]}]})[
+            "error"
+        ]["err_code"]
+        == 10146
     )
     create(js, "S", subjects=["s.*.*"], republish={"src": "s.*.*", "dest": "$1" + ".$2" * 20})
     seen = js.listen(">")
@@ -170,7 +207,10 @@ def test_each_user_has_a_share_of_the_schedules(scene: Scene) -> None:
 
 
 def test_claims_count_in_the_share(scene: Scene) -> None:
-    sizes, boss = [each.broker.parts[Directory].sizes for each in scene.brokers], user(scene, "boss")
+    sizes, boss = (
+        [each.broker.parts[Directory].sizes for each in scene.brokers],
+        user(scene, "boss"),
+    )
     for each in sizes:
         each.limit = 1000
     for number in range(60):
@@ -209,7 +249,9 @@ def test_the_operator_can_do_everything(scene: Scene) -> None:
 
 def test_a_manager_sees_and_removes_consumers(scene: Scene) -> None:
     create(user(scene), "S", subjects=["s.>"])
-    user(scene, "boss").api("CONSUMER.CREATE.S.C", {"stream_name": "S", "config": {"durable_name": "C"}})
+    user(scene, "boss").api(
+        "CONSUMER.CREATE.S.C", {"stream_name": "S", "config": {"durable_name": "C"}}
+    )
     for grant, code in (("send", 403), ("manage", None)):
         scene.grant(f"eve may {grant} $js.S")
         for call in ("NAMES.S", "LIST.S", "INFO.S.C", "DELETE.S.C"):
@@ -223,7 +265,9 @@ def test_the_commands_of_the_operator_need_no_grant(tmp_path: Path) -> None:
     try:
         with RawClient(HOST, server.port) as client:
             client.connect(auth_token="t" * 16)
-            assert "error" not in client.call(b"$JS.API.STREAM.CREATE.KV_c", {"subjects": ["$KV.c.>"]})
+            assert "error" not in client.call(
+                b"$JS.API.STREAM.CREATE.KV_c", {"subjects": ["$KV.c.>"]}
+            )
         cli = Cli(server.url.replace("//", f"//{'t' * 16}@"))
         assert [each["name"] for each in cli.ok("bucket", "ls", "--json").json["buckets"]] == ["c"]
         cli.ok("stream", "info", "KV_c")

@@ -9,7 +9,12 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import DIRECT_SUBJECTS_MAX, STREAM_BATCH_MESSAGES_MAX, STREAM_SOURCES_MAX, STREAM_SUBJECTS_MAX
+from mq9.limits import (
+    DIRECT_SUBJECTS_MAX,
+    STREAM_BATCH_MESSAGES_MAX,
+    STREAM_SOURCES_MAX,
+    STREAM_SUBJECTS_MAX,
+)
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.later_situations import user
@@ -59,7 +64,13 @@ def test_a_large_directory(boss: JsClient) -> None:
 
 def test_many_sources(boss: JsClient) -> None:
     for name in range(10):
-        create(boss, f"C{name}", sources=[{"name": "O", "filter_subject": f"o.{each}"} for each in range(STREAM_SOURCES_MAX)])
+        create(
+            boss,
+            f"C{name}",
+            sources=[
+                {"name": "O", "filter_subject": f"o.{each}"} for each in range(STREAM_SOURCES_MAX)
+            ],
+        )
     with short_turns(boss):
         create(boss, "O", subjects=["o.*"])
         put(boss, "o.1")
@@ -91,7 +102,13 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
     for name, following in ("ab", "bc"):
         republish = {"src": f"{name}.>", "dest": f"{following}.>"}
         create(
-            boss, name, subjects=[f"{name}.>"], republish=republish, allow_atomic=True, allow_direct=True, max_msgs_per_subject=1
+            boss,
+            name,
+            subjects=[f"{name}.>"],
+            republish=republish,
+            allow_atomic=True,
+            allow_direct=True,
+            max_msgs_per_subject=1,
         )
     put(boss, *(f"a.{number}" for number in range(DIRECT_SUBJECTS_MAX)))
     for number in range(1, STREAM_BATCH_MESSAGES_MAX):
@@ -99,10 +116,24 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
     boss.broker.loop.run()
     # an atomic batch is staged in one turn, with the messages that it replaces
     with short_turns(boss):
-        boss.put("a.0", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": STREAM_BATCH_MESSAGES_MAX, "Nats-Batch-Commit": 1})
-    assert boss.api("STREAM.INFO.b")["state"]["last_seq"] == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
+        boss.put(
+            "a.0",
+            b"",
+            {
+                "Nats-Batch-Id": "b",
+                "Nats-Batch-Sequence": STREAM_BATCH_MESSAGES_MAX,
+                "Nats-Batch-Commit": 1,
+            },
+        )
+    assert (
+        boss.api("STREAM.INFO.b")["state"]["last_seq"]
+        == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
+    )
     with short_turns(boss):
-        replies = boss.request("$JS.API.DIRECT.GET.b", {"multi_last": [f"b.{each}" for each in range(DIRECT_SUBJECTS_MAX)]})
+        replies = boss.request(
+            "$JS.API.DIRECT.GET.b",
+            {"multi_last": [f"b.{each}" for each in range(DIRECT_SUBJECTS_MAX)]},
+        )
     assert len(replies) == DIRECT_SUBJECTS_MAX + 1
 
 
@@ -113,7 +144,9 @@ def test_many_schedules_load_and_run_in_steps(js: JsClient) -> None:
     js.broker.loop.run()
     js.broker.broker.partition.mailboxes.lookup(b"$js.S").stream.scheduler.load()
     assert js.broker.broker.parts[StreamHost].schedule_places.used < 1000
-    assert "error" not in js.put("s.end", b"", {"Nats-Scheduler": "s.999", "Nats-Schedule-Next": "purge"})
+    assert "error" not in js.put(
+        "s.end", b"", {"Nats-Scheduler": "s.999", "Nats-Schedule-Next": "purge"}
+    )
     with short_turns(js):
         js.broker.advance(3)
     assert messages(js, "S") == 1000 + 999
@@ -127,10 +160,15 @@ def test_publisher_waits_for_a_chain_of_republishing() -> None:
     with open_scene("server") as scene:
         client, loop, most_bytes = scene.connect(), scene.host.loop, 0
         for name in range(4):
-            client.request(f"$JS.API.STREAM.CREATE.S{name}", {"republish": {"src": f"S{name}", "dest": f"S{name + 1}"}})
+            client.request(
+                f"$JS.API.STREAM.CREATE.S{name}",
+                {"republish": {"src": f"S{name}", "dest": f"S{name + 1}"}},
+            )
         with WorkCounter(loop):
             client.connection.data_received(b"PUB S0 1\r\nx\r\nPING\r\n" * 3000)
             while loop.turn():
-                most_bytes = max(most_bytes, scene.host.broker.parts[StreamHost].republishing.held_bytes.used)
+                most_bytes = max(
+                    most_bytes, scene.host.broker.parts[StreamHost].republishing.held_bytes.used
+                )
         assert most_bytes < 1500 * 1024  # half of the messages
         assert client.request("$JS.API.STREAM.INFO.S3")["state"]["messages"] == 3000

@@ -31,7 +31,9 @@ def create(js: JsClient, call: str = "CREATE", **config: Any) -> None:
 
 
 def subjects(js: JsClient) -> dict[str, int]:
-    found: dict[str, int] = js.api("STREAM.INFO.S", {"subjects_filter": ">"})["state"].get("subjects", {})
+    found: dict[str, int] = js.api("STREAM.INFO.S", {"subjects_filter": ">"})["state"].get(
+        "subjects", {}
+    )
     return found
 
 
@@ -52,11 +54,22 @@ def rows(js: JsClient, table: Table) -> int:
 
 @pytest.mark.parametrize(
     ("pattern", "other", "includes", "overlaps"),
-    [("a.>", "a", False, False), ("a.>", "a.b.c", True, True), ("a.*", "a.>", False, True), ("*.b", "a.*", False, True),
-     ("a.*", "a.b.c", False, False), ("a*", "ab", False, False)],
+    [
+        ("a.>", "a", False, False),
+        ("a.>", "a.b.c", True, True),
+        ("a.*", "a.>", False, True),
+        ("*.b", "a.*", False, True),
+        ("a.*", "a.b.c", False, False),
+        ("a*", "ab", False, False),
+    ],
 )
-def test_wildcards_stand_for_whole_tokens(pattern: str, other: str, includes: bool, overlaps: bool) -> None:
-    assert (matches(pattern.encode(), other.encode()), overlap(pattern.encode(), other.encode())) == (includes, overlaps)
+def test_wildcards_stand_for_whole_tokens(
+    pattern: str, other: str, includes: bool, overlaps: bool
+) -> None:
+    assert (
+        matches(pattern.encode(), other.encode()),
+        overlap(pattern.encode(), other.encode()),
+    ) == (includes, overlaps)
 
 
 # --- Time -------------------------------------------------------------------------------------------------------------
@@ -85,11 +98,21 @@ def test_max_age_applies_also_after_a_change_and_restart(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("storage", ["file", "memory"])
 def test_an_expired_key_leaves_a_marker_for_some_time(js: JsClient, storage: str) -> None:
-    create(js, subject_delete_marker_ttl=2 * SECOND, max_msgs_per_subject=1, allow_direct=True, storage=storage)
+    create(
+        js,
+        subject_delete_marker_ttl=2 * SECOND,
+        max_msgs_per_subject=1,
+        allow_direct=True,
+        storage=storage,
+    )
     js.put("s.a", b"value", {"Nats-TTL": "1s"})
     js.broker.advance(1.5)
     [marker] = js.request("$JS.API.DIRECT.GET.S.s.a")
-    assert (marker.payload, marker.headers["Nats-Marker-Reason"], marker.headers["Nats-TTL"]) == (b"", "MaxAge", "2s")
+    assert (marker.payload, marker.headers["Nats-Marker-Reason"], marker.headers["Nats-TTL"]) == (
+        b"",
+        "MaxAge",
+        "2s",
+    )
     js.broker.advance(2.5)
     assert (subjects(js), stream_of(js).last_seq) == ({}, 2)
 
@@ -100,7 +123,11 @@ def test_a_message_id_is_known_only_in_its_window(js: JsClient) -> None:
     for _ in range(3):
         replies.append(js.put("s.a", b"", {"Nats-Msg-Id": "one"}))
         js.broker.advance(0.6)
-    assert [(reply["seq"], "duplicate" in reply) for reply in replies] == [(1, False), (1, True), (2, False)]
+    assert [(reply["seq"], "duplicate" in reply) for reply in replies] == [
+        (1, False),
+        (1, True),
+        (2, False),
+    ]
 
 
 # --- Republish --------------------------------------------------------------------------------------------------------
@@ -108,22 +135,42 @@ def test_a_message_id_is_known_only_in_its_window(js: JsClient) -> None:
 
 @pytest.mark.parametrize(
     ("source", "destination", "subject"),
-    [(">", "r.>", "r.s.a.b"), ("s.*.*", "r.$2.{{ wildcard(1) }}", "r.b.a"), ("s.*.>", "r.{{Wildcard(1)}}.x.>", "r.a.x.b")],
+    [
+        (">", "r.>", "r.s.a.b"),
+        ("s.*.*", "r.$2.{{ wildcard(1) }}", "r.b.a"),
+        ("s.*.>", "r.{{Wildcard(1)}}.x.>", "r.a.x.b"),
+    ],
 )
-def test_subscribers_get_a_stored_message_again(js: JsClient, source: str, destination: str, subject: str) -> None:
-    create(js, max_msgs_per_subject=1, republish={"src": source, "dest": destination, "headers_only": True})
+def test_subscribers_get_a_stored_message_again(
+    js: JsClient, source: str, destination: str, subject: str
+) -> None:
+    create(
+        js,
+        max_msgs_per_subject=1,
+        republish={"src": source, "dest": destination, "headers_only": True},
+    )
     js.put("s.a.b")
     received = js.listen("r.>")
     js.put("s.a.b", b"four", {"k": "v"})
     [message] = received
-    expected = {"k": "v", "Nats-Subject": "s.a.b", "Nats-Sequence": "2", "Nats-Last-Sequence": "1", "Nats-Msg-Size": "4"}
+    expected = {
+        "k": "v",
+        "Nats-Subject": "s.a.b",
+        "Nats-Sequence": "2",
+        "Nats-Last-Sequence": "1",
+        "Nats-Msg-Size": "4",
+    }
     assert (message.subject, message.payload) == (subject, b"")
     assert expected.items() <= message.headers.items()
 
 
-@pytest.mark.parametrize("destination", ["", "s.x.>", "r", "r.$1.>", "r.*.>", "r.{{partition(3,1)}}.>", "$mq9.>"])
+@pytest.mark.parametrize(
+    "destination", ["", "s.x.>", "r", "r.$1.>", "r.*.>", "r.{{partition(3,1)}}.>", "$mq9.>"]
+)
 def test_a_wrong_republish_is_refused(js: JsClient, destination: str) -> None:
-    reply = js.api("STREAM.CREATE.S", {"subjects": ["s.>"], "republish": {"src": "s.>", "dest": destination}})
+    reply = js.api(
+        "STREAM.CREATE.S", {"subjects": ["s.>"], "republish": {"src": "s.>", "dest": destination}}
+    )
     assert reply["error"]["err_code"] == 10052
 
 
@@ -149,7 +196,10 @@ def test_large_removals_are_complete_before_their_reply(js: JsClient) -> None:
 def test_purges_take_turns_and_spare_later_messages(js: JsClient) -> None:
     create(js, allow_rollup_hdrs=True)
     fill(js, 2)
-    purges = [js.begin("$JS.API.STREAM.PURGE.S", {"filter": pattern}) for pattern in ("s.0", "s.0", "s.none")]
+    purges = [
+        js.begin("$JS.API.STREAM.PURGE.S", {"filter": pattern})
+        for pattern in ("s.0", "s.0", "s.none")
+    ]
     rollup = js.begin("s.1", b"", {"Nats-Rollup": "sub"})
     js.put("s.0")
     assert [json.loads(reply.payload)["purged"] for [reply] in purges] == [MANY // 2, 0, 0]
@@ -175,7 +225,9 @@ def test_a_count_includes_the_changes_between_its_steps(js: JsClient) -> None:
 
 
 def test_a_stream_has_no_limits_of_a_mailbox() -> None:
-    js = JsClient(InProcessBroker(embedding="none", max_mailbox_messages=5, max_mailbox_bytes=2 << 20))
+    js = JsClient(
+        InProcessBroker(embedding="none", max_mailbox_messages=5, max_mailbox_bytes=2 << 20)
+    )
     create(js)
     assert [js.put("s.a", bytes(500_000))["seq"] for _ in range(8)] == list(range(1, 9))
 
@@ -184,7 +236,10 @@ def test_subjects_come_in_pages(js: JsClient) -> None:
     create(js)
     fill(js, 600, 600)
     reply = js.api("STREAM.INFO.S", {"subjects_filter": "s.*", "offset": 300})
-    assert (reply["total"], list(reply["state"]["subjects"])) == (600, sorted(f"s.{key}" for key in range(600))[300:])
+    assert (reply["total"], list(reply["state"]["subjects"])) == (
+        600,
+        sorted(f"s.{key}" for key in range(600))[300:],
+    )
 
 
 def test_a_subject_has_a_limit(js: JsClient) -> None:
@@ -198,7 +253,11 @@ def test_a_full_account_can_only_replace_messages(js: JsClient) -> None:
     js.put("s.a", b"old")
     stream = stream_of(js)
     stream.partition.mailboxes.full_accounts[stream.mailbox.definition.account] = "LIMIT_EXCEEDED"
-    assert js.put("s.b", b"new")["error"]["err_code"] == js.put("s.a", b"longer")["error"]["err_code"] == 10002
+    assert (
+        js.put("s.b", b"new")["error"]["err_code"]
+        == js.put("s.a", b"longer")["error"]["err_code"]
+        == 10002
+    )
     assert js.put("s.a", b"new")["seq"] == 2
 
 
@@ -213,10 +272,16 @@ def test_a_failed_commit_leaves_the_stream_as_it_was(calls: str) -> None:
     js.put("s.a")
     store.fails = True
     bodies = {"UPDATE": {"subjects": ["other"]}, "CREATE": {"subjects": ["other"]}}
-    replies = [js.begin(f"$JS.API.STREAM.{call}.S", bodies.get(call, b"")) for call in calls.split()]
+    replies = [
+        js.begin(f"$JS.API.STREAM.{call}.S", bodies.get(call, b"")) for call in calls.split()
+    ]
     js.broker.advance(1)
     assert all("error" in json.loads(reply.payload) for [reply] in replies)
-    assert (js.put("s.a")["seq"], js.put("other"), subjects(js)) == (2, {"status": "503"}, {"s.a": 2})
+    assert (js.put("s.a")["seq"], js.put("other"), subjects(js)) == (
+        2,
+        {"status": "503"},
+        {"s.a": 2},
+    )
 
 
 def test_a_damaged_message_does_not_stop_a_stream(js: JsClient) -> None:
@@ -253,7 +318,10 @@ def test_mailbox_commands_cannot_change_a_stream(js: JsClient) -> None:
     js.put("s.a")
     js.command("MAILBOX.CREATE", {"name": "box"})
     replies = [
-        *(js.send("$js.S", b"x", **headers) for headers in ({}, {"key": "k"}, {"delay": 1}, {"task": "new"})),
+        *(
+            js.send("$js.S", b"x", **headers)
+            for headers in ({}, {"key": "k"}, {"delay": 1}, {"task": "new"})
+        ),
         *js.send_run("$js.S", [(b"", b"x")] * 3),
         *js.send_mixed([("$js.S", b"", b"x"), ("box", b"", b"x"), ("$js.S", b"", b"x")])[::2],
         js.send("box", b"x", session="$js.S"),

@@ -52,7 +52,11 @@ class Model:
     last: int = 0
 
     def seqs(self, pattern: str) -> list[int]:
-        return [seq for seq, subject in self.messages.items() if matches(pattern.encode(), subject.encode())]
+        return [
+            seq
+            for seq, subject in self.messages.items()
+            if matches(pattern.encode(), subject.encode())
+        ]
 
     def drop(self, seqs: list[int]) -> int:
         return len([self.messages.pop(seq) for seq in seqs])
@@ -62,7 +66,13 @@ class Model:
             return {"seq": self.ids[headers["Nats-Msg-Id"]], "duplicate": True}
         last = max(self.seqs(subject), default=0)
         if headers.get("Nats-Expected-Last-Subject-Sequence", last) != last:
-            return {"error": {"code": 400, "err_code": 10071, "description": f"wrong last sequence: {last}"}}
+            return {
+                "error": {
+                    "code": 400,
+                    "err_code": 10071,
+                    "description": f"wrong last sequence: {last}",
+                }
+            }
         if "Nats-Rollup" in headers:
             self.drop(self.seqs(subject))
         self.last += 1
@@ -91,7 +101,11 @@ class Run:
         self.broker = InProcessBroker(store=self.store, embedding="none")
         self.js = JsClient(self.broker)
         self.model = Model((8, 40, 9999)[seed % 3], (1, 3, 0)[seed // 3 % 3])
-        config = {"max_msgs": self.model.max_msgs, "max_msgs_per_subject": self.model.history, "allow_rollup_hdrs": True}
+        config = {
+            "max_msgs": self.model.max_msgs,
+            "max_msgs_per_subject": self.model.history,
+            "allow_rollup_hdrs": True,
+        }
         self.js.api("STREAM.CREATE.S", {"subjects": ["s.>"], "duplicate_window": 10**13, **config})
         self.heard = Model(0, 0)
         self.problems: list[AssertionError] = []  # the broker would only log them
@@ -127,7 +141,10 @@ class Run:
         later = [seq for seq in seqs if seq > after]
         lasts = sorted({heard.messages[seq]: seq for seq in seqs}.values())
         try:
-            assert (stream.messages, stream.subjects) == (len(heard.messages), len(set(heard.messages.values())))
+            assert (stream.messages, stream.subjects) == (
+                len(heard.messages),
+                len(set(heard.messages.values())),
+            )
             assert stream.first_seq() == min(heard.messages, default=stream.last_seq + 1)
             assert [seq for seq, _ in stream.read_after(after, wanted, 5)[0]] == later[:5]
             assert result_of(stream.count(wanted, after)) == len(later)
@@ -150,14 +167,18 @@ class Run:
             "Nats-Rollup": "sub",
         }
         headers = {name: value for name, value in options.items() if choose.random() < 0.2}
-        return self.js.begin(subject, b"x" * choose.randrange(9), headers), model.publish(subject, headers)
+        return self.js.begin(subject, b"x" * choose.randrange(9), headers), model.publish(
+            subject, headers
+        )
 
     def run_of_messages(self) -> list[tuple[list[Message], dict[str, Any]]]:
         """`change` for consecutive publications with one subject."""
         subject, count = self.random.choice(SUBJECTS), self.random.randint(2, 9)
         replies = [self.js.begin("nobody") for _ in range(count)]
         header = self.random.choice([b"", b"NATS/1.0\r\na: b\r\n\r\n"])
-        run = [Publish(subject.encode(), each.pop().subject.encode(), header, b"x") for each in replies]
+        run = [
+            Publish(subject.encode(), each.pop().subject.encode(), header, b"x") for each in replies
+        ]
         self.broker.broker.publisher.publish_burst(self.js, run, wants_echo=True)
         return [(each, self.model.publish(subject, {})) for each in replies]
 
@@ -172,14 +193,21 @@ class Run:
         assert work.most <= TURN_CALLS_MAX
         if fails:
             self.model = before
-            assert all("error" in json.loads(reply.payload) or wanted.get("duplicate") for [reply], wanted in changes)
+            assert all(
+                "error" in json.loads(reply.payload) or wanted.get("duplicate")
+                for [reply], wanted in changes
+            )
             self.broker.advance(1)  # the broker finds that the disk has room
         else:
-            assert all(wanted.items() <= json.loads(reply.payload).items() for [reply], wanted in changes), changes
+            assert all(
+                wanted.items() <= json.loads(reply.payload).items() for [reply], wanted in changes
+            ), changes
         if self.random.random() < 0.1:
             pattern, keep = self.random.choice(PATTERNS), self.random.choice([0, 1, 5])
             purged = self.model.drop(self.model.seqs(pattern)[: -keep or None])
-            assert self.js.api("STREAM.PURGE.S", {"filter": pattern, "keep": keep})["purged"] == purged
+            assert (
+                self.js.api("STREAM.PURGE.S", {"filter": pattern, "keep": keep})["purged"] == purged
+            )
         if self.random.random() < 0.1:
             self.broker.restart()
             self.listen()
@@ -188,9 +216,13 @@ class Run:
         model, state = self.model, self.js.api("STREAM.INFO.S", {"subjects_filter": ">"})["state"]
         assert not self.problems
         assert self.heard.messages == model.messages
-        assert (state["last_seq"], state.get("subjects", {})) == (model.last, Counter(model.messages.values()))
+        assert (state["last_seq"], state.get("subjects", {})) == (
+            model.last,
+            Counter(model.messages.values()),
+        )
         assert state["bytes"] == sum(
-            self.stream.writer.size_of(each) for each in filter(None, map(self.stream.read, model.messages))
+            self.stream.writer.size_of(each)
+            for each in filter(None, map(self.stream.read, model.messages))
         )
         rows = len(self.store.keys(Table.SUBJECT, b"", b"\xff" * 9, 9999))
         assert rows == 1 + len(set(model.messages.values())) + len(model.messages)
@@ -204,7 +236,9 @@ def check(seed: int, steps: int) -> None:
     run.broker.close()
 
 
-@pytest.mark.parametrize("seed", [0, 4, 8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3, 5, 6, 7))])
+@pytest.mark.parametrize(
+    "seed", [0, 4, 8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3, 5, 6, 7))]
+)
 def test_a_stream_behaves_like_its_model(seed: int) -> None:
     check(seed, 25)
 

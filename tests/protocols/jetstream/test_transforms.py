@@ -35,10 +35,18 @@ def test_functions_give_the_subjects_of_nats_server() -> None:
 
 def test_a_result_is_never_a_pattern_or_invalid() -> None:
     transform = Transform(b"*", b"{{split(1,-)}}.x")
-    assert [transform.apply(subject) for subject in (b"a-*", b"--", b"$JS-API", b"a-b")] == [b"", b"", b"", b"a.b.x"]
+    assert [transform.apply(subject) for subject in (b"a-*", b"--", b"$JS-API", b"a-b")] == [
+        b"",
+        b"",
+        b"",
+        b"a.b.x",
+    ]
 
 
-@pytest.mark.parametrize("function", ["upper(1)", "left(1)", "left(2,1)", "left(1,x)", "partition()", "split(1,)", "random(-1)"])
+@pytest.mark.parametrize(
+    "function",
+    ["upper(1)", "left(1)", "left(2,1)", "left(1,x)", "partition()", "split(1,)", "random(-1)"],
+)
 def test_a_wrong_function_is_refused(function: str) -> None:
     with pytest.raises(ValueError, match=r"function|number|wildcard"):
         Transform(b"*", b"{{%b}}" % function.encode())

@@ -28,7 +28,11 @@ def fill(client: RawClient, name: str, **config: Any) -> None:
     api(client, f"STREAM.CREATE.{name}", {"name": name, "subjects": [f"{name}.>"], **config})
     for number in range(3):
         assert client.call(f"{name}.{number}".encode(), b"text")["seq"] == number + 1
-    consumer = {"durable_name": "workers", "ack_policy": "explicit", "deliver_subject": "_INBOX.secret"}
+    consumer = {
+        "durable_name": "workers",
+        "ack_policy": "explicit",
+        "deliver_subject": "_INBOX.secret",
+    }
     api(client, f"CONSUMER.CREATE.{name}.workers", {"stream_name": name, "config": consumer})
 
 
@@ -44,17 +48,38 @@ def test_keda_reads_the_numbers_of_a_stream(start_server: MakeServer) -> None:
     [account] = page["account_details"]
     [stream] = account["stream_detail"]
     [consumer] = stream["consumer_detail"]
-    assert (account["id"], stream["name"], stream["config"]["subjects"]) == ("$G", "ORDERS", ["ORDERS.>"])
+    assert (account["id"], stream["name"], stream["config"]["subjects"]) == (
+        "$G",
+        "ORDERS",
+        ["ORDERS.>"],
+    )
     assert (stream["state"]["messages"], stream["state"]["last_seq"]) == (3, 3)
-    assert (consumer["name"], consumer["num_pending"], consumer["num_ack_pending"]) == ("workers", 3, 0)
-    assert consumer["cluster"]["leader"], "without it, KEDA keeps the numbers of a consumer that has gone"
+    assert (consumer["name"], consumer["num_pending"], consumer["num_ack_pending"]) == (
+        "workers",
+        3,
+        0,
+    )
+    assert consumer["cluster"]["leader"], (
+        "without it, KEDA keeps the numbers of a consumer that has gone"
+    )
     assert "secret" not in json.dumps(page)
     assert _page(server, "/jsz?acc=APP")["account_details"][0]["name"] == "APP"
     sums = _page(server, "/jsz")
-    assert (sums["streams"], sums["consumers"], sums["messages"], "account_details" in sums) == (1, 1, 3, False)
+    assert (sums["streams"], sums["consumers"], sums["messages"], "account_details" in sums) == (
+        1,
+        1,
+        3,
+        False,
+    )
     with urllib.request.urlopen(server.monitor_url + "/metrics", timeout=30) as reply:  # noqa: S310  # our own server
-        metrics = [line for line in reply.read().decode().splitlines() if line.startswith("mq9_consumer_")]
-    assert metrics == ["mq9_consumer_pending_messages 3.0", "mq9_consumer_unacked_messages 0.0", "mq9_consumer_lag_max 3.0"]
+        metrics = [
+            line for line in reply.read().decode().splitlines() if line.startswith("mq9_consumer_")
+        ]
+    assert metrics == [
+        "mq9_consumer_pending_messages 3.0",
+        "mq9_consumer_unacked_messages 0.0",
+        "mq9_consumer_lag_max 3.0",
+    ]
 
 
 def test_protected_broker_names_only_public_streams(start_server: MakeServer) -> None:
@@ -73,12 +98,19 @@ def test_protected_broker_names_only_public_streams(start_server: MakeServer) ->
 def test_commands_show_and_remove_streams(shared_server: ServerProcess) -> None:
     cli = Cli(shared_server.url)
     fill(shared_server.raw(), "KV_shown")
-    [row] = [line.split("\t") for line in cli.ok("stream", "ls").lines if line.startswith("KV_shown")]
+    [row] = [
+        line.split("\t") for line in cli.ok("stream", "ls").lines if line.startswith("KV_shown")
+    ]
     assert (row[1], row[3:]) == ("3", ["1", "KV_shown.>"])
-    [bucket] = [each for each in cli.ok("bucket", "ls", "--json").json["buckets"] if each["name"] == "shown"]
+    [bucket] = [
+        each for each in cli.ok("bucket", "ls", "--json").json["buckets"] if each["name"] == "shown"
+    ]
     assert (bucket["kind"], bucket["messages"], bucket["stream"]) == ("key-value", 3, "KV_shown")
     assert cli.ok("stream", "info", "$js.KV_shown").lines[-1] == "workers\t3\t0\t0"
     assert "is not the name of a stream" in cli("stream", "rm", "KV_shown.>").err
     cli.ok("stream", "rm", "KV_shown")
     missing = cli("stream", "info", "KV_shown")
-    assert (missing.code, "stream KV_shown does not exist" in missing.err) == (exits.NOT_FOUND, True)
+    assert (missing.code, "stream KV_shown does not exist" in missing.err) == (
+        exits.NOT_FOUND,
+        True,
+    )

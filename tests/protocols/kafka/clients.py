@@ -38,7 +38,9 @@ class KafkaReader(Protocol):
     def consume(self, topic: str, group: str, count: int) -> list[bytes]:
         """Subscribe as a member of a group, read messages from its position on, commit the offsets, and leave."""
 
-    def follow(self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event) -> None:
+    def follow(
+        self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event
+    ) -> None:
         """Subscribe as a member of a group of its own, and read until `is_done` is set."""
 
 
@@ -95,13 +97,17 @@ class ConfluentReader:
         while len(messages) < count:
             some = consumer.consume(count - len(messages), timeout=TIMEOUT_S)
             assert some, f"only {len(messages)} messages"
-            assert not any(message.error() for message in some), [str(message.error()) for message in some]
+            assert not any(message.error() for message in some), [
+                str(message.error()) for message in some
+            ]
             messages += some
         return messages
 
     def find(self, topic: str, time_ms: int) -> int | None:
         consumer = self._consumer()
-        (found,) = consumer.offsets_for_times([confluent_kafka.TopicPartition(topic, 0, time_ms)], timeout=TIMEOUT_S)
+        (found,) = consumer.offsets_for_times(
+            [confluent_kafka.TopicPartition(topic, 0, time_ms)], timeout=TIMEOUT_S
+        )
         consumer.close()
         return found.offset if found.offset >= 0 else None
 
@@ -117,7 +123,9 @@ class ConfluentReader:
             consumer.commit(asynchronous=False)
         return [message.value() for message in messages]
 
-    def follow(self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event) -> None:
+    def follow(
+        self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event
+    ) -> None:
         with self.subscribed("confluent", *topics) as consumer:
             while not is_done.is_set():
                 message = consumer.poll(0.1)
@@ -143,8 +151,11 @@ class KafkaPythonReader:
 
     def _consumer(self, **options: Any) -> kafka.KafkaConsumer:
         return kafka.KafkaConsumer(
-            auto_offset_reset="earliest", enable_auto_commit=False, consumer_timeout_ms=TIMEOUT_S * 1000,
-            **self.options, **options,
+            auto_offset_reset="earliest",
+            enable_auto_commit=False,
+            consumer_timeout_ms=TIMEOUT_S * 1000,
+            **self.options,
+            **options,
         )
 
     def topics(self) -> set[str]:
@@ -191,7 +202,9 @@ class KafkaPythonReader:
         consumer.close()
         return messages
 
-    def follow(self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event) -> None:
+    def follow(
+        self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event
+    ) -> None:
         consumer = self._consumer(group_id="kafka-python")
         consumer.subscribe(topics)
         # If kafka-python 3.0 gets its topics only after it has joined, and `poll` ends while it joins again, it never continues.
@@ -209,10 +222,19 @@ class AiokafkaReader:
     def __init__(self, address: str, **options: Any) -> None:
         self.options = {"bootstrap_servers": address, **options}
 
-    def _run(self, work: Callable[[aiokafka.AIOKafkaConsumer], Coroutine[Any, Any, T]], *topics: str, **options: Any) -> T:
+    def _run(
+        self,
+        work: Callable[[aiokafka.AIOKafkaConsumer], Coroutine[Any, Any, T]],
+        *topics: str,
+        **options: Any,
+    ) -> T:
         async def run() -> T:
             consumer = aiokafka.AIOKafkaConsumer(
-                *topics, auto_offset_reset="earliest", enable_auto_commit=False, **self.options, **options
+                *topics,
+                auto_offset_reset="earliest",
+                enable_auto_commit=False,
+                **self.options,
+                **options,
             )
             await consumer.start()
             try:
@@ -231,7 +253,9 @@ class AiokafkaReader:
         return self._run(list_topics)
 
     def read(self, topic: str, offset: int, count: int) -> list[tuple[int, bytes | None, bytes]]:
-        async def read(consumer: aiokafka.AIOKafkaConsumer) -> list[tuple[int, bytes | None, bytes]]:
+        async def read(
+            consumer: aiokafka.AIOKafkaConsumer,
+        ) -> list[tuple[int, bytes | None, bytes]]:
             place = aiokafka.TopicPartition(topic, 0)
             consumer.assign([place])
             consumer.seek(place, offset)
@@ -270,7 +294,9 @@ class AiokafkaReader:
 
         return self._run(consume, topic, group_id=group)
 
-    def follow(self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event) -> None:
+    def follow(
+        self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event
+    ) -> None:
         async def follow(consumer: aiokafka.AIOKafkaConsumer) -> None:
             while not is_done.is_set():
                 for messages in (await consumer.getmany(timeout_ms=100)).values():
@@ -283,10 +309,14 @@ class AiokafkaReader:
 READERS: list[type[KafkaReader]] = [ConfluentReader, KafkaPythonReader, AiokafkaReader]
 # kafka-python does not close the socket of a connection that has failed. Without this filter, a later test would fail.
 leaves_sockets = [
-    pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"), pytest.mark.usefixtures("collect_garbage"),
+    pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"),
+    pytest.mark.usefixtures("collect_garbage"),
 ]
 # `make test` runs these tests with one client, and `make slow` with the others.
 each_client_slowly = pytest.mark.parametrize(
     "kind",
-    [pytest.param(kind, id=kind.__name__, marks=[pytest.mark.slow] if index else []) for index, kind in enumerate(READERS)],
+    [
+        pytest.param(kind, id=kind.__name__, marks=[pytest.mark.slow] if index else [])
+        for index, kind in enumerate(READERS)
+    ],
 )

@@ -63,20 +63,35 @@ class RawKafka:
 
 
 def batch_of(
-    records: list[Record], producer: int = -1, sequence: int = -1, attributes: int = 0, content: bytes = b"", *, epoch: int = 0
+    records: list[Record],
+    producer: int = -1,
+    sequence: int = -1,
+    attributes: int = 0,
+    content: bytes = b"",
+    *,
+    epoch: int = 0,
 ) -> bytes:
     """`content` replaces the bytes of the records."""
     plain = encode_batch(records)
-    head = struct.pack(">hi16xqhii", attributes, len(records) - 1, producer, epoch, sequence, len(records))
+    head = struct.pack(
+        ">hi16xqhii", attributes, len(records) - 1, producer, epoch, sequence, len(records)
+    )
     rest = head + (content or plain[61:])
     return struct.pack(">8xi4xbI", len(rest) + 9, 2, crc32c(rest)) + rest
 
 
-def produce(client: RawKafka, topic: str, records: list[Record], producer: int = -1, sequence: int = -1) -> ProduceResult:
+def produce(
+    client: RawKafka, topic: str, records: list[Record], producer: int = -1, sequence: int = -1
+) -> ProduceResult:
     return produce_batch(client, topic, batch_of(records, producer, sequence))
 
 
 def produce_batch(client: RawKafka, topic: str, batch: bytes, partition: int = 0) -> ProduceResult:
-    client.send(ProduceRequest(None, -1, 10_000, [ProducedTopic(topic, [ProducedPartition(partition, batch)])]), 8)
+    client.send(
+        ProduceRequest(
+            None, -1, 10_000, [ProducedTopic(topic, [ProducedPartition(partition, batch)])]
+        ),
+        8,
+    )
     reply: ProduceResponse = decode(ProduceResponse, 8, Input(client.receive()))
     return reply.topics[0].partitions[0]

@@ -14,7 +14,13 @@ import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from tests.conftest import MakeServer
-from tests.protocols.kafka.clients import AiokafkaReader, ConfluentReader, KafkaPythonReader, KafkaReader, leaves_sockets
+from tests.protocols.kafka.clients import (
+    AiokafkaReader,
+    ConfluentReader,
+    KafkaPythonReader,
+    KafkaReader,
+    leaves_sockets,
+)
 from tests.support.certificates import Authority, client_context
 from tests.support.issuer import Issuer
 from tests.support.server import ServerProcess
@@ -38,7 +44,9 @@ class Site(NamedTuple):
         return {**tls, "sasl.mechanisms": mechanism, **more}
 
     def reader(self, user: str = "anna", password: str = PASSWORD) -> ConfluentReader:
-        return ConfluentReader(self.address, **self.options(**{"sasl.username": user, "sasl.password": password}))
+        return ConfluentReader(
+            self.address, **self.options(**{"sasl.username": user, "sasl.password": password})
+        )
 
 
 @pytest.fixture(scope="module")
@@ -48,15 +56,26 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     pair = authority.issue("server")
     key, key_line = new_api_key("robot")
     lines = [
-        f"user anna password={hash_password(PASSWORD)}", key_line, "anna may receive orders.>", "robot may receive orders.*",
-        "robot never receive orders.secret", "service may receive orders.in",
+        f"user anna password={hash_password(PASSWORD)}",
+        key_line,
+        "anna may receive orders.>",
+        "robot may receive orders.*",
+        "robot never receive orders.secret",
+        "service may receive orders.in",
     ]
     (directory / "access").write_text("\n".join(lines))
     server = ServerProcess(
-        directory, kafka_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
-        token="operator", **dict[str, Any](issuer.settings),
+        directory,
+        kafka_port=0,
+        access_file=str(directory / "access"),
+        tls_cert=str(pair.cert),
+        tls_key=str(pair.key),
+        token="operator",
+        **dict[str, Any](issuer.settings),
     ).start()
-    with mq9.connect_sync(server.url.replace("nats", "tls"), token="operator", tls=client_context(authority)) as client:
+    with mq9.connect_sync(
+        server.url.replace("nats", "tls"), token="operator", tls=client_context(authority)
+    ) as client:
         for box in ("orders.in", "orders.secret", "hr.in"):
             client.mailbox_create(box)
             client.send(box, "hello")
@@ -68,7 +87,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def test_password_key_and_access_token_are_accepted(site: Site) -> None:
     assert site.reader().read("orders.in", 0, 1) == [(1, None, b"hello")]
     assert site.reader("token", site.key).read("orders.in", 0, 1) == [(1, None, b"hello")]
-    oauth = site.options("OAUTHBEARER", oauth_cb=lambda _: (site.issuer.token("service"), time.time() + 600))
+    oauth = site.options(
+        "OAUTHBEARER", oauth_cb=lambda _: (site.issuer.token("service"), time.time() + 600)
+    )
     assert ConfluentReader(site.address, **oauth).read("orders.in", 0, 1) == [(1, None, b"hello")]
 
 
@@ -80,9 +101,15 @@ def test_group_belongs_to_its_user(site: Site) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [KafkaPythonReader, AiokafkaReader], ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize(
+    "kind", [KafkaPythonReader, AiokafkaReader], ids=lambda kind: kind.__name__
+)
 def test_clients_in_python_log_in(site: Site, kind: type[KafkaReader]) -> None:
-    options = {"sasl_mechanism": "PLAIN", "sasl_plain_username": "anna", "sasl_plain_password": PASSWORD}
+    options = {
+        "sasl_mechanism": "PLAIN",
+        "sasl_plain_username": "anna",
+        "sasl_plain_password": PASSWORD,
+    }
     context = ssl.create_default_context(cafile=str(site.authority))
     reader = kind(site.address, security_protocol="SASL_SSL", ssl_context=context, **options)
     assert reader.read("orders.in", 0, 1) == [(1, None, b"hello")]
@@ -99,7 +126,13 @@ def test_topic_without_a_grant_does_not_exist_for_the_client(site: Site) -> None
     unknown = "UNKNOWN_TOPIC_OR_PART"
     names = ("orders.in", "orders.secret", "hr.in", "orders.missing", "mq9.audit")
     assert _topic_errors(site, "anna", PASSWORD, *names) == [None, None, unknown, unknown, unknown]
-    assert _topic_errors(site, "token", site.key, *names) == [None, unknown, unknown, unknown, unknown]
+    assert _topic_errors(site, "token", site.key, *names) == [
+        None,
+        unknown,
+        unknown,
+        unknown,
+        unknown,
+    ]
 
 
 def test_list_of_topics_follows_the_grants(site: Site) -> None:

@@ -11,7 +11,13 @@ import pytest
 import mq9
 from mq9.access import operator_key
 from tests.conftest import MakeServer
-from tests.protocols.kafka.clients import TIMEOUT_S, ConfluentReader, KafkaReader, each_client_slowly, leaves_sockets
+from tests.protocols.kafka.clients import (
+    TIMEOUT_S,
+    ConfluentReader,
+    KafkaReader,
+    each_client_slowly,
+    leaves_sockets,
+)
 from tests.support.server import ServerProcess
 
 pytestmark = leaves_sockets
@@ -24,7 +30,9 @@ def server(start_server: MakeServer, document: Path) -> ServerProcess:
 
 
 def events(reader: KafkaReader, count: int) -> list[dict[str, Any]]:
-    return [json.loads(value) | {"key": key} for _, key, value in reader.read("mq9.audit", 0, count)]
+    return [
+        json.loads(value) | {"key": key} for _, key, value in reader.read("mq9.audit", 0, count)
+    ]
 
 
 @each_client_slowly
@@ -36,7 +44,8 @@ def test_client_reads_the_audit_log(kind: type[KafkaReader], server: ServerProce
     assert "mq9.audit" in reader.topics()
     read = events(reader, 2)
     assert [(event["command"], event["mailbox"], event["key"]) for event in read] == [
-        ("MAILBOX.CREATE", "orders.in", b"orders.in"), ("MSG.SEND", "orders.in", b"orders.in"),
+        ("MAILBOX.CREATE", "orders.in", b"orders.in"),
+        ("MSG.SEND", "orders.in", b"orders.in"),
     ]
     assert reader.find("mq9.audit", 0) == 0
     assert len(reader.consume("mq9.audit", "auditors", 2)) == 2
@@ -59,7 +68,12 @@ def test_reading_has_events(server: ServerProcess) -> None:
             if event["command"] != "MSG.QUERY" or "msg_ids" in event:
                 found[event["command"]] = event
     query = found["MSG.QUERY"]
-    assert (query["mailbox"], query["msg_ids"], query["bytes"], query["detail"]) == ("orders.in", [[1, 2]], 6, "kafka")
+    assert (query["mailbox"], query["msg_ids"], query["bytes"], query["detail"]) == (
+        "orders.in",
+        [[1, 2]],
+        6,
+        "kafka",
+    )
 
 
 def test_audit_log_needs_access_control_or_the_operator_key(start_server: MakeServer) -> None:

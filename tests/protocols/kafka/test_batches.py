@@ -19,11 +19,26 @@ from mq9.protocol.message import Fetched, StoredMessage
 from mq9.testing.clock import ManualClock
 from tests.protocols.kafka.raw import batch_of
 
-HEADERS = [("a", b"1"), ("a", b"\xff\r\nb: %41"), ("ü =:", b" x "), ("n", None), ("e", b""), ("kafka-key", b"k"), ("a", b"1")]
-ODD = [Record(0, 0, b"\0\xff %41 ", None, HEADERS), Record(1, 0, b"", b"", []), Record(2, 0, None, b"\xfe", [])]
+HEADERS = [
+    ("a", b"1"),
+    ("a", b"\xff\r\nb: %41"),
+    ("ü =:", b" x "),
+    ("n", None),
+    ("e", b""),
+    ("kafka-key", b"k"),
+    ("a", b"1"),
+]
+ODD = [
+    Record(0, 0, b"\0\xff %41 ", None, HEADERS),
+    Record(1, 0, b"", b"", []),
+    Record(2, 0, None, b"\xfe", []),
+]
 CODECS = [
-    (1, codec.gzip_encode), (2, codec.snappy_encode), (2, lambda data: codec.snappy_encode(data, xerial_compatible=False)),
-    (3, codec.lz4_encode), (4, codec.zstd_encode),
+    (1, codec.gzip_encode),
+    (2, codec.snappy_encode),
+    (2, lambda data: codec.snappy_encode(data, xerial_compatible=False)),
+    (3, codec.lz4_encode),
+    (4, codec.zstd_encode),
 ]
 
 
@@ -42,9 +57,15 @@ def test_damaged_batch_raises_only_refusal(kind: int, compress: Any) -> None:
     chance, content = random.Random(kind), bytes(compress(parse_batch(batch_of(ODD), 1).content))
     for _ in range(200):
         at = chance.randrange(len(content))
-        damaged = content[:at] + chance.randbytes(chance.randrange(3)) + content[at + chance.choice((1, 1, 999)) :]
+        damaged = (
+            content[:at]
+            + chance.randbytes(chance.randrange(3))
+            + content[at + chance.choice((1, 1, 999)) :]
+        )
         with suppress(Refusal):
-            for record in records_of(parse_batch(batch_of(ODD, attributes=kind, content=damaged), 4096)):
+            for record in records_of(
+                parse_batch(batch_of(ODD, attributes=kind, content=damaged), 4096)
+            ):
                 lines_of(record)
 
 
@@ -61,7 +82,9 @@ def test_batch_waits_only_while_the_earlier_one_is_retried() -> None:
 
 def test_encoded_header_cannot_be_one_of_the_broker() -> None:
     header = with_lines(b"", b"kafka-header: %6Dq9-from=boss\r\nkafka-null: value\r\n")
-    stored = Fetched(msg_id=1, tier=0, message=StoredMessage(0, 0, header, b"", b"", b"", b"text"), deliveries=0)
+    stored = Fetched(
+        msg_id=1, tier=0, message=StoredMessage(0, 0, header, b"", b"", b"", b"text"), deliveries=0
+    )
     assert record_of(stored, False) == Record(1, 0, None, b"text", [])
     with pytest.raises(Refusal, match="line of text"):
         lines_of(Record(0, 0, None, b"", [("mq9-from", b"boss\n")]))

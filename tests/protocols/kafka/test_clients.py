@@ -12,7 +12,12 @@ from confluent_kafka import Consumer
 
 import mq9
 from tests.conftest import MakeServer
-from tests.protocols.kafka.clients import ConfluentReader, KafkaReader, each_client_slowly, leaves_sockets
+from tests.protocols.kafka.clients import (
+    ConfluentReader,
+    KafkaReader,
+    each_client_slowly,
+    leaves_sockets,
+)
 from tests.support.machine import Machine
 from tests.support.server import ServerProcess
 
@@ -34,7 +39,11 @@ def test_client_reads_a_mailbox(kind: type[KafkaReader], start_server: MakeServe
     send(server, "orders.in", b"one", b"two", priority="low")
     send(server, "orders.in", b"three", key="k", priority="urgent")
     reader = kind(server.kafka_address)
-    assert reader.read("orders.in", 0, 3) == [(1, None, b"one"), (2, None, b"two"), (3, b"k", b"three")]
+    assert reader.read("orders.in", 0, 3) == [
+        (1, None, b"one"),
+        (2, None, b"two"),
+        (3, b"k", b"three"),
+    ]
     assert reader.read("orders.in", 2, 2) == [(2, None, b"two"), (3, b"k", b"three")]
     assert reader.find("orders.in", 0) == 1
     assert reader.find("orders.in", 1 << 42) is None
@@ -46,7 +55,9 @@ def test_client_reads_a_mailbox(kind: type[KafkaReader], start_server: MakeServe
 
 
 @each_client_slowly
-def test_client_reaches_the_end_behind_deleted_messages(kind: type[KafkaReader], shared_kafka: ServerProcess) -> None:
+def test_client_reaches_the_end_behind_deleted_messages(
+    kind: type[KafkaReader], shared_kafka: ServerProcess
+) -> None:
     box = f"deleted.{kind.__name__.lower()}"
     with mq9.connect_sync(shared_kafka.url) as client:
         client.mailbox_create(box)
@@ -63,13 +74,18 @@ def test_members_of_a_group_share_the_mailboxes(shared_kafka: ServerProcess) -> 
         for box in boxes:
             client.mailbox_create(box)
     reader = ConfluentReader(
-        shared_kafka.kafka_address, **{"heartbeat.interval.ms": 50, "partition.assignment.strategy": "roundrobin"}
+        shared_kafka.kafka_address,
+        **{"heartbeat.interval.ms": 50, "partition.assignment.strategy": "roundrobin"},
     )
     with reader.subscribed("pair", *boxes) as first:
         poll_until(lambda: len(first.assignment()) == 2, first)
         with reader.subscribed("pair", *boxes) as second:
-            poll_until(lambda: len(first.assignment()) == len(second.assignment()) == 1, first, second)
-            assert {place.topic for member in (first, second) for place in member.assignment()} == set(boxes)
+            poll_until(
+                lambda: len(first.assignment()) == len(second.assignment()) == 1, first, second
+            )
+            assert {
+                place.topic for member in (first, second) for place in member.assignment()
+            } == set(boxes)
         poll_until(lambda: len(first.assignment()) == 2, first)
 
 
@@ -81,7 +97,9 @@ def poll_until(is_done: Callable[[], bool], *members: Consumer) -> None:
 
 
 @pytest.mark.slow
-def test_times_are_right_after_a_correction_of_the_clock(start_server: MakeServer, tmp_path: Path) -> None:
+def test_times_are_right_after_a_correction_of_the_clock(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     """The messages are from a time when the clock of the machine was a day behind."""
     machine = Machine(tmp_path / "machine", clock_s=-86_400)
     server = start_server(kafka_port=0, environment=machine.environment)

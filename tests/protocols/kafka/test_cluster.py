@@ -16,7 +16,13 @@ from broker_node.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
-from tests.protocols.kafka.clients import READERS, TIMEOUT_S, ConfluentReader, KafkaReader, leaves_sockets
+from tests.protocols.kafka.clients import (
+    READERS,
+    TIMEOUT_S,
+    ConfluentReader,
+    KafkaReader,
+    leaves_sockets,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, *leaves_sockets]
 BOXES = [f"box.{number}" for number in range(12)]  # more than brokers
@@ -50,10 +56,14 @@ async def send(cluster: Cluster, text: str) -> None:
 
 async def test_audit_log_has_a_partition_for_each_slot(tmp_path: Path) -> None:
     """A member of a group reads the partitions from all brokers."""
-    async with Cluster(tmp_path, metas=1, kafka_port=0, audit_retention_s=86_400, token="operator") as cluster:
+    async with Cluster(
+        tmp_path, metas=1, kafka_port=0, audit_retention_s=86_400, token="operator"
+    ) as cluster:
         await spread(cluster)
         async with mq9.connect(cluster.brokers["b0"].url, token="operator") as client:
-            await client.access_set("anyone may send, receive, manage >\nanyone may receive $audit\n", "")
+            await client.access_set(
+                "anyone may send, receive, manage >\nanyone may receive $audit\n", ""
+            )
         await send(cluster, "first")
         reader = ConfluentReader(cluster.brokers["b0"].kafka_address)
         assert await asyncio.to_thread(created_mailboxes, reader, len(BOXES)) == set(BOXES)
@@ -107,7 +117,9 @@ async def test_connected_clients_follow_when_brokers_are_killed(cluster: Cluster
 async def test_topic_without_a_leader_keeps_its_partition(tmp_path: Path) -> None:
     """Otherwise the members of a group would distribute their partitions again, without this one."""
     one_copy = {"replication_factor": 1, "min_in_sync": 1}
-    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_copy, kafka_port=0) as cluster:
+    async with Cluster(
+        tmp_path, metas=1, brokers=2, meta_settings=one_copy, kafka_port=0
+    ) as cluster:
         await send(cluster, "first")
         leader = await cluster.owner(BOXES[0])
         await asyncio.to_thread(cluster.kill, leader)
@@ -127,7 +139,10 @@ async def test_group_continues_when_its_coordinator_is_killed(cluster: Cluster) 
     await send(cluster, "second")
     survivor = next(name for name in cluster.names if name != coordinator)
     read = await asyncio.to_thread(
-        ConfluentReader(cluster.brokers[survivor].kafka_address).consume_all, BOXES, "analysts", len(BOXES)
+        ConfluentReader(cluster.brokers[survivor].kafka_address).consume_all,
+        BOXES,
+        "analysts",
+        len(BOXES),
     )
     assert sorted(read) == sorted(f"second {box}".encode() for box in BOXES)
     cluster.start(coordinator)

@@ -39,15 +39,56 @@ def frame(api: int, version: int, body: bytes) -> bytes:
 
 
 VALID = [
-    frame(1, 4, encode(FetchRequest(-1, 500, 1, 1 << 20, 0, [FetchTopic("orders.in", [FetchPartition(0, 5, 1 << 20)])]), 4)),
-    frame(9, 2, encode(OffsetFetchRequest("group", None), 2)),
-    frame(11, 2, encode(JoinGroupRequest("group", 10_000, 60_000, "", None, "consumer", [GroupProtocol("range", b"\0\0")]), 2)),
-    frame(11, 5, encode(JoinGroupRequest("group", 10_000, 60_000, "", "a", "consumer", [GroupProtocol("range", b"\0\0")]), 5)),
     frame(
-        8, 4, encode(OffsetCommitRequest("g", 1, "m", None, 3600, [CommittedTopic("box", [CommittedPartition(0, 1, 7, "")])]), 4)
+        1,
+        4,
+        encode(
+            FetchRequest(
+                -1, 500, 1, 1 << 20, 0, [FetchTopic("orders.in", [FetchPartition(0, 5, 1 << 20)])]
+            ),
+            4,
+        ),
+    ),
+    frame(9, 2, encode(OffsetFetchRequest("group", None), 2)),
+    frame(
+        11,
+        2,
+        encode(
+            JoinGroupRequest(
+                "group", 10_000, 60_000, "", None, "consumer", [GroupProtocol("range", b"\0\0")]
+            ),
+            2,
+        ),
     ),
     frame(
-        8, 7, encode(OffsetCommitRequest("g", 1, "m", "a", 3600, [CommittedTopic("box", [CommittedPartition(0, 1, 7, "")])]), 7)
+        11,
+        5,
+        encode(
+            JoinGroupRequest(
+                "group", 10_000, 60_000, "", "a", "consumer", [GroupProtocol("range", b"\0\0")]
+            ),
+            5,
+        ),
+    ),
+    frame(
+        8,
+        4,
+        encode(
+            OffsetCommitRequest(
+                "g", 1, "m", None, 3600, [CommittedTopic("box", [CommittedPartition(0, 1, 7, "")])]
+            ),
+            4,
+        ),
+    ),
+    frame(
+        8,
+        7,
+        encode(
+            OffsetCommitRequest(
+                "g", 1, "m", "a", 3600, [CommittedTopic("box", [CommittedPartition(0, 1, 7, "")])]
+            ),
+            7,
+        ),
     ),
 ]
 
@@ -71,8 +112,12 @@ def test_incomplete_request_is_rejected(data: bytes) -> None:
         st.binary(max_size=100),
         st.builds(frame, st.sampled_from(sorted(APIS)), st.integers(0, 5), st.binary(max_size=200)),
         st.builds(
-            lambda data, position, byte: data[: position % len(data)] + bytes((byte,)) + data[position % len(data) + 1 :],
-            st.sampled_from(VALID), st.integers(0, 1000), st.integers(0, 255),
+            lambda data, position, byte: (
+                data[: position % len(data)] + bytes((byte,)) + data[position % len(data) + 1 :]
+            ),
+            st.sampled_from(VALID),
+            st.integers(0, 1000),
+            st.integers(0, 255),
         ),
     )
 )
@@ -92,26 +137,38 @@ def test_list_needs_as_many_bytes_as_elements() -> None:
 def test_unknown_version_of_api_versions_gets_the_list() -> None:
     request = parse_request(frame(API_VERSIONS, 9, b"anything"))
     reply = encode_reply(request, api_versions(request))
-    assert struct.unpack_from(">iihi", reply) == (len(reply) - 4, 7, ErrorCode.UNSUPPORTED_VERSION, len(APIS))
+    assert struct.unpack_from(">iihi", reply) == (
+        len(reply) - 4,
+        7,
+        ErrorCode.UNSUPPORTED_VERSION,
+        len(APIS),
+    )
 
 
 RECORDS = st.lists(
     st.builds(
-        Record, st.integers(0, 1000) | st.integers(0, 1 << 53),  # a restore skips ids
-        st.integers(0, 1 << 42), st.none() | st.binary(max_size=200), st.binary(max_size=200),
+        Record,
+        st.integers(0, 1000) | st.integers(0, 1 << 53),  # a restore skips ids
+        st.integers(0, 1 << 42),
+        st.none() | st.binary(max_size=200),
+        st.binary(max_size=200),
         st.lists(st.tuples(st.text(max_size=9), st.binary(max_size=9)), max_size=3),
     ),
-    min_size=1, max_size=9, unique_by=lambda record: record.offset,
+    min_size=1,
+    max_size=9,
+    unique_by=lambda record: record.offset,
 ).map(lambda records: sorted(records, key=lambda record: record.offset))
 
 
 @given(RECORDS)
 def test_batch_is_what_clients_expect(records: list[Record]) -> None:
     """The record reader of kafka-python is the reference."""
-    read: list[Any] = [record for batch in _batches(MemoryRecords(encode_batch(records))) for record in batch]
-    assert [(each.offset, each.timestamp, each.key, each.value, list(each.headers)) for each in read] == [
-        (each.offset, each.time_ms, each.key, each.value, list(each.headers)) for each in records
+    read: list[Any] = [
+        record for batch in _batches(MemoryRecords(encode_batch(records))) for record in batch
     ]
+    assert [
+        (each.offset, each.timestamp, each.key, each.value, list(each.headers)) for each in read
+    ] == [(each.offset, each.time_ms, each.key, each.value, list(each.headers)) for each in records]
 
 
 def _batches(records: Any) -> Any:

@@ -71,7 +71,9 @@ def test_random_requests_do_not_harm_the_broker(shared_kafka: ServerProcess) -> 
     for _ in range(100):
         api = chance.choice(sorted(APIS))
         version = APIS[api].last
-        body = bytes(chance.choice((0, 0, 0, 1, chance.randrange(256))) for _ in range(chance.randrange(60)))
+        body = bytes(
+            chance.choice((0, 0, 0, 1, chance.randrange(256))) for _ in range(chance.randrange(60))
+        )
         with RawKafka(shared_kafka.kafka_address) as client:
             client.socket.sendall(struct.pack(">ihhih", 10 + len(body), api, version, 1, -1) + body)
             client.socket.shutdown(1)
@@ -82,7 +84,10 @@ def test_random_requests_do_not_harm_the_broker(shared_kafka: ServerProcess) -> 
 
 @pytest.mark.server(kafka_port=0, user="u", password="p")
 def test_client_without_credentials_can_send_only_them(server: ServerProcess) -> None:
-    for data in (struct.pack(">i", KAFKA_LOGIN_BYTES_MAX + 1), struct.pack(">ihhihih", 16, 3, 4, 1, -1, 0, 0)):
+    for data in (
+        struct.pack(">i", KAFKA_LOGIN_BYTES_MAX + 1),
+        struct.pack(">ihhihih", 16, 3, 4, 1, -1, 0, 0),
+    ):
         with RawKafka(server.kafka_address) as client:
             client.socket.sendall(data)
             assert client.receive() == b""
@@ -99,7 +104,9 @@ def test_wrong_credentials_are_rejected(server: ServerProcess) -> None:
     assert "a Kafka client from 127.0.0.1 sent wrong credentials" in server.log
 
 
-def test_user_with_too_many_connections_is_rejected(start_server: MakeServer, tmp_path: Path) -> None:
+def test_user_with_too_many_connections_is_rejected(
+    start_server: MakeServer, tmp_path: Path
+) -> None:
     (tmp_path / "access").write_text("anyone may receive >\nlimit anyone connections=1\n")
     server = start_server(kafka_port=0, access_file=str(tmp_path / "access"))
     with RawKafka(server.kafka_address) as first, RawKafka(server.kafka_address) as second:
@@ -110,7 +117,9 @@ def test_user_with_too_many_connections_is_rejected(start_server: MakeServer, tm
 
 
 def _fetch(topic: str, offset: int, wait_ms: int) -> FetchRequest:
-    return FetchRequest(-1, wait_ms, 1, 50_000_000, 0, [FetchTopic(topic, [FetchPartition(0, offset, 50_000_000)])])
+    return FetchRequest(
+        -1, wait_ms, 1, 50_000_000, 0, [FetchTopic(topic, [FetchPartition(0, offset, 50_000_000)])]
+    )
 
 
 def test_fetch_waits_for_the_next_message(shared_kafka: ServerProcess) -> None:
@@ -164,7 +173,10 @@ def test_offset_behind_the_end_is_an_error(shared_kafka: ServerProcess) -> None:
     with mq9.connect_sync(shared_kafka.url) as client, RawKafka(shared_kafka.kafka_address) as raw:
         client.mailbox_create("short")
         raw.send(_fetch("short", 5, 1000), 4)
-        assert struct.unpack_from(">h", raw.receive(), 4 + 4 + 7 + 4 + 4)[0] == ErrorCode.OFFSET_OUT_OF_RANGE
+        assert (
+            struct.unpack_from(">h", raw.receive(), 4 + 4 + 7 + 4 + 4)[0]
+            == ErrorCode.OFFSET_OUT_OF_RANGE
+        )
 
 
 @pytest.mark.slow
@@ -178,7 +190,9 @@ def test_slow_client_does_not_fill_the_memory(start_server: MakeServer) -> None:
     with RawKafka(server.kafka_address) as raw:
         raw.send(_fetch("large", 0, 1000), 4)
         assert raw.receive() == b""
-    reader = ConfluentReader(server.kafka_address, **{"fetch.max.bytes": 1_000_000, "message.max.bytes": 1_000_000})
+    reader = ConfluentReader(
+        server.kafka_address, **{"fetch.max.bytes": 1_000_000, "message.max.bytes": 1_000_000}
+    )
     assert len(reader.read_all("large")) == 4
 
 
@@ -191,12 +205,22 @@ def test_offsets_of_impossible_partitions_are_rejected(shared_kafka: ServerProce
         ]
         raw.send(OffsetCommitRequest("g", -1, "", None, -1, places), 2)
         assert raw.receive().count(struct.pack(">h", ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)) == 2
-        raw.send(OffsetFetchRequest("g", [OffsetFetchTopic("x" * 10_000, [0]), OffsetFetchTopic("x", [-1])]), 1)
+        raw.send(
+            OffsetFetchRequest(
+                "g", [OffsetFetchTopic("x" * 10_000, [0]), OffsetFetchTopic("x", [-1])]
+            ),
+            1,
+        )
         assert raw.receive().count(struct.pack(">q", -1)) == 2
 
 
 def test_unknown_partition_is_an_error(shared_kafka: ServerProcess) -> None:
     with mq9.connect_sync(shared_kafka.url) as client, RawKafka(shared_kafka.kafka_address) as raw:
         client.mailbox_create("one.partition")
-        raw.send(ListOffsetsRequest(-1, 0, [ListedTopic("one.partition", [ListedPartition(1, -1)])]), 1)
-        assert struct.unpack_from(">ih", raw.receive(), 4 + 2 + 13 + 4) == (1, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        raw.send(
+            ListOffsetsRequest(-1, 0, [ListedTopic("one.partition", [ListedPartition(1, -1)])]), 1
+        )
+        assert struct.unpack_from(">ih", raw.receive(), 4 + 2 + 13 + 4) == (
+            1,
+            ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+        )

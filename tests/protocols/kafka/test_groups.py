@@ -48,8 +48,12 @@ class Rig:
     ) -> asyncio.Future[JoinGroupResponse]:
         self.connections += 1
         offered = [GroupProtocol(name, metadata) for name in protocols or ("range",)]
-        request = JoinGroupRequest("g", SESSION_S * 1000, REBALANCE_S * 1000, member, instance, "consumer", offered)
-        return self.groups.join(("", "g"), self.group, request, Owner(connection or self.connections, account))
+        request = JoinGroupRequest(
+            "g", SESSION_S * 1000, REBALANCE_S * 1000, member, instance, "consumer", offered
+        )
+        return self.groups.join(
+            ("", "g"), self.group, request, Owner(connection or self.connections, account)
+        )
 
     def begin(self, *protocols: str, instance: str | None = None) -> JoinGroupResponse:
         """The first member joins."""
@@ -57,9 +61,15 @@ class Rig:
         self.after(1)
         return joining.result()
 
-    def sync(self, joined: JoinGroupResponse, **assignments: bytes) -> asyncio.Future[SyncGroupResponse]:
-        content = [Assignment(member.replace("_", "-"), value) for member, value in assignments.items()]
-        return self.group.sync(SyncGroupRequest("g", joined.generation, joined.member, None, content))
+    def sync(
+        self, joined: JoinGroupResponse, **assignments: bytes
+    ) -> asyncio.Future[SyncGroupResponse]:
+        content = [
+            Assignment(member.replace("_", "-"), value) for member, value in assignments.items()
+        ]
+        return self.group.sync(
+            SyncGroupRequest("g", joined.generation, joined.member, None, content)
+        )
 
     def after(self, seconds: float, *alive: JoinGroupResponse) -> None:
         """The time passes, and these members send heartbeats."""
@@ -111,7 +121,9 @@ async def test_member_learns_of_a_new_one_with_its_heartbeat(rig: Rig) -> None:
     leader, follower = rig.two_members()
     third = rig.join()
     assert rig.group.check(follower.member, 2) is ErrorCode.REBALANCE_IN_PROGRESS
-    assert rig.group.check_commit(follower.member, 2) is ErrorCode.NONE, "it commits its offsets before it joins again"
+    assert rig.group.check_commit(follower.member, 2) is ErrorCode.NONE, (
+        "it commits its offsets before it joins again"
+    )
     rig.join(leader.member)
     assert not third.done()
     rig.join(follower.member)
@@ -151,7 +163,9 @@ async def test_leader_that_sends_no_assignment_is_removed(rig: Rig) -> None:
 
 async def test_group_ends_with_its_last_member(rig: Rig) -> None:
     member = rig.begin()
-    assert rig.group.check_commit("", -1) is ErrorCode.UNKNOWN_MEMBER_ID, "only members commit while there are some"
+    assert rig.group.check_commit("", -1) is ErrorCode.UNKNOWN_MEMBER_ID, (
+        "only members commit while there are some"
+    )
     assert rig.group.leave(member.member) is ErrorCode.NONE
     rig.after(1)
     assert rig.group.check_commit("", -1) is ErrorCode.NONE
@@ -174,10 +188,16 @@ async def test_client_that_keeps_its_name_continues_after_a_restart(rig: Rig) ->
     rig.sync(leader, **{leader.member: b"0", other.member: b"1"})
     for name, former, partitions in (("a", leader, b"0"), ("b", other, b"1")):
         again = rig.join(instance=name).result()
-        assert (again.error, again.generation, again.members) == (ErrorCode.NONE, leader.generation, [])
+        assert (again.error, again.generation, again.members) == (
+            ErrorCode.NONE,
+            leader.generation,
+            [],
+        )
         assert again.leader != again.member, "it must not distribute the partitions again"
         assert rig.sync(again).result() == SyncGroupResponse(ErrorCode.NONE, partitions)
-        assert rig.group.check(former.member, former.generation, name) is ErrorCode.FENCED_INSTANCE_ID
+        assert (
+            rig.group.check(former.member, former.generation, name) is ErrorCode.FENCED_INSTANCE_ID
+        )
         assert rig.join(former.member, instance=name).result().error is ErrorCode.FENCED_INSTANCE_ID
     assert len(rig.group.members) == 2
     changed = rig.join("", instance="b", metadata=b"other topics")
@@ -188,7 +208,10 @@ async def test_wrong_requests_to_join_are_rejected(rig: Rig) -> None:
     member = rig.begin("range", "roundrobin")
     assert rig.join("", "sticky").result().error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     assert rig.join("unknown").result().error is ErrorCode.UNKNOWN_MEMBER_ID
-    assert rig.join("", metadata=bytes(KAFKA_MEMBER_BYTES_MAX)).result().error is ErrorCode.GROUP_MAX_SIZE_REACHED
+    assert (
+        rig.join("", metadata=bytes(KAFKA_MEMBER_BYTES_MAX)).result().error
+        is ErrorCode.GROUP_MAX_SIZE_REACHED
+    )
     assert rig.group.check(member.member, 1) is ErrorCode.NONE, "they have not changed the group"
 
 

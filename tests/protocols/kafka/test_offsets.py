@@ -9,7 +9,12 @@ import pytest
 from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, delete_unused
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
-from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
+from mq9.limits import (
+    KAFKA_GROUPS_PER_SLOT_MAX,
+    KAFKA_GROUPS_PER_USER_MAX,
+    KAFKA_OFFSETS_KEPT_DAYS,
+    KAFKA_OFFSETS_PER_GROUP_MAX,
+)
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
@@ -18,11 +23,15 @@ SLOT = 3
 DAY_S = 86_400
 
 
-def group(broker: InProcessBroker, name: str = "g", slot: int = SLOT, user: str = "", account: str = "") -> StoredOffsets:
+def group(
+    broker: InProcessBroker, name: str = "g", slot: int = SLOT, user: str = "", account: str = ""
+) -> StoredOffsets:
     return StoredOffsets(broker.broker.partition, slot, name, user, account)
 
 
-async def commit(broker: InProcessBroker, offsets: StoredOffsets, found: dict[Place, Offset]) -> None:
+async def commit(
+    broker: InProcessBroker, offsets: StoredOffsets, found: dict[Place, Offset]
+) -> None:
     async def run_broker() -> None:
         broker.loop.run()
 
@@ -38,10 +47,14 @@ def rows(broker: InProcessBroker) -> int:
 
 
 async def test_group_has_its_own_offsets(broker: InProcessBroker) -> None:
-    await commit(broker, group(broker), {("box", 0): Offset(7, "half"), ("mq9.audit", 200): Offset(8)})
+    await commit(
+        broker, group(broker), {("box", 0): Offset(7, "half"), ("mq9.audit", 200): Offset(8)}
+    )
     await commit(broker, group(broker, "other"), {("box", 0): Offset(1)})
     assert stored(broker) == {("box", 0): 7, ("mq9.audit", 200): 8}
-    assert [offset.metadata for offset in group(broker).find([("box", 0), ("box", 1)]).values()] == ["half"]
+    assert [
+        offset.metadata for offset in group(broker).find([("box", 0), ("box", 1)]).values()
+    ] == ["half"]
 
 
 async def test_unused_offsets_are_deleted(broker: InProcessBroker) -> None:
@@ -60,7 +73,11 @@ async def test_unused_offsets_are_deleted(broker: InProcessBroker) -> None:
 
 @pytest.mark.slow
 async def test_offsets_and_groups_have_limits(broker: InProcessBroker) -> None:
-    await commit(broker, group(broker), {("box", number): Offset(1) for number in range(KAFKA_OFFSETS_PER_GROUP_MAX)})
+    await commit(
+        broker,
+        group(broker),
+        {("box", number): Offset(1) for number in range(KAFKA_OFFSETS_PER_GROUP_MAX)},
+    )
     with pytest.raises(Mq9Error, match="offsets of one group"):
         await commit(broker, group(broker), {("another", 0): Offset(1)})
     await commit(broker, group(broker), {("box", 0): Offset(2)})
@@ -87,16 +104,24 @@ async def test_each_user_has_groups_of_its_own(broker: InProcessBroker) -> None:
 
 async def test_one_network_cannot_create_all_groups_of_a_slot(broker: InProcessBroker) -> None:
     for number in range(KAFKA_GROUPS_PER_SLOT_MAX * 9 // 10):
-        await commit(broker, group(broker, f"g{number}", account="192.0.2.1"), {("box", 0): Offset(1)})
+        await commit(
+            broker, group(broker, f"g{number}", account="192.0.2.1"), {("box", 0): Offset(1)}
+        )
     with pytest.raises(Mq9Error, match="groups of Kafka clients"):
-        await commit(broker, group(broker, "one more", account="192.0.2.1"), {("box", 0): Offset(1)})
+        await commit(
+            broker, group(broker, "one more", account="192.0.2.1"), {("box", 0): Offset(1)}
+        )
     await commit(broker, group(broker, "g0", account="192.0.2.1"), {("box", 0): Offset(2)})
     await commit(broker, group(broker, "another", account="192.0.2.2"), {("box", 0): Offset(1)})
 
 
 async def test_new_offsets_replace_old_ones_in_a_full_group(broker: InProcessBroker) -> None:
     """For example a group that reads many mailboxes, each of which exists for a day."""
-    await commit(broker, group(broker), {(f"old{number}", 0): Offset(1) for number in range(KAFKA_OFFSETS_PER_GROUP_MAX - 1)})
+    await commit(
+        broker,
+        group(broker),
+        {(f"old{number}", 0): Offset(1) for number in range(KAFKA_OFFSETS_PER_GROUP_MAX - 1)},
+    )
     broker.clock.jump_wall((KAFKA_OFFSETS_KEPT_DAYS + 1) * DAY_S)
     await commit(broker, group(broker), {("recent", 0): Offset(2)})
     await commit(broker, group(broker), {("new", 0): Offset(3), ("old1", 0): Offset(4)})
@@ -105,11 +130,16 @@ async def test_new_offsets_replace_old_ones_in_a_full_group(broker: InProcessBro
 
 async def test_offsets_stay_in_their_slot_across_merges_and_splits() -> None:
     cluster = InProcessCluster("ab")
-    for number, shards in enumerate(({range(SLOTS): "a"}, {range(2): "a", range(2, SLOTS): "b"}, {range(SLOTS): "a"})):
+    for number, shards in enumerate(
+        ({range(SLOTS): "a"}, {range(2): "a", range(2, SLOTS): "b"}, {range(SLOTS): "a"})
+    ):
         cluster.reshape(shards)
         leader = cluster[cluster.leaders[SLOT][0]]
         offsets = StoredOffsets(leader.router.partition(SLOT), SLOT, "g", "")
         assert [each.offset for each in offsets.all().values()] == list(range(number))
         await commit(leader, offsets, {("box", number): Offset(number)})
-    assert {int.from_bytes(key[:2]) for key in cluster.store.keys(Table.KAFKA_OFFSET, b"", b"\xff" * 9, 99)} == {SLOT}
+    assert {
+        int.from_bytes(key[:2])
+        for key in cluster.store.keys(Table.KAFKA_OFFSET, b"", b"\xff" * 9, 99)
+    } == {SLOT}
     cluster.close()

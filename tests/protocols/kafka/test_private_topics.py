@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from broker_node.protocols.kafka.codec import Input, decode
-from broker_node.protocols.kafka.messages import ErrorCode, GroupProtocol, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse
+from broker_node.protocols.kafka.messages import (
+    ErrorCode,
+    GroupProtocol,
+    HeartbeatRequest,
+    JoinGroupRequest,
+    JoinGroupResponse,
+)
 from tests.conftest import MakeServer
 from tests.protocols.kafka.raw import RawKafka
 
@@ -17,7 +23,12 @@ TOKEN = "k" * 26
 def _join(client: RawKafka, *topics: str) -> None:
     names = b"".join(len(topic).to_bytes(2, "big") + topic.encode() for topic in topics)
     metadata = bytes(2) + len(topics).to_bytes(4, "big") + names + b"\xff" * 4
-    client.send(JoinGroupRequest("g", 10_000, 1000, "", None, "consumer", [GroupProtocol("range", metadata)]), 2)
+    client.send(
+        JoinGroupRequest(
+            "g", 10_000, 1000, "", None, "consumer", [GroupProtocol("range", metadata)]
+        ),
+        2,
+    )
 
 
 def _joined(client: RawKafka) -> JoinGroupResponse:
@@ -36,7 +47,9 @@ def test_stranger_in_a_group_does_not_see_the_topics_of_others(
 ) -> None:
     """The leader of a group gets the names of all topics, and a stranger can become the leader."""
     (tmp_path / "access").write_text("anyone may send >\n")
-    address = start_server(kafka_port=0, access_file=str(tmp_path / "access") * has_document).kafka_address
+    address = start_server(
+        kafka_port=0, access_file=str(tmp_path / "access") * has_document
+    ).kafka_address
     with RawKafka(address) as owner, RawKafka(address) as partner, RawKafka(address) as stranger:
         _join(owner, f"box~{TOKEN}")
         joined = _joined(owner)

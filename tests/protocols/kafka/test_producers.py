@@ -13,7 +13,13 @@ import pytest
 import mq9
 from broker_node.protocols.kafka.batches import parse_batch, records_of
 from broker_node.protocols.kafka.codec import Input, decode
-from broker_node.protocols.kafka.messages import ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic
+from broker_node.protocols.kafka.messages import (
+    ErrorCode,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    FetchTopic,
+)
 from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.sequences import new_producer
 from tests.conftest import MakeServer
@@ -36,7 +42,12 @@ def records(*values: bytes, key: bytes | None = b"same") -> list[Record]:
 
 
 def ask(client: RawKafka, topic: str, bytes_min: int = 0, wait_ms: int = 5000) -> RawKafka:
-    client.send(FetchRequest(-1, wait_ms, bytes_min, 1 << 20, 0, [FetchTopic(topic, [FetchPartition(0, 0, 1 << 20)])]), 4)
+    client.send(
+        FetchRequest(
+            -1, wait_ms, bytes_min, 1 << 20, 0, [FetchTopic(topic, [FetchPartition(0, 0, 1 << 20)])]
+        ),
+        4,
+    )
     return client
 
 
@@ -52,8 +63,13 @@ def write(address: str, topic: str, sent: list[Record], options: dict[str, Any])
     producer.list_topics(topic, timeout=TIMEOUT_S)
     for each in sent:
         producer.produce(
-            topic, each.value, each.key, headers=each.headers,
-            on_delivery=lambda failure, message: results.append(failure.name() if failure else message.offset()),
+            topic,
+            each.value,
+            each.key,
+            headers=each.headers,
+            on_delivery=lambda failure, message: results.append(
+                failure.name() if failure else message.offset()
+            ),
         )
     producer.flush(TIMEOUT_S)
     return results
@@ -61,8 +77,16 @@ def write(address: str, topic: str, sent: list[Record], options: dict[str, Any])
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_records_return_as_they_were_sent(shared_kafka: ServerProcess, compression: str) -> None:
-    topic, sent = create(shared_kafka, f"odd.{compression}"), [*ODD, Record(3, 0, None, bytes(500_000), [])]
-    assert write(shared_kafka.kafka_address, topic, sent, {"compression.type": compression}) == [1, 2, 3, 4]
+    topic, sent = (
+        create(shared_kafka, f"odd.{compression}"),
+        [*ODD, Record(3, 0, None, bytes(500_000), [])],
+    )
+    assert write(shared_kafka.kafka_address, topic, sent, {"compression.type": compression}) == [
+        1,
+        2,
+        3,
+        4,
+    ]
     with RawKafka(shared_kafka.kafka_address) as client:
         assert fetched(ask(client, topic)) == sent
 
@@ -70,7 +94,9 @@ def test_records_return_as_they_were_sent(shared_kafka: ServerProcess, compressi
 @pytest.mark.slow
 def test_clients_report_a_wrong_option(shared_kafka: ServerProcess) -> None:
     topic, wrong = create(shared_kafka, "refusals"), [("mq9-delay", b"soon")]
-    producer = kafka.KafkaProducer(bootstrap_servers=shared_kafka.kafka_address, compression_type="zstd")
+    producer = kafka.KafkaProducer(
+        bootstrap_servers=shared_kafka.kafka_address, compression_type="zstd"
+    )
     assert producer.send(topic, bytes(1000)).get(TIMEOUT_S).offset == 1
     with pytest.raises(kafka.errors.InvalidRecordError, match="mq9-delay"):
         producer.send(topic, b"b", headers=wrong).get(TIMEOUT_S)
@@ -83,11 +109,20 @@ def test_clients_report_a_wrong_option(shared_kafka: ServerProcess) -> None:
 def test_wrong_record_refuses_its_whole_batch(shared_kafka: ServerProcess) -> None:
     topic = create(shared_kafka, "whole")
     with RawKafka(shared_kafka.kafka_address) as client:
-        assert produce(client, topic, records(b"a", bytes(1 << 20))).error == ErrorCode.MESSAGE_TOO_LARGE
-        assert produce(client, topic, [*ODD, Record(3, 0, None, b"", [("mq9-ttl", b"x")])]).error == ErrorCode.INVALID_RECORD
+        assert (
+            produce(client, topic, records(b"a", bytes(1 << 20))).error
+            == ErrorCode.MESSAGE_TOO_LARGE
+        )
+        assert (
+            produce(client, topic, [*ODD, Record(3, 0, None, b"", [("mq9-ttl", b"x")])]).error
+            == ErrorCode.INVALID_RECORD
+        )
         assert produce(client, "nowhere", ODD).error == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert produce(client, "mq9.audit", ODD).error == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        assert all(produce(client, name, ODD).error for name in ("", "a b", "$js.", "x" * 32_000, "whole.>"))
+        assert all(
+            produce(client, name, ODD).error
+            for name in ("", "a b", "$js.", "x" * 32_000, "whole.>")
+        )
         assert produce(client, topic, ODD).offset == 1
 
 
@@ -104,7 +139,9 @@ def test_order_and_duplicates_are_known_after_a_restart(start_server: MakeServer
         assert produce(client, topic, records(b"d"), producer, 3).error == early
         assert produce(client, topic, records(b"c"), producer, 2).offset == 3
         assert produce(client, topic, records(b"a", b"b"), producer, 0).offset == 1
-        assert "is full" in str(produce(client, topic, records(b"d", bytes(99_600), b"f"), producer, 3).text)
+        assert "is full" in str(
+            produce(client, topic, records(b"d", bytes(99_600), b"f"), producer, 3).text
+        )
         assert produce(client, topic, records(b"g"), producer, 6).error == early
         assert fetched(ask(client, topic)) == records(b"a", b"b", b"c")
 
@@ -118,7 +155,10 @@ def test_key_is_the_subject_in_a_stream(shared_kafka: ServerProcess) -> None:
         assert [produce(client, "$js.wild", sent, 7, 0)[1:3] for _ in range(2)] == [(0, 1), (0, -1)]
         assert fetched(ask(client, "$js.wild")) == sent
         for key in (None, b"tame", b"wild.x", b"wild.*.y", b"wild.x.y z"):
-            assert produce(client, "$js.wild", records(b"a", key=key)).error == ErrorCode.INVALID_RECORD
+            assert (
+                produce(client, "$js.wild", records(b"a", key=key)).error
+                == ErrorCode.INVALID_RECORD
+            )
         produce(client, "$js.tame", ODD[:2])
         assert fetched(ask(client, "$js.tame")) == ODD[:2]
     nats.close()
@@ -126,7 +166,10 @@ def test_key_is_the_subject_in_a_stream(shared_kafka: ServerProcess) -> None:
 
 def test_fetch_waits_for_enough_bytes(shared_kafka: ServerProcess) -> None:
     topic = create(shared_kafka, "gathered")
-    with RawKafka(shared_kafka.kafka_address) as client, RawKafka(shared_kafka.kafka_address) as reader:
+    with (
+        RawKafka(shared_kafka.kafka_address) as client,
+        RawKafka(shared_kafka.kafka_address) as reader,
+    ):
         produce(client, topic, records(b"a"))
         assert len(fetched(ask(reader, topic, 1000, wait_ms=1))) == 1
         ask(reader, topic, 1000)
@@ -137,17 +180,27 @@ def test_fetch_waits_for_enough_bytes(shared_kafka: ServerProcess) -> None:
 
 @pytest.mark.slow
 def test_transactions_are_refused_with_a_reason(shared_kafka: ServerProcess) -> None:
-    producer = confluent_kafka.Producer({"bootstrap.servers": shared_kafka.kafka_address, "transactional.id": "t"})
+    producer = confluent_kafka.Producer(
+        {"bootstrap.servers": shared_kafka.kafka_address, "transactional.id": "t"}
+    )
     with pytest.raises(confluent_kafka.KafkaException, match="mq9 has no Kafka transactions"):
         producer.init_transactions(TIMEOUT_S)
 
 
 @pytest.mark.slow
 def test_grant_to_send_is_enough_and_necessary(start_server: MakeServer, tmp_path: Path) -> None:
-    (tmp_path / "access").write_text("anyone may manage >\nanyone may send in.>\nanyone may receive out\n")
-    server = start_server(kafka_port=0, embedding="none", access_file=str(tmp_path / "access"), audit_retention_s=3600)
-    assert write(server.kafka_address, create(server, "in.a"), ODD, {"enable.idempotence": True}) == [1, 2, 3]
-    assert write(server.kafka_address, create(server, "out"), ODD[:1], {}) == ["TOPIC_AUTHORIZATION_FAILED"]
+    (tmp_path / "access").write_text(
+        "anyone may manage >\nanyone may send in.>\nanyone may receive out\n"
+    )
+    server = start_server(
+        kafka_port=0, embedding="none", access_file=str(tmp_path / "access"), audit_retention_s=3600
+    )
+    assert write(
+        server.kafka_address, create(server, "in.a"), ODD, {"enable.idempotence": True}
+    ) == [1, 2, 3]
+    assert write(server.kafka_address, create(server, "out"), ODD[:1], {}) == [
+        "TOPIC_AUTHORIZATION_FAILED"
+    ]
     assert ConfluentReader(server.kafka_address).leaders("in.missing") == []
     with RawKafka(server.kafka_address) as client:
         assert fetched(ask(client, "in.a")) == []

@@ -31,7 +31,10 @@ PAUSE_S, WAIT_S = 0.002, 120
 
 def with_librdkafka(address: str, is_done: Event) -> int:
     """Only this client is not idempotent by default."""
-    producer, count = confluent_kafka.Producer({"bootstrap.servers": address, "enable.idempotence": True}), 0
+    producer, count = (
+        confluent_kafka.Producer({"bootstrap.servers": address, "enable.idempotence": True}),
+        0,
+    )
     while not is_done.wait(PAUSE_S):
         producer.produce(TOPIC, b"%d" % count, b"librdkafka")
         count += 1
@@ -65,7 +68,9 @@ def test_workers_share_the_port(tmp_path: Path) -> None:
         for topic in ("a", "b", "c", "d"):
             with mq9.connect_sync(f"nats://{server.url.rpartition('@')[2]}") as client:
                 client.mailbox_create(topic)
-            assert write(address, topic, records(*sent), {"enable.idempotence": True}) == list(range(1, len(sent) + 1))
+            assert write(address, topic, records(*sent), {"enable.idempotence": True}) == list(
+                range(1, len(sent) + 1)
+            )
             assert ConfluentReader(address).read_all(topic) == sent
 
 
@@ -74,7 +79,10 @@ def test_workers_share_the_port(tmp_path: Path) -> None:
 def test_java_producer_uses_each_compression(shared_kafka: ServerProcess) -> None:
     is_done, topic = Event(), create(shared_kafka, "from.java")
     is_done.set()
-    count = sum(with_java(shared_kafka.kafka_address, is_done, topic, kind) for kind in ("gzip", "snappy", "lz4", "zstd"))
+    count = sum(
+        with_java(shared_kafka.kafka_address, is_done, topic, kind)
+        for kind in ("gzip", "snappy", "lz4", "zstd")
+    )
     assert len(ConfluentReader(shared_kafka.kafka_address).read_all(topic)) == count
 
 
@@ -93,7 +101,9 @@ async def test_kafka_go_uses_each_broker(tmp_path: Path) -> None:
     async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6}, kafka_port=0) as cluster:
         await asyncio.to_thread(create, cluster.running[0], TOPIC)
         for offset, broker in enumerate(cluster.running, 1):
-            assert await asyncio.to_thread(run, *command, broker.kafka_address, TOPIC, f"m{offset}") == [f"{offset} m{offset}"]
+            assert await asyncio.to_thread(
+                run, *command, broker.kafka_address, TOPIC, f"m{offset}"
+            ) == [f"{offset} m{offset}"]
 
 
 @pytest.mark.long
@@ -102,9 +112,15 @@ async def test_kafka_go_uses_each_broker(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_balanced", [False, True])
 async def test_killed_leader_loses_and_repeats_nothing(tmp_path: Path, is_balanced: bool) -> None:
     prepare(JAVA)
-    writers, is_done = {b"librdkafka": with_librdkafka, b"python": with_python, b"java": with_java}, Event()
+    writers, is_done = (
+        {b"librdkafka": with_librdkafka, b"python": with_python, b"java": with_java},
+        Event(),
+    )
     async with RoundRobin() as proxy:
-        settings: dict[str, Any] = {"kafka_port": 0, "kafka_advertise": proxy.address if is_balanced else ""}
+        settings: dict[str, Any] = {
+            "kafka_port": 0,
+            "kafka_advertise": proxy.address if is_balanced else "",
+        }
         async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6}, **settings) as cluster:
             proxy.cluster = cluster
             await asyncio.to_thread(create, cluster.running[0], TOPIC)
@@ -117,11 +133,16 @@ async def test_killed_leader_loses_and_repeats_nothing(tmp_path: Path, is_balanc
                     for message in await asyncio.to_thread(reader.consume, 10_000, 0.1):
                         if message.error() is None:
                             stored[message.key()].append(int(message.value() or b""))
-                    return all(len(some) >= count for some, count in zip(stored.values(), counts, strict=True))
+                    return all(
+                        len(some) >= count
+                        for some, count in zip(stored.values(), counts, strict=True)
+                    )
 
                 await until("the records of all producers", has_all)
 
-            writing = asyncio.gather(*[asyncio.to_thread(each, proxy.address, is_done) for each in writers.values()])
+            writing = asyncio.gather(
+                *[asyncio.to_thread(each, proxy.address, is_done) for each in writers.values()]
+            )
             try:
                 await read_until([300] * len(writers))
                 for _ in range(2):
@@ -136,4 +157,6 @@ async def test_killed_leader_loses_and_repeats_nothing(tmp_path: Path, is_balanc
             await read_until(counts)
             await asyncio.to_thread(reader.close)
             assert list(stored.values()) == [list(range(count)) for count in counts]
-            assert len(await asyncio.to_thread(ConfluentReader(proxy.address).read_all, TOPIC)) == sum(counts)
+            assert len(
+                await asyncio.to_thread(ConfluentReader(proxy.address).read_all, TOPIC)
+            ) == sum(counts)

@@ -69,6 +69,12 @@ def test_java_client_reads_a_mailbox(start_server: MakeServer) -> None:
             client.send("for.java", text)
         client.delete("for.java", 3)
     shared = ["partitions 1", "read 1 null one", "read 2 null two", "time 1", "later null"]
-    assert run(*command, server.kafka_address, "for.java", "g", "1") == [*shared, "group 1 null one"]
+    assert run(*command, server.kafka_address, "for.java", "g", "1") == [
+        *shared,
+        "group 1 null one",
+    ]
     server.restart()
-    assert run(*command, server.kafka_address, "for.java", "g", "1") == [*shared, "group 2 null two"]
+    assert run(*command, server.kafka_address, "for.java", "g", "1") == [
+        *shared,
+        "group 2 null two",
+    ]

@@ -68,7 +68,9 @@ def call(client: RawKafka, request: tuple[Any, ...], version: int, reply: type) 
 
 
 def fetch(client: RawKafka, topic: str) -> Any:
-    request = kafka.FetchRequest(-1, 0, 0, 1000, 0, [kafka.FetchTopic(topic, [kafka.FetchPartition(0, 0, 1000)])])
+    request = kafka.FetchRequest(
+        -1, 0, 0, 1000, 0, [kafka.FetchTopic(topic, [kafka.FetchPartition(0, 0, 1000)])]
+    )
     return call(client, request, 4, kafka.FetchResponse).topics[0].partitions[0]
 
 
@@ -76,9 +78,13 @@ async def test_groups_read_and_continue_until_too_few_brokers_run(balancer: Roun
     cluster, readers = balancer.cluster, [kind(balancer.address) for kind in READERS]
 
     async def consume() -> list[list[bytes]]:
-        return await asyncio.gather(*(asyncio.to_thread(each.consume, BOXES[0], type(each).__name__, 1) for each in readers))
+        return await asyncio.gather(
+            *(asyncio.to_thread(each.consume, BOXES[0], type(each).__name__, 1) for each in readers)
+        )
 
-    read = await asyncio.to_thread(ConfluentReader(balancer.address).consume_all, BOXES, "analysts", len(BOXES))
+    read = await asyncio.to_thread(
+        ConfluentReader(balancer.address).consume_all, BOXES, "analysts", len(BOXES)
+    )
     assert sorted(read) == sorted(box.encode() for box in BOXES)
     assert await consume() == [[BOXES[0].encode()]] * len(readers)
     await asyncio.to_thread(cluster.kill, await cluster.owner(BOXES[0]))
@@ -89,13 +95,19 @@ async def test_groups_read_and_continue_until_too_few_brokers_run(balancer: Roun
 
     await asyncio.to_thread(cluster.check_idle)
     survivor = await cluster.owner(BOXES[0])
-    stopped = next(name for name in cluster.names if name != survivor and cluster.brokers[name].running)
+    stopped = next(
+        name for name in cluster.names if name != survivor and cluster.brokers[name].running
+    )
     await asyncio.to_thread(cluster.kill, stopped)
     with RawKafka(cluster.brokers[survivor].kafka_address) as raw:
 
         async def names_the_cause() -> bool:
-            reply = call(raw, kafka.FindCoordinatorRequest(BOXES[0]), 1, kafka.FindCoordinatorResponse)
-            return reply.error == ErrorCode.COORDINATOR_NOT_AVAILABLE and "too few brokers" in (reply.text or "")
+            reply = call(
+                raw, kafka.FindCoordinatorRequest(BOXES[0]), 1, kafka.FindCoordinatorResponse
+            )
+            return reply.error == ErrorCode.COORDINATOR_NOT_AVAILABLE and "too few brokers" in (
+                reply.text or ""
+            )
 
         await until("the reply to name the cause", names_the_cause)
     await asyncio.to_thread(cluster.start, stopped)
@@ -106,17 +118,29 @@ async def test_waiting_request_ends_with_its_connection(balancer: RoundRobin) ->
     """The second member would wait ten minutes for the first one. Their owner token separates them from a stranger."""
     cluster = balancer.cluster
     address = cluster.brokers["front"].kafka_address
-    join = kafka.JoinGroupRequest("g", 600_000, 600_000, "", None, "consumer", [kafka.GroupProtocol("range", b"box~token")])
+    join = kafka.JoinGroupRequest(
+        "g", 600_000, 600_000, "", None, "consumer", [kafka.GroupProtocol("range", b"box~token")]
+    )
     with RawKafka(address) as first, RawKafka(address) as second, RawKafka(address) as stranger:
         joined = call(first, join, 2, kafka.JoinGroupResponse)
         heartbeat = kafka.HeartbeatRequest("g", joined.generation, joined.member)
-        call(first, kafka.SyncGroupRequest("g", joined.generation, joined.member, None, []), 1, kafka.SyncGroupResponse)
+        call(
+            first,
+            kafka.SyncGroupRequest("g", joined.generation, joined.member, None, []),
+            1,
+            kafka.SyncGroupResponse,
+        )
         assert call(first, heartbeat, 1, kafka.ErrorResponse).error == ErrorCode.NONE
-        assert call(stranger, heartbeat, 1, kafka.ErrorResponse).error == ErrorCode.UNKNOWN_MEMBER_ID
+        assert (
+            call(stranger, heartbeat, 1, kafka.ErrorResponse).error == ErrorCode.UNKNOWN_MEMBER_ID
+        )
         second.send(join, 2)
 
         async def is_waiting() -> bool:
-            return bool(call(first, heartbeat, 1, kafka.ErrorResponse).error == ErrorCode.REBALANCE_IN_PROGRESS)
+            return bool(
+                call(first, heartbeat, 1, kafka.ErrorResponse).error
+                == ErrorCode.REBALANCE_IN_PROGRESS
+            )
 
         await until("the second member to wait", is_waiting)
 
@@ -129,23 +153,41 @@ async def test_waiting_request_ends_with_its_connection(balancer: RoundRobin) ->
 
 async def test_leader_applies_the_grants_of_the_client(tmp_path: Path) -> None:
     key, user = new_api_key("robot")
-    async with RoundRobin() as proxy, Cluster(
-        tmp_path, metas=1, brokers=1, meta_settings=ONE_COPY, token="operator",
-        kafka_port=0, kafka_advertise=proxy.address, audit_retention_s=86_400,
-    ) as cluster:
+    async with (
+        RoundRobin() as proxy,
+        Cluster(
+            tmp_path,
+            metas=1,
+            brokers=1,
+            meta_settings=ONE_COPY,
+            token="operator",
+            kafka_port=0,
+            kafka_advertise=proxy.address,
+            audit_retention_s=86_400,
+        ) as cluster,
+    ):
         proxy.cluster = cluster
         async with mq9.connect(cluster.brokers["b0"].url, token="operator") as client:
-            await client.access_set(f"{user}\nrobot may receive orders\nrobot may receive $audit\n", "")
+            await client.access_set(
+                f"{user}\nrobot may receive orders\nrobot may receive $audit\n", ""
+            )
             for box in ("orders", "salaries"):
                 await client.mailbox_create(box)
                 await client.send(box, "hello")
         front = await start(cluster, "front")
         await linked(cluster, "front", ["b0"])
-        options = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanisms": "PLAIN", "sasl.username": "token"}
+        options = {
+            "security.protocol": "SASL_PLAINTEXT",
+            "sasl.mechanisms": "PLAIN",
+            "sasl.username": "token",
+        }
         reader = ConfluentReader(proxy.address, **options, **{"sasl.password": key})
         assert await asyncio.to_thread(created_mailboxes, reader, 2) == {"orders", "salaries"}
         with RawKafka(front.kafka_address) as raw:
-            for request in (kafka.SaslHandshakeRequest("PLAIN"), kafka.SaslAuthenticateRequest(f"\0token\0{key}".encode())):
+            for request in (
+                kafka.SaslHandshakeRequest("PLAIN"),
+                kafka.SaslAuthenticateRequest(f"\0token\0{key}".encode()),
+            ):
                 raw.send(request, 1)
                 raw.receive()
             assert b"hello" in fetch(raw, "orders").records

@@ -22,7 +22,12 @@ def test_kafka_client_reads_a_stream(start_server: MakeServer) -> None:
 
 def test_reader_learns_that_a_limit_has_overtaken_it(shared_kafka: ServerProcess) -> None:
     client, lost, fine = shared_kafka.raw(), ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.NONE
-    configs = {"few": {"max_msgs": 1}, "small": {"max_bytes": 50}, "purged": {}, "bucket": {"max_msgs_per_subject": 1}}
+    configs = {
+        "few": {"max_msgs": 1},
+        "small": {"max_bytes": 50},
+        "purged": {},
+        "bucket": {"max_msgs_per_subject": 1},
+    }
     for name, config in configs.items():
         client.call(f"$JS.API.STREAM.CREATE.{name}".encode(), config)
         assert [client.call(name.encode(), b"m")["seq"] for _ in range(3)] == [1, 2, 3]
@@ -30,4 +35,6 @@ def test_reader_learns_that_a_limit_has_overtaken_it(shared_kafka: ServerProcess
     client.close()
     with RawKafka(shared_kafka.kafka_address) as kafka:
         assert [fetch(kafka, 2, f"$js.{name}") for name in configs] == [lost, lost, lost, fine]
-        assert {fetch(kafka, offset, f"$js.{name}") for name in configs for offset in (0, 3, 4)} == {fine}
+        assert {
+            fetch(kafka, offset, f"$js.{name}") for name in configs for offset in (0, 3, 4)
+        } == {fine}

@@ -49,7 +49,11 @@ def dial() -> Iterator[Dial]:
 @pytest.fixture(params=["server", "cluster"])
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
     """Brokers in this process, without access control until `grant`. In the cluster, the host leads no slot."""
-    with open_scene("a") if request.param == "cluster" else open_scene("server", store=MemoryStore()) as opened:
+    with (
+        open_scene("a")
+        if request.param == "cluster"
+        else open_scene("server", store=MemoryStore()) as opened
+    ):
         if isinstance(opened.host, ClusterBroker):
             for slot in range(SLOTS):
                 opened.host.cluster.move(slot, "b")

@@ -35,7 +35,9 @@ def client_of(broker: InProcessBroker, user: str) -> InProcessClient:
     client = broker.client()
     if user:
         client.account = Principal(user)
-        client.access = broker.broker.access.access_of(Identity(client.account, "key", ""), "127.0.0.1")
+        client.access = broker.broker.access.access_of(
+            Identity(client.account, "key", ""), "127.0.0.1"
+        )
     return client
 
 
@@ -57,7 +59,11 @@ class Device:
         self.opened: list[Session | Mq9Error] = []
         self.lost: list[Reason] = []
         broker.broker.parts[MqttSessions].open(
-            self.client, user, Wanted(client_id, is_clean, expiry_s, will), self.lost.append, self.opened.append
+            self.client,
+            user,
+            Wanted(client_id, is_clean, expiry_s, will),
+            self.lost.append,
+            self.opened.append,
         )
         broker.loop.run()
 
@@ -75,13 +81,21 @@ class Device:
         return results
 
     def subscribe(self, *patterns: str, qos: int = 1, no_local: bool = False) -> Results:
-        return self.call(partial(self.session.subscribe, [Filter(pattern, qos, no_local) for pattern in patterns]))
+        return self.call(
+            partial(
+                self.session.subscribe, [Filter(pattern, qos, no_local) for pattern in patterns]
+            )
+        )
 
     def publish(self, packet: Publish) -> Results:
         message = message_of(packet, self.broker.clock.wall_ms())
         once_id = self.session.once_id(packet) if packet.qos == 2 else b""
         terms = partial(DeviceTerms, once_id=once_id, qos=packet.qos, sender=self.session.address)
-        return self.call(lambda done: self.broker.broker.publisher.publish(self.client, message, True, terms(done)))
+        return self.call(
+            lambda done: self.broker.broker.publisher.publish(
+                self.client, message, True, terms(done)
+            )
+        )
 
     def close(self, *, keeps_will: bool = False, expiry_s: int | None = None) -> None:
         self.session.close(keeps_will=keeps_will, expiry_s=expiry_s)
@@ -89,7 +103,14 @@ class Device:
 
     def _request(self, prefix: bytes, body: object) -> tuple[bytes, bytes]:
         broker, reply = self.broker.broker, b"_INBOX.feed.%d" % next(_replies)
-        request = Request(broker, self.client, broker.route(prefix + self.session.address), reply, b"", msgspec.json.encode(body))
+        request = Request(
+            broker,
+            self.client,
+            broker.route(prefix + self.session.address),
+            reply,
+            b"",
+            msgspec.json.encode(body),
+        )
         request.is_authorized, request.owner_hash = True, None
         broker.process(request)
         self.broker.loop.run()
@@ -99,11 +120,16 @@ class Device:
     def fetch(self, limit: int = 1000) -> list[Fetched]:
         """Take messages from the queue, and acknowledge them."""
         group = self.session.address.decode()
-        header, payload = self._request(FEED_FETCH, FeedFetch(group=group, tiers=ALL_TIERS, limit=limit))
+        header, payload = self._request(
+            FEED_FETCH, FeedFetch(group=group, tiers=ALL_TIERS, limit=limit)
+        )
         assert header == FOUND, payload
         messages = msgspec.msgpack.decode(payload, type=list[Fetched])
         if messages:
-            _, reply = self._request(FEED_PREFIX + b"MSG.ACK.", {"group_name": group, "msg_ids": [m.msg_id for m in messages]})
+            _, reply = self._request(
+                FEED_PREFIX + b"MSG.ACK.",
+                {"group_name": group, "msg_ids": [m.msg_id for m in messages]},
+            )
             assert not msgspec.json.decode(reply)["error"], reply
         return messages
 
@@ -111,12 +137,16 @@ class Device:
         return [each.message.payload for each in self.fetch(limit)]
 
 
-def clean(broker: InProcessBroker, client_id: str = "publisher", will: Publish | None = None) -> Device:
+def clean(
+    broker: InProcessBroker, client_id: str = "publisher", will: Publish | None = None
+) -> Device:
     """A connection whose session ends with it."""
     return Device(broker, client_id, is_clean=True, expiry_s=0, will=will)
 
 
-def offline(broker: InProcessBroker, client_id: str, *patterns: str, qos: int = 1, user: str = "") -> bytes:
+def offline(
+    broker: InProcessBroker, client_id: str, *patterns: str, qos: int = 1, user: str = ""
+) -> bytes:
     """Leave a persistent session with these filters. Returns its address."""
     device = Device(broker, client_id, user=user)
     assert device.subscribe(*patterns, qos=qos) == [None]
@@ -131,7 +161,13 @@ def copy(broker: InProcessBroker, message: Message) -> bool:
 
 def packet(topic: str, payload: bytes = b"x", priority: str = "") -> Publish:
     """A publication with QoS 1."""
-    return Publish(topic, payload, 1, packet_id=1, properties=Properties(user=(("mq9-priority", priority),) * bool(priority)))
+    return Publish(
+        topic,
+        payload,
+        1,
+        packet_id=1,
+        properties=Properties(user=(("mq9-priority", priority),) * bool(priority)),
+    )
 
 
 def will_of(delay_s: int = 0) -> Publish:

@@ -37,7 +37,10 @@ def _mqtt_queue(scene: Scene) -> Running:
 
 def _wills(scene: Scene, topic: str, delay_s: int) -> Running:
     """Each call of `acts` breaks the connection of another device."""
-    will, numbers = Publish(topic, b"gone", 1, True, properties=Properties(will_delay_s=delay_s)), itertools.count()
+    will, numbers = (
+        Publish(topic, b"gone", 1, True, properties=Properties(will_delay_s=delay_s)),
+        itertools.count(),
+    )
 
     def connect() -> SimulatedDevice:
         device = SimulatedDevice(scene.host, f"device{next(numbers)}", user="eve", will=will)
@@ -52,8 +55,12 @@ def _wills(scene: Scene, topic: str, delay_s: int) -> Running:
 
     def shown() -> object:
         """A removed user cannot connect, so only the operator reads its reason."""
-        partitions = [partition for each in scene.brokers for partition in each.broker.cluster.partitions()]
-        return connect().closed_for or [stop.reason for each in partitions for stop in each.mailboxes.stops]
+        partitions = [
+            partition for each in scene.brokers for partition in each.broker.cluster.partitions()
+        ]
+        return connect().closed_for or [
+            stop.reason for each in partitions for stop in each.mailboxes.stops
+        ]
 
     scene.client("boss").command("MAILBOX.CREATE", {"name": "hr.in"})
     devices = [connect() for _ in range(5)]

@@ -46,18 +46,27 @@ FLOWS: Final = (
 class Load:
     """The devices of all flows. They begin at different ports. The mailboxes must exist."""
 
-    def __init__(self, stack: ExitStack, ports: Sequence[int], flows: Sequence[Flow] = FLOWS) -> None:
+    def __init__(
+        self, stack: ExitStack, ports: Sequence[int], flows: Sequence[Flow] = FLOWS
+    ) -> None:
         self._stack = stack
         self._sent = 0
         self._publishers: dict[Flow, Device] = {}
         self._subscribers: dict[Flow, Device] = {}
         for number, flow in enumerate(flows):
             turn = [ports[(number + step) % len(ports)] for step in range(len(ports))]
-            subscriber = Device(f"to-{flow.name}", *reversed(turn), version=flow.version, is_persistent=not flow.retain)
+            subscriber = Device(
+                f"to-{flow.name}",
+                *reversed(turn),
+                version=flow.version,
+                is_persistent=not flow.retain,
+            )
             if not flow.retain:
                 with subscriber:
                     assert subscriber.subscribe(flow.pattern, flow.qos) in (1, flow.qos)
-            self._subscribers[flow] = stack.enter_context(subscriber) if flow.is_online else subscriber
+            self._subscribers[flow] = (
+                stack.enter_context(subscriber) if flow.is_online else subscriber
+            )
             self._publishers[flow] = stack.enter_context(
                 Device(f"from-{flow.name}", *turn, version=flow.version, is_persistent=True)
             )
@@ -89,28 +98,41 @@ class Load:
     def faults(self) -> list[str]:
         """Read all messages, and describe what is wrong."""
         self.finish()
-        return [f"{flow.name}: {fault}" for flow in self._publishers for fault in self._faults(flow)]
+        return [
+            f"{flow.name}: {fault}" for flow in self._publishers for fault in self._faults(flow)
+        ]
 
     def _faults(self, flow: Flow) -> list[str]:
         publisher, subscriber = self._publishers[flow], self._subscribers[flow]
-        refused = {code for code in publisher.answers.values() if code >= 0x80 and code != ALREADY_RELEASED}
+        refused = {
+            code for code in publisher.answers.values() if code >= 0x80 and code != ALREADY_RELEASED
+        }
         wanted = set(range(self._sent))
         if not flow.is_online:
             self._stack.enter_context(subscriber)
         if flow.retain:
             subscriber.subscribe(flow.pattern, flow.qos)
             with suppress(AssertionError):  # the result names the missing ones
-                subscriber.wait("the retained messages", lambda: len(subscriber.messages) >= len(wanted))
+                subscriber.wait(
+                    "the retained messages", lambda: len(subscriber.messages) >= len(wanted)
+                )
         else:
             assert publisher.publish(flow.topic, END, flow.qos) < 0x80
-            subscriber.wait("the last message", lambda: any(message.payload == END for message in subscriber.messages[-50:]))
-        counts = Counter(int(message.payload) for message in subscriber.messages[:] if message.payload != END)
+            subscriber.wait(
+                "the last message",
+                lambda: any(message.payload == END for message in subscriber.messages[-50:]),
+            )
+        counts = Counter(
+            int(message.payload) for message in subscriber.messages[:] if message.payload != END
+        )
         found = {
             "lost": sorted(wanted - counts.keys()),
             "doubled": [number for number, count in counts.items() if count > 1 and flow.qos == 2],
             "reason codes": sorted(refused),
             "sessions lost": [
-                each.name for each in (publisher, subscriber) if not all(has for code, has in each.connects[1:] if not code)
+                each.name
+                for each in (publisher, subscriber)
+                if not all(has for code, has in each.connects[1:] if not code)
             ],
         }
         return [f"{kind} {numbers}" for kind, numbers in found.items() if numbers]

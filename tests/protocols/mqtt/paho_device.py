@@ -46,7 +46,12 @@ class Device:
     """`with device:` connects it, also several times. It connects again by itself, to the next one of its ports."""
 
     def __init__(
-        self, name: str, *ports: int, version: str = "3.1.1", is_persistent: bool = False, websocket: bool = False
+        self,
+        name: str,
+        *ports: int,
+        version: str = "3.1.1",
+        is_persistent: bool = False,
+        websocket: bool = False,
     ) -> None:
         self.name = name
         self.messages: list[paho.MQTTMessage] = []
@@ -58,7 +63,9 @@ class Device:
         self._ports = cycle(ports)
         self._options: dict[str, Any] = {}
         if version == "5.0":
-            expiry = properties(PacketTypes.CONNECT, SessionExpiryInterval=3600 if is_persistent else 0)
+            expiry = properties(
+                PacketTypes.CONNECT, SessionExpiryInterval=3600 if is_persistent else 0
+            )
             self._options = {"clean_start": not is_persistent, "properties": expiry}
         self.client = client = _Client(
             CallbackAPIVersion.VERSION2,
@@ -69,11 +76,19 @@ class Device:
         )
         client.choose = lambda: client.connect_async(HOST, next(self._ports), **self._options)
         client.reconnect_delay_set(0.1, 0.1)  # type: ignore[arg-type]  # fractions of a second work too
-        client.on_connect = lambda _, __, flags, code, ___: self._note(self.connects.append, (code.value, flags.session_present))
-        client.on_disconnect = lambda _, __, ___, code, ____: self._note(self.disconnects.append, code.value)
+        client.on_connect = lambda _, __, flags, code, ___: self._note(
+            self.connects.append, (code.value, flags.session_present)
+        )
+        client.on_disconnect = lambda _, __, ___, code, ____: self._note(
+            self.disconnects.append, code.value
+        )
         client.on_message = lambda _, __, message: self._note(self.messages.append, message)
-        client.on_publish = lambda _, __, number, code, ___: self._note(self.answers.update, {number: code.value})
-        client.on_subscribe = lambda _, __, number, codes, ___: self._note(self.answers.update, {number: codes[0].value})
+        client.on_publish = lambda _, __, number, code, ___: self._note(
+            self.answers.update, {number: code.value}
+        )
+        client.on_subscribe = lambda _, __, number, codes, ___: self._note(
+            self.answers.update, {number: codes[0].value}
+        )
 
     def _note(self, add: Callable[[Any], None], value: object) -> None:
         with self._changed:
@@ -124,9 +139,15 @@ class Device:
         """Returns the granted QoS, or a reason code."""
         return self._answer(self.client.subscribe(pattern, qos)[1])
 
-    def publish(self, topic: str, payload: str | bytes, qos: int = 1, *, retain: bool = False, **values: Any) -> int:
+    def publish(
+        self, topic: str, payload: str | bytes, qos: int = 1, *, retain: bool = False, **values: Any
+    ) -> int:
         """Returns the reason code. `values` are properties."""
-        return self._answer(self.client.publish(topic, payload, qos, retain, properties(**values) if values else None).mid)
+        return self._answer(
+            self.client.publish(
+                topic, payload, qos, retain, properties(**values) if values else None
+            ).mid
+        )
 
     def take(self, count: int = 1) -> list[paho.MQTTMessage]:
         """Remove the next messages from `messages`."""

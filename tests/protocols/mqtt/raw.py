@@ -66,28 +66,48 @@ def written(packet: Incoming, version: int) -> bytes:
     of = write_properties if version == V5 else lambda _: b""
     match packet:
         case Connect(will=will):
-            flags = packet.is_clean << 1 | (packet.password is not None) << 6 | (packet.user is not None) << 7
+            flags = (
+                packet.is_clean << 1
+                | (packet.password is not None) << 6
+                | (packet.user is not None) << 7
+            )
             rest = write_text(packet.client_id)
             if will is not None:
                 flags |= 4 | will.qos << 3 | will.retain << 5
                 rest += of(will.properties) + write_text(will.topic) + write_binary(will.payload)
             rest += b"" if packet.user is None else write_text(packet.user)
             rest += b"" if packet.password is None else write_binary(packet.password)
-            head = write_text("MQTT") + bytes((packet.version, flags)) + write_u16(packet.keep_alive_s)
+            head = (
+                write_text("MQTT") + bytes((packet.version, flags)) + write_u16(packet.keep_alive_s)
+            )
             return framed(0x10, head + of(packet.properties) + rest)
         case Subscribe(filters=filters):
             ids = tuple({each.subscription_id for each in filters} - {0})
-            rest = b"".join(write_text(each.pattern) + write_byte(_options(each)) for each in filters)
-            return framed(0x82, write_u16(packet.packet_id) + of(Properties(subscription_ids=ids)) + rest)
+            rest = b"".join(
+                write_text(each.pattern) + write_byte(_options(each)) for each in filters
+            )
+            return framed(
+                0x82, write_u16(packet.packet_id) + of(Properties(subscription_ids=ids)) + rest
+            )
         case Unsubscribe():
-            return framed(0xA2, write_u16(packet.packet_id) + of(NO_PROPERTIES) + b"".join(map(write_text, packet.patterns)))
+            return framed(
+                0xA2,
+                write_u16(packet.packet_id)
+                + of(NO_PROPERTIES)
+                + b"".join(map(write_text, packet.patterns)),
+            )
         case Ping():
             return b"\xc0\0"
     return codec.encode(packet, version) or b"\xe0\0"  # the others are the same in both directions
 
 
 def _options(wanted: Filter) -> int:
-    return wanted.qos | wanted.no_local << 2 | wanted.retain_as_published << 3 | wanted.retain_handling << 4
+    return (
+        wanted.qos
+        | wanted.no_local << 2
+        | wanted.retain_as_published << 3
+        | wanted.retain_handling << 4
+    )
 
 
 def parsed(first: int, data: bytes, version: int) -> Outgoing:
@@ -106,10 +126,16 @@ def parsed(first: int, data: bytes, version: int) -> Outgoing:
     if kind == 3:
         topic, qos = body.text(), first >> 1 & 3
         packet_id, of_message = body.u16() if qos else 0, properties()
-        return Publish(topic, body.rest(), qos, bool(first & 1), bool(first & 8), packet_id, of_message)
+        return Publish(
+            topic, body.rest(), qos, bool(first & 1), bool(first & 8), packet_id, of_message
+        )
     if kind in (9, 11):
         packet_id, of_reply = body.u16(), properties()
-        return SubAck(packet_id, list(body.rest()), of_reply) if kind == 9 else UnsubAck(packet_id, list(body.rest()))
+        return (
+            SubAck(packet_id, list(body.rest()), of_reply)
+            if kind == 9
+            else UnsubAck(packet_id, list(body.rest()))
+        )
     if kind in (13, 14):
         return Ping() if kind == 13 else Disconnect(reason(), properties())
     return Ack(AckKind(kind), body.u16(), reason(), properties())
@@ -143,7 +169,11 @@ class RawDevice:
 
     def send(self, *packets: Incoming | bytes) -> None:
         """Send packets or bytes in one write."""
-        self.socket.sendall(b"".join(each if isinstance(each, bytes) else written(each, self.version) for each in packets))
+        self.socket.sendall(
+            b"".join(
+                each if isinstance(each, bytes) else written(each, self.version) for each in packets
+            )
+        )
 
     def packet(self) -> Outgoing:
         """The next packet. Raises Closed."""
@@ -164,8 +194,16 @@ class RawDevice:
     def connect(self, client_id: str = "", *, version: int = V5, **values: Any) -> Self:
         """Send CONNECT, and wait for the CONNACK. `values`: fields of `Connect`, and of its properties."""
         self.version = version
-        properties = Properties(**{name: values.pop(name) for name in _ALL.intersection(values) - {"user"}})
-        self.send(Connect(version, client_id, **{"is_clean": True, "keep_alive_s": 0, "properties": properties, **values}))
+        properties = Properties(
+            **{name: values.pop(name) for name in _ALL.intersection(values) - {"user"}}
+        )
+        self.send(
+            Connect(
+                version,
+                client_id,
+                **{"is_clean": True, "keep_alive_s": 0, "properties": properties, **values},
+            )
+        )
         self.connack = self.next_of(ConnAck)
         return self
 
@@ -178,10 +216,27 @@ class RawDevice:
         self.send(Unsubscribe(next(self._ids), list(patterns)))
         return self.next_of(UnsubAck).results
 
-    def publish(self, topic: str, payload: bytes = b"", qos: int = 1, *, retain: bool = False, **properties: Any) -> Ack | None:
+    def publish(
+        self,
+        topic: str,
+        payload: bytes = b"",
+        qos: int = 1,
+        *,
+        retain: bool = False,
+        **properties: Any,
+    ) -> Ack | None:
         """Returns the last reply of the broker; None for QoS 0."""
         packet_id = next(self._ids) if qos else 0
-        self.send(Publish(topic, payload, qos, retain, packet_id=packet_id, properties=Properties(**properties)))
+        self.send(
+            Publish(
+                topic,
+                payload,
+                qos,
+                retain,
+                packet_id=packet_id,
+                properties=Properties(**properties),
+            )
+        )
         reply = self.next_of(Ack) if qos else None
         if reply is not None and qos == 2 and reply.reason < 0x80:
             self.send(Ack(AckKind.PUBREL, packet_id))

@@ -59,7 +59,9 @@ class SimulatedDevice:
         self.caller = Port(host.broker, "mqtt", next(_numbers))
         self.caller.presence.ping = lambda: True
         timers = TimerHeap(lambda _: None, lambda _: None)  # only for grants that end
-        self.permissions = SessionAccess(host.broker.access, _ADDRESS, host.clock, timers, lambda: None)
+        self.permissions = SessionAccess(
+            host.broker.access, _ADDRESS, host.clock, timers, lambda: None
+        )
         self.user, self.closed_for = user, ""
         self.caller.access = self.permissions.begin(
             Identity(Principal(user, frozenset(groups)), "key", "") if user else ANONYMOUS
@@ -67,16 +69,27 @@ class SimulatedDevice:
         self.caller.account = Principal(user)
         self.packets: list[Outgoing] = []
         connect = Connect(
-            V5, client_id, is_clean, 0, will=will, properties=Properties(**{"session_expiry_s": 86_400, **properties})
+            V5,
+            client_id,
+            is_clean,
+            0,
+            will=will,
+            properties=Properties(**{"session_expiry_s": 86_400, **properties}),
         )
-        self.conversation = Hub(host.broker, host.broker.parts[MqttSessions]).open_conversation(self, connect)
+        self.conversation = Hub(host.broker, host.broker.parts[MqttSessions]).open_conversation(
+            self, connect
+        )
         if self.closed_for:
             self.conversation.on_closed(None)
         self._loop.run()
 
-    def publish(self, topic: str, payload: bytes = b"x", *, retain: bool = False, **properties: Any) -> int:
+    def publish(
+        self, topic: str, payload: bytes = b"x", *, retain: bool = False, **properties: Any
+    ) -> int:
         """Returns the reason code of the PUBACK."""
-        self.conversation.on_publications([Publish(topic, payload, 1, retain, packet_id=1, properties=Properties(**properties))])
+        self.conversation.on_publications(
+            [Publish(topic, payload, 1, retain, packet_id=1, properties=Properties(**properties))]
+        )
         self._loop.run()
         [ack] = [each for each in self.packets if isinstance(each, Ack)]
         self.packets.remove(ack)

@@ -15,11 +15,17 @@ from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.support.asking import Family
 from tests.support.later import Scene
 
-pytest.importorskip("broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed")
+pytest.importorskip(
+    "broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed"
+)
 
 Json = dict[str, Any]
 PLACE, NAME = "acme/plant/weather", "acme.plant.weather"
-CARDS, REQUESTS, REPLIES = f"$a2a/v1/discovery/{PLACE}", f"$a2a/v1/request/{PLACE}", "$a2a/v1/reply/acme/plant/app/1"
+CARDS, REQUESTS, REPLIES = (
+    f"$a2a/v1/discovery/{PLACE}",
+    f"$a2a/v1/request/{PLACE}",
+    "$a2a/v1/reply/acme/plant/app/1",
+)
 CARD = '{ "name": "Weather",\r\n "description": "Forecasts", "n": 1.0, "signatures": [{"protected": "e30", "signature": "AA"}]}'
 OFFLINE = (("a2a-status", "offline"), ("a2a-status-source", "lwt"))
 TOPICS = "eve may publish, subscribe $a2a.>\nboss may manage $agents.>"
@@ -89,10 +95,18 @@ def submit(scene: Scene) -> str:
     return f"{NAME}.{scene.client('boss').send(NAME, b'Oslo', task='new')['task']}"
 
 
-def respond(agent: SimulatedDevice, request: Publish, state: str = "", text: str = "", **fields: object) -> None:
+def respond(
+    agent: SimulatedDevice, request: Publish, state: str = "", text: str = "", **fields: object
+) -> None:
     status = {"state": f"TASK_STATE_{state}", "message": {"parts": [{"text": text}]}}
-    payload, asked = json.dumps(fields or {"result": {"statusUpdate": {"status": status}}}).encode(), request.properties
-    assert agent.publish(asked.response_topic or "", payload, correlation_data=asked.correlation_data) == 0
+    payload, asked = (
+        json.dumps(fields or {"result": {"statusUpdate": {"status": status}}}).encode(),
+        request.properties,
+    )
+    assert (
+        agent.publish(asked.response_topic or "", payload, correlation_data=asked.correlation_data)
+        == 0
+    )
 
 
 def message_in(request: Publish) -> Json:
@@ -111,10 +125,17 @@ def test_task_has_output_a_question_and_a_result(scene: Scene) -> None:
     command(scene, f"TASK.ANSWER.{task}", answer="today")
     scene.host.advance(2)
     [second] = take(agent)
-    assert (message_in(second)["taskId"], message_in(second)["parts"]) == (message_in(first)["taskId"], [{"text": "today"}])
+    assert (message_in(second)["taskId"], message_in(second)["parts"]) == (
+        message_in(first)["taskId"],
+        [{"text": "today"}],
+    )
     respond(agent, first, "FAILED", "late")
     for text in ("sun", "ny"):
-        respond(agent, second, result={"artifactUpdate": {"artifact": {"parts": [{"text": text}]}, "append": True}})
+        respond(
+            agent,
+            second,
+            result={"artifactUpdate": {"artifact": {"parts": [{"text": text}]}, "append": True}},
+        )
     respond(agent, second, "COMPLETED")
     assert command(scene, f"TASK.GET.{task}")["result"] == "sunny"
     assert not take(observer)
@@ -123,13 +144,23 @@ def test_task_has_output_a_question_and_a_result(scene: Scene) -> None:
 def test_registry_follows_the_retained_card(scene: Scene) -> None:
     agent = start_agent(scene, session_expiry_s=0)
     assert statuses(scene) == ["online"]
-    assert json.loads(command(scene, "AGENT.DISCOVER")["agents"][0]["agent_info"])["agent_card"] == CARD
+    assert (
+        json.loads(command(scene, "AGENT.DISCOVER")["agents"][0]["agent_info"])["agent_card"]
+        == CARD
+    )
     agent.close()
     scene.host.advance(1)
     assert statuses(scene) == ["offline"]
     tool = device(scene, "tool", CARDS)
-    assert [(each.payload.decode(), each.properties.user) for each in take(tool)] == [(CARD, OFFLINE)]
-    assert tool.publish(CARDS, b"", retain=True) == tool.publish(CARDS, b"", retain=True) == tool.publish(CARDS, b"{}") == 0
+    assert [(each.payload.decode(), each.properties.user) for each in take(tool)] == [
+        (CARD, OFFLINE)
+    ]
+    assert (
+        tool.publish(CARDS, b"", retain=True)
+        == tool.publish(CARDS, b"", retain=True)
+        == tool.publish(CARDS, b"{}")
+        == 0
+    )
     assert tool.publish(CARDS, b"[" * 5000, retain=True) == Reason.IMPLEMENTATION_ERROR
     assert statuses(scene) == []
     assert tool.publish(CARDS, CARD.encode("utf-8-sig"), retain=True, message_expiry_s=5) == 0
@@ -165,7 +196,9 @@ def test_card_that_a_tool_removes_does_not_return(scene: Scene) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reply", [{"state": "FAILED"}, {"error": {"code": -32004}}, {"result": {"task": 7}}])
+@pytest.mark.parametrize(
+    "reply", [{"state": "FAILED"}, {"error": {"code": -32004}}, {"result": {"task": 7}}]
+)
 def test_failure_is_repeated_with_a_new_id(scene: Scene, reply: Json) -> None:
     agent, task = start_agent(scene), submit(scene)
     [first] = take(agent)
@@ -189,13 +222,23 @@ def test_silent_agent_is_asked_again_and_canceled(scene: Scene) -> None:
     [probe] = take(agent)
     respond(agent, probe, error={"code": -32005})
     command(scene, f"TASK.CANCEL.{task}")
-    assert [json.loads(each.payload)["method"] for each in (probe, *take(agent))] == ["GetTask", "CancelTask"]
+    assert [json.loads(each.payload)["method"] for each in (probe, *take(agent))] == [
+        "GetTask",
+        "CancelTask",
+    ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("missing", ["", "manage $agents.acme.>", "receive acme.>"])
 def test_agent_needs_its_grants(scene: Scene, missing: str) -> None:
-    scene.grant(TOPICS, *(f"eve may {each}" for each in ("manage $agents.acme.>", "receive acme.>") if each != missing))
+    scene.grant(
+        TOPICS,
+        *(
+            f"eve may {each}"
+            for each in ("manage $agents.acme.>", "receive acme.>")
+            if each != missing
+        ),
+    )
     command(scene, "MAILBOX.CREATE", name=NAME)
     agent = start_agent(scene, user="eve")
     submit(scene)
@@ -204,10 +247,18 @@ def test_agent_needs_its_grants(scene: Scene, missing: str) -> None:
 
 @pytest.mark.slow
 def test_topics_need_their_grants(scene: Scene) -> None:
-    scene.grant("eve may publish $a2a.v1.request.>", "eve may subscribe $a2a.v1.reply.acme.>", "eve may publish >")
+    scene.grant(
+        "eve may publish $a2a.v1.request.>",
+        "eve may subscribe $a2a.v1.reply.acme.>",
+        "eve may publish >",
+    )
     app = device(scene, "app", REPLIES, user="eve")
     assert app.publish(REQUESTS, response_topic=REPLIES) == 0
-    assert app.publish(REQUESTS, response_topic=CARDS) == app.publish(CARDS, retain=True) == Reason.NOT_AUTHORIZED
+    assert (
+        app.publish(REQUESTS, response_topic=CARDS)
+        == app.publish(CARDS, retain=True)
+        == Reason.NOT_AUTHORIZED
+    )
 
 
 # --- Agents of mq9 ------------------------------------------------------------------------------------------------------
@@ -230,16 +281,27 @@ def responses(app: SimulatedDevice) -> list[Json]:
 
 
 def new_message(text: str = "Oslo", **fields: str) -> Json:
-    return {"messageId": text, "taskId": str(uuid4()), "contextId": "talk 1", "parts": [{"text": text}], **fields}
+    return {
+        "messageId": text,
+        "taskId": str(uuid4()),
+        "contextId": "talk 1",
+        "parts": [{"text": text}],
+        **fields,
+    }
 
 
 def fetch(scene: Scene) -> list[Json]:
     config = {"fence": True, "max_wait_ms": 0, "deliver": "earliest"}
-    return command(scene, f"MSG.FETCH.{NAME}", group_name="workers", encoding="text", config=config)["messages"]
+    return command(
+        scene, f"MSG.FETCH.{NAME}", group_name="workers", encoding="text", config=config
+    )["messages"]
 
 
 def states_in(replies: list[Json]) -> list[str]:
-    return [each["result"]["statusUpdate"]["status"]["state"].removeprefix("TASK_STATE_") for each in replies]
+    return [
+        each["result"]["statusUpdate"]["status"]["state"].removeprefix("TASK_STATE_")
+        for each in replies
+    ]
 
 
 def test_request_is_one_task_with_a_question(scene: Scene) -> None:
@@ -253,40 +315,76 @@ def test_request_is_one_task_with_a_question(scene: Scene) -> None:
     assert states_in(responses(app)) == ["WORKING", "INPUT_REQUIRED"]
     move_slots(scene)
     assert states_in(ask(app, "SendMessage", message=message))[-1] == "INPUT_REQUIRED"
-    assert ask(app, "SendMessage", message=message | {"contextId": "other"})[0]["error"]["code"] == -32602
-    assert states_in(ask(app, "SendMessage", message=new_message("today", taskId=message["taskId"]))) == ["SUBMITTED"]
+    assert (
+        ask(app, "SendMessage", message=message | {"contextId": "other"})[0]["error"]["code"]
+        == -32602
+    )
+    assert states_in(
+        ask(app, "SendMessage", message=new_message("today", taskId=message["taskId"]))
+    ) == ["SUBMITTED"]
     [answer] = fetch(scene)
     assert (job["payload"], answer["payload"]) == ("Oslo", '"today"')
     command(scene, f"TASK.UPDATE.{task}", fence=answer["fence"], state="completed", result="sunny")
     artifact, end = responses(app)
-    assert (artifact["result"]["artifactUpdate"]["artifact"]["parts"], states_in([end])) == ([{"text": "sunny"}], ["COMPLETED"])
+    assert (artifact["result"]["artifactUpdate"]["artifact"]["parts"], states_in([end])) == (
+        [{"text": "sunny"}],
+        ["COMPLETED"],
+    )
     assert ask(app, "GetTask", id=message["taskId"])[0]["result"]["contextId"] == "talk 1"
 
 
 @pytest.mark.parametrize("binding", ["JSONRPC", "urn:mq9:a2a:v1"])
 def test_question_of_a_subtask_is_one_of_the_task(scene: Scene, binding: str) -> None:
-    offer(scene, agent_card={"supportedInterfaces": [{"url": f"mq9://broker/{NAME}", "protocolBinding": binding}]})
+    offer(
+        scene,
+        agent_card={
+            "supportedInterfaces": [{"url": f"mq9://broker/{NAME}", "protocolBinding": binding}]
+        },
+    )
     app, message = device(scene, "app", REPLIES), new_message()
     ask(app, "SendMessage", message=message)
     family = Family(scene.host.client().command, NAME)
     family.ask({"unit": "Celsius?"}, type="boolean")
     assert states_in(responses(app)) == ["INPUT_REQUIRED"]
     status = ask(app, "GetTask", id=message["taskId"])[0]["result"]["status"]
-    assert (status["state"], status["message"]["parts"]) == ("TASK_STATE_INPUT_REQUIRED", [{"data": {"unit": "Celsius?"}}])
+    assert (status["state"], status["message"]["parts"]) == (
+        "TASK_STATE_INPUT_REQUIRED",
+        [{"data": {"unit": "Celsius?"}}],
+    )
     ask(app, "SendMessage", message=new_message("yes", taskId=message["taskId"]))
     assert family.answers() == ["true"]
-    assert ask(app, "GetTask", id=message["taskId"])[0]["result"]["status"]["state"] == "TASK_STATE_WORKING"
+    assert (
+        ask(app, "GetTask", id=message["taskId"])[0]["result"]["status"]["state"]
+        == "TASK_STATE_WORKING"
+    )
 
 
 @pytest.mark.slow
 def test_executor_gets_and_returns_a2a(scene: Scene) -> None:
-    offer(scene, agent_card={"supportedInterfaces": [{"url": f"mq9://broker/{NAME}", "protocolBinding": "urn:mq9:a2a:v1"}]})
-    app, message, artifact = device(scene, "app", REPLIES), new_message(), {"artifactId": "a", "parts": [{"text": "sunny"}]}
+    offer(
+        scene,
+        agent_card={
+            "supportedInterfaces": [
+                {"url": f"mq9://broker/{NAME}", "protocolBinding": "urn:mq9:a2a:v1"}
+            ]
+        },
+    )
+    app, message, artifact = (
+        device(scene, "app", REPLIES),
+        new_message(),
+        {"artifactId": "a", "parts": [{"text": "sunny"}]},
+    )
     ask(app, "SendMessage", message=message)
     [job] = fetch(scene)
     assert json.loads(job["payload"]) == {"message": message | {"role": "ROLE_USER"}}
     result = {"task": {"artifacts": [artifact]}}
-    command(scene, f"TASK.UPDATE.{NAME}.{job['task']}", fence=job["fence"], state="completed", result=result)
+    command(
+        scene,
+        f"TASK.UPDATE.{NAME}.{job['task']}",
+        fence=job["fence"],
+        state="completed",
+        result=result,
+    )
     assert responses(app)[0]["result"]["artifactUpdate"]["artifact"] == artifact
 
 
@@ -294,18 +392,29 @@ def test_executor_gets_and_returns_a2a(scene: Scene) -> None:
 def test_wrong_and_canceled_requests_leave_no_work(scene: Scene) -> None:
     offer(scene)
     app, message = device(scene, "app", REPLIES), new_message()
-    replies = ask(app, "GetTask", id=message["taskId"]) + ask(app, "message/send") + ask(app, "SendMessage", message=7)
+    replies = (
+        ask(app, "GetTask", id=message["taskId"])
+        + ask(app, "message/send")
+        + ask(app, "SendMessage", message=7)
+    )
     replies += ask(app, "SendMessage", message=new_message(taskId="1"))
     assert [each["error"]["code"] for each in replies] == [-32001, -32601, -32602, -32005]
     ask(app, "SendMessage", message=message, configuration={"returnImmediately": True})
-    assert ask(app, "CancelTask", id=message["taskId"])[0]["result"]["status"]["state"] == "TASK_STATE_CANCELED"
+    assert (
+        ask(app, "CancelTask", id=message["taskId"])[0]["result"]["status"]["state"]
+        == "TASK_STATE_CANCELED"
+    )
     assert not fetch(scene)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("grants", "kinds"),
-    [(["send >"], []), (["receive $agents"], ["error"]), (["receive $agents.acme.>", "send acme.>"], ["result"])],
+    [
+        (["send >"], []),
+        (["receive $agents"], ["error"]),
+        (["receive $agents.acme.>", "send acme.>"], ["result"]),
+    ],
 )
 def test_requester_needs_its_grants(scene: Scene, grants: list[str], kinds: list[str]) -> None:
     scene.grant(TOPICS, *(f"eve may {each}" for each in grants))
@@ -326,9 +435,14 @@ def test_discovery_shows_only_what_a_user_may_find(scene: Scene) -> None:
 
     def news(seconds: int) -> list[tuple[str, bool, str]]:
         scene.host.advance(seconds)
-        return [(each.topic, bool(each.payload), dict(each.properties.user)["a2a-status"]) for each in take(app)]
+        return [
+            (each.topic, bool(each.payload), dict(each.properties.user)["a2a-status"])
+            for each in take(app)
+        ]
 
-    assert [(each.topic, each.payload.decode(), each.retain) for each in take(app)] == [(CARDS, CARD, True)]
+    assert [(each.topic, each.payload.decode(), each.retain) for each in take(app)] == [
+        (CARDS, CARD, True)
+    ]
     offer(scene, "hr.hire")
     offer(scene, "acme.news")
     assert news(2) == [("$a2a/v1/discovery/acme/default/news", True, "online")]

@@ -14,7 +14,9 @@ import mq9
 from tests.cluster.processes import Cluster
 from tests.support.server import ServerProcess
 
-pytest.importorskip("broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed")
+pytest.importorskip(
+    "broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed"
+)
 sdk = pytest.importorskip("a2a_over_mqtt", reason="the SDK is optional")
 aiomqtt = pytest.importorskip("aiomqtt", reason="it comes with the SDK")
 pytestmark = pytest.mark.anyio
@@ -33,7 +35,10 @@ async def shout(text: str) -> str:
 
 
 def place(port: int) -> dict[str, Any]:
-    return {"mqtt": sdk.MqttConfig(host="127.0.0.1", port=port), "topics": sdk.TopicSpace(org="acme", unit="plant")}
+    return {
+        "mqtt": sdk.MqttConfig(host="127.0.0.1", port=port),
+        "topics": sdk.TopicSpace(org="acme", unit="plant"),
+    }
 
 
 async def wait_for_cards(port: int) -> None:
@@ -48,10 +53,16 @@ async def wait_for_cards(port: int) -> None:
 
 @asynccontextmanager
 async def agents(client: mq9.Client, port: int) -> AsyncIterator[None]:
-    card = sdk.build_card(name="Weather", description="Forecasts the weather", url=f"mqtt://127.0.0.1:{port}")
+    card = sdk.build_card(
+        name="Weather", description="Forecasts the weather", url=f"mqtt://127.0.0.1:{port}"
+    )
     job = asyncio.create_task(Weather(agent_id="weather", card=card, **place(port)).run())
     try:
-        async with asyncio.timeout(90), client.agent("acme.plant.shout", "Shouts", card=OFFER) as me, me.work(shout):
+        async with (
+            asyncio.timeout(90),
+            client.agent("acme.plant.shout", "Shouts", card=OFFER) as me,
+            me.work(shout),
+        ):
             await wait_for_cards(port)
             while not await client.agent_discover("weather"):
                 pass  # the registration follows the card
@@ -64,12 +75,18 @@ async def agents(client: mq9.Client, port: int) -> AsyncIterator[None]:
 async def call_all(client: mq9.Client, port: int) -> None:
     async def ask(agent: str) -> str:
         request = sdk.A2ARequest(text="Oslo", request_id="1").to_json()
-        return dict([part async for part in sdk.Requester(**place(port)).stream(agent, request, "1")])["artifact"]
+        return dict(
+            [part async for part in sdk.Requester(**place(port)).stream(agent, request, "1")]
+        )["artifact"]
 
     async def submit() -> object:
         return await (await client.submit("acme.plant.weather", "Rome")).result()
 
-    assert await asyncio.gather(ask("weather"), ask("shout"), submit()) == ["sunny in Oslo", "OSLO", "sunny in Rome"]
+    assert await asyncio.gather(ask("weather"), ask("shout"), submit()) == [
+        "sunny in Oslo",
+        "OSLO",
+        "sunny in Rome",
+    ]
 
 
 @pytest.mark.slow
@@ -81,7 +98,10 @@ async def test_both_directions(shared_mqtt: ServerProcess) -> None:
 @pytest.mark.long
 async def test_both_directions_while_brokers_are_killed(tmp_path: Path) -> None:
     """The SDK does not reconnect, so its agent starts again after the end of its own broker."""
-    async with Cluster(tmp_path, metas=1, mqtt_port=0) as cluster, mq9.connect([each.url for each in cluster.running]) as client:
+    async with (
+        Cluster(tmp_path, metas=1, mqtt_port=0) as cluster,
+        mq9.connect([each.url for each in cluster.running]) as client,
+    ):
         first, second, _ = (each.mqtt_port for each in cluster.running)
         async with agents(client, first):
             await call_all(client, second)

@@ -41,7 +41,9 @@ MQTT_JS_LINES: Final = [
     "PREFIX/queued while offline qos=1",
 ]
 each_version = pytest.mark.parametrize("version", VERSIONS)
-needs_tools = pytest.mark.skipif(not shutil.which("mosquitto_sub"), reason="mosquitto_sub is missing (Debian: mosquitto-clients)")
+needs_tools = pytest.mark.skipif(
+    not shutil.which("mosquitto_sub"), reason="mosquitto_sub is missing (Debian: mosquitto-clients)"
+)
 
 
 class Site(NamedTuple):
@@ -54,18 +56,51 @@ class Site(NamedTuple):
     def port(self, *, websocket: bool = False) -> int:
         return self.server.mqtt_ws_port if websocket else self.server.mqtt_port
 
-    def device(self, name: str, version: str = "5.0", *, is_persistent: bool = False, websocket: bool = False) -> Device:
-        device = Device(name, self.port(websocket=websocket), version=version, is_persistent=is_persistent, websocket=websocket)
-        return device.with_tls(client_context(self.authority, self.pair)) if self.authority else device
+    def device(
+        self,
+        name: str,
+        version: str = "5.0",
+        *,
+        is_persistent: bool = False,
+        websocket: bool = False,
+    ) -> Device:
+        device = Device(
+            name,
+            self.port(websocket=websocket),
+            version=version,
+            is_persistent=is_persistent,
+            websocket=websocket,
+        )
+        return (
+            device.with_tls(client_context(self.authority, self.pair)) if self.authority else device
+        )
 
     def agent(self) -> mq9.SyncClient:
-        return mq9.connect_sync(self.server.url, tls=client_context(self.authority, self.pair) if self.authority else None)
+        return mq9.connect_sync(
+            self.server.url,
+            tls=client_context(self.authority, self.pair) if self.authority else None,
+        )
 
     def tool(self, name: str, version: str, *arguments: str) -> list[str]:
         """The command line of a mosquitto tool."""
-        command = [f"mosquitto_{name}", "-h", HOST, "-p", str(self.port()), "-V", version.replace(".0", "").replace(".", "")]
+        command = [
+            f"mosquitto_{name}",
+            "-h",
+            HOST,
+            "-p",
+            str(self.port()),
+            "-V",
+            version.replace(".0", "").replace(".", ""),
+        ]
         if self.pair:
-            command += ["--cafile", str(self.pair.ca), "--cert", str(self.pair.cert), "--key", str(self.pair.key)]
+            command += [
+                "--cafile",
+                str(self.pair.ca),
+                "--cert",
+                str(self.pair.cert),
+                "--key",
+                str(self.pair.key),
+            ]
         return [*command, *arguments]
 
 
@@ -79,8 +114,14 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("secure")
     authority = Authority(directory)
     (directory / "access").write_text(GRANTS)
-    values: dict[str, Any] = {"tls_verify": True, "access_file": directory / "access", **authority.issue("broker").settings()}
-    server = ServerProcess(directory, mqtt_port=0, mqtt_ws_port=0, embedding="none", **values).start()
+    values: dict[str, Any] = {
+        "tls_verify": True,
+        "access_file": directory / "access",
+        **authority.issue("broker").settings(),
+    }
+    server = ServerProcess(
+        directory, mqtt_port=0, mqtt_ws_port=0, embedding="none", **values
+    ).start()
     yield Site(server, authority, authority.issue("sensor", hosts=["sensor.example.org"]))
     assert server.stop() == 0
     server.check_log()
@@ -94,37 +135,53 @@ def site(request: pytest.FixtureRequest) -> Site:
 
 def run(command: list[str]) -> list[str]:
     """The lines that a program prints."""
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", timeout=TIMEOUT_S, check=False)
+    done = subprocess.run(
+        command, capture_output=True, encoding="utf-8", timeout=TIMEOUT_S, check=False
+    )
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     return done.stdout.splitlines()
 
 
 @each_version
 @pytest.mark.parametrize("websocket", [False, True], ids=["tcp", "websocket"])
-def test_paho_gets_its_messages_with_each_qos(site: Site, own_name: str, version: str, *, websocket: bool) -> None:
+def test_paho_gets_its_messages_with_each_qos(
+    site: Site, own_name: str, version: str, *, websocket: bool
+) -> None:
     payload = bytes(range(256)) * 400
     with site.device(own_name, version, websocket=websocket) as device:
         assert device.subscribe(f"{own_name}/+/v1.2 beta", 2) == 2
         for qos in (0, 1, 2):
             assert device.publish(f"{own_name}/{qos}/v1.2 beta", payload, qos) == 0
             (message,) = device.take()
-            assert (message.topic, message.qos, message.payload) == (f"{own_name}/{qos}/v1.2 beta", qos, payload)
+            assert (message.topic, message.qos, message.payload) == (
+                f"{own_name}/{qos}/v1.2 beta",
+                qos,
+                payload,
+            )
 
 
 @each_version
-def test_returning_device_gets_the_emergency_stop_first(site: Site, own_name: str, version: str) -> None:
+def test_returning_device_gets_the_emergency_stop_first(
+    site: Site, own_name: str, version: str
+) -> None:
     device = site.device(own_name, version, is_persistent=True)
     with site.agent() as agent, site.device(f"{own_name}-app") as app:
         agent.mailbox_create(own_name)
         with device:
-            assert [device.subscribe(pattern) for pattern in (f"{own_name}/news", f"$mq9/{own_name}/+")] == [1, 1]
+            assert [
+                device.subscribe(pattern) for pattern in (f"{own_name}/news", f"$mq9/{own_name}/+")
+            ] == [1, 1]
         agent.send(own_name, "update", priority="low")
         for number in range(40):
             app.publish(f"{own_name}/news", str(number))
         agent.send(own_name, "stop", priority="critical")
     with device:
         news = [f"{own_name}/news {number}" for number in range(40)]
-        assert device.texts(42) == [f"$mq9/{own_name}/critical stop", *news, f"$mq9/{own_name}/low update"]
+        assert device.texts(42) == [
+            f"$mq9/{own_name}/critical stop",
+            *news,
+            f"$mq9/{own_name}/low update",
+        ]
     assert device.connects == [(0, False), (0, True)]
 
 
@@ -134,7 +191,11 @@ def test_paho_gets_a_response_with_its_properties(site: Site, own_name: str) -> 
         service.subscribe(f"{own_name}/ask")
         device.subscribe(f"{own_name}/answer")
         device.publish(
-            f"{own_name}/ask", "?", ResponseTopic=f"{own_name}/answer", CorrelationData=b"\0\r\n\xff", UserProperty=pairs
+            f"{own_name}/ask",
+            "?",
+            ResponseTopic=f"{own_name}/answer",
+            CorrelationData=b"\0\r\n\xff",
+            UserProperty=pairs,
         )
         asked = vars(service.take()[0].properties)
         service.publish(asked["ResponseTopic"], "21", CorrelationData=asked["CorrelationData"])
@@ -145,19 +206,27 @@ def test_paho_gets_a_response_with_its_properties(site: Site, own_name: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("version", "forbidden"), [("3.1.1", 0x80), ("5.0", 0x87)])
-def test_certificate_decides_what_paho_may_do(secure: Site, own_name: str, version: str, forbidden: int) -> None:
+def test_certificate_decides_what_paho_may_do(
+    secure: Site, own_name: str, version: str, forbidden: int
+) -> None:
     assert secure.authority is not None
     with secure.device(own_name, version) as device:
         assert [device.subscribe(pattern) for pattern in ("public", "secret")] == [1, forbidden]
-    stranger = secure._replace(pair=secure.authority.issue("stranger", hosts=["stranger.example.org"]))
+    stranger = secure._replace(
+        pair=secure.authority.issue("stranger", hosts=["stranger.example.org"])
+    )
     with stranger.device(own_name, version) as device:
         assert device.connects[0][0] in (0x86, 0x87)  # wrong credentials, or not authorized
 
 
 @each_version
 @needs_tools
-def test_mosquitto_tools_use_sessions_and_mailboxes(site: Site, own_name: str, version: str) -> None:
-    session = site.tool("sub", version, "-c", "-i", own_name, "-q", "2", "-v", "-t", f"{own_name}/queued/#")
+def test_mosquitto_tools_use_sessions_and_mailboxes(
+    site: Site, own_name: str, version: str
+) -> None:
+    session = site.tool(
+        "sub", version, "-c", "-i", own_name, "-q", "2", "-v", "-t", f"{own_name}/queued/#"
+    )
     assert run([*session, "-E"]) == []
     with site.agent() as agent:
         agent.mailbox_create(own_name)
@@ -167,18 +236,26 @@ def test_mosquitto_tools_use_sessions_and_mailboxes(site: Site, own_name: str, v
             (f"$mq9/{own_name}/urgent", "1"),
         ):
             run(site.tool("pub", version, "-t", topic, "-m", "hello", "-q", *options))
-        assert [(each.payload, each.priority) for each in agent.fetch(own_name)] == [(b"hello", "urgent")]
+        assert [(each.payload, each.priority) for each in agent.fetch(own_name)] == [
+            (b"hello", "urgent")
+        ]
     assert run([*session, "-C", "1"]) == [f"{own_name}/queued/a hello"]
-    assert run(site.tool("sub", version, "-t", f"{own_name}/+", "-C", "1", "-F", "%t %r %p")) == [f"{own_name}/state 1 hello"]
-    assert run(site.tool("sub", version, "-t", f"$mq9/{own_name}/#", "-q", "1", "-C", "1", "-v")) == [
-        f"$mq9/{own_name}/urgent hello"
+    assert run(site.tool("sub", version, "-t", f"{own_name}/+", "-C", "1", "-F", "%t %r %p")) == [
+        f"{own_name}/state 1 hello"
     ]
+    assert run(
+        site.tool("sub", version, "-t", f"$mq9/{own_name}/#", "-q", "1", "-C", "1", "-v")
+    ) == [f"$mq9/{own_name}/urgent hello"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("scheme", "version"), [("mqtt", "4"), ("ws", "5"), ("mqtts", "5"), ("wss", "4")])
-def test_mqtt_js_works_as_a_device(request: pytest.FixtureRequest, own_name: str, scheme: str, version: str) -> None:
+@pytest.mark.parametrize(
+    ("scheme", "version"), [("mqtt", "4"), ("ws", "5"), ("mqtts", "5"), ("wss", "4")]
+)
+def test_mqtt_js_works_as_a_device(
+    request: pytest.FixtureRequest, own_name: str, scheme: str, version: str
+) -> None:
     command = prepare(MQTT_JS)
     site: Site = request.getfixturevalue("secure" if scheme in ("mqtts", "wss") else "plain")
     with site.agent() as agent:

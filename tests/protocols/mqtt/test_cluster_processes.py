@@ -45,23 +45,40 @@ async def test_acknowledged_messages_survive_kills_of_brokers(cluster: Cluster) 
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-async def test_session_follows_a_device_from_broker_to_broker(cluster: Cluster, version: str) -> None:
+async def test_session_follows_a_device_from_broker_to_broker(
+    cluster: Cluster, version: str
+) -> None:
     """Each time, the broker that the device has left is killed before the messages are published."""
     ports = ports_of(cluster)
     device = Device("truck", ports[0], version=version, is_persistent=True)
     with device:
-        assert [device.subscribe(pattern) for pattern in ("fleet/#", f"$mq9/{MAILBOXES[0]}/+")] == [1, 1]
+        assert [device.subscribe(pattern) for pattern in ("fleet/#", f"$mq9/{MAILBOXES[0]}/+")] == [
+            1,
+            1,
+        ]
     for number, name in enumerate(cluster.names):
         cluster.kill(name)
         await cluster.settled()
         with Device("office", ports[number - 1], version="5.0") as office:
-            assert office.publish("fleet/route", name) == office.publish(f"$mq9/{MAILBOXES[0]}/critical", name) == 0
+            assert (
+                office.publish("fleet/route", name)
+                == office.publish(f"$mq9/{MAILBOXES[0]}/critical", name)
+                == 0
+            )
         with device.moved_to(ports[number - 2]):
-            assert device.texts(2) == [f"$mq9/{MAILBOXES[0]}/critical {name}", f"fleet/route {name}"]
+            assert device.texts(2) == [
+                f"$mq9/{MAILBOXES[0]}/critical {name}",
+                f"fleet/route {name}",
+            ]
             device.publish("reports", "done")  # the broker has read the PUBACKs before it answers
         cluster.start(name)
         await cluster.settled()
-    assert [has_existed for code, has_existed in device.connects if not code] == [False, True, True, True]
+    assert [has_existed for code, has_existed in device.connects if not code] == [
+        False,
+        True,
+        True,
+        True,
+    ]
 
 
 async def test_second_connection_ends_the_one_on_another_broker(cluster: Cluster) -> None:
@@ -73,7 +90,11 @@ async def test_second_connection_ends_the_one_on_another_broker(cluster: Cluster
         with Device("truck", second, version="5.0", is_persistent=True) as new:
             old.wait("the end of its connection", lambda: bool(old.disconnects))
             office.publish("fleet/route", "north")
-            assert (new.connects, new.texts(), old.messages) == ([(0, True)], ["fleet/route north"], [])
+            assert (new.connects, new.texts(), old.messages) == (
+                [(0, True)],
+                ["fleet/route north"],
+                [],
+            )
 
 
 async def test_wills_are_published_when_a_broker_is_killed(cluster: Cluster) -> None:
@@ -88,7 +109,12 @@ async def test_wills_are_published_when_a_broker_is_killed(cluster: Cluster) -> 
             device.client.will_set(f"gone/{name}", name, qos=1, retain=True)
             stack.enter_context(device)
         cluster.kill("b0")
-        office.wait("all wills", lambda: {message.payload.decode() for message in office.messages} == names)
+        office.wait(
+            "all wills", lambda: {message.payload.decode() for message in office.messages} == names
+        )
         with Device("late", second) as late:
             late.subscribe("gone/+")
-            late.wait("all retained wills", lambda: {message.payload.decode() for message in late.messages} == names)
+            late.wait(
+                "all retained wills",
+                lambda: {message.payload.decode() for message in late.messages} == names,
+            )

@@ -51,9 +51,26 @@ def _packets(version: int) -> list[Incoming]:
     will = Publish("gone", b"\xff", 2, True, properties=of(will_delay_s=5, content_type="text"))
     options = Filter("a/#", 2, True, True, 2, 268_435_455) if version == V5 else Filter("a/#", 2)
     return [
-        Connect(version, "küche", False, 65_535, "anna", b"\0\xff", will, of(session_expiry_s=9, receive_maximum=2)),
+        Connect(
+            version,
+            "küche",
+            False,
+            65_535,
+            "anna",
+            b"\0\xff",
+            will,
+            of(session_expiry_s=9, receive_maximum=2),
+        ),
         Publish("a", b""),
-        Publish("a/b", bytes(200), 1, True, True, 7, of(user=(("k", "1"), ("k", "2")), correlation_data=b"\0", topic_alias=3)),
+        Publish(
+            "a/b",
+            bytes(200),
+            1,
+            True,
+            True,
+            7,
+            of(user=(("k", "1"), ("k", "2")), correlation_data=b"\0", topic_alias=3),
+        ),
         Publish("a", bytes(17_000), 2, packet_id=65_535),
         *(Ack(kind, 1) for kind in AckKind),
         Ack(AckKind.PUBACK, 2, 0x80 if version == V5 else 0, of(reason_text="no")),
@@ -65,7 +82,10 @@ def _packets(version: int) -> list[Incoming]:
 
 
 PACKETS = {version: _packets(version) for version in (V3, V5)}
-STREAMS = {version: b"".join(written(packet, version) for packet in packets) for version, packets in PACKETS.items()}
+STREAMS = {
+    version: b"".join(written(packet, version) for packet in packets)
+    for version, packets in PACKETS.items()
+}
 
 
 def _parse(data: bytes, cuts: list[int] | range = range(0)) -> list[Incoming | Reason]:
@@ -75,7 +95,9 @@ def _parse(data: bytes, cuts: list[int] | range = range(0)) -> list[Incoming | R
     try:
         for start, end in pairwise([0, *sorted(cuts), None]):
             parser.feed(data[start:end])
-            found.extend(each for each in iter(parser.next_packet, None) if not isinstance(each, Unfinished))
+            found.extend(
+                each for each in iter(parser.next_packet, None) if not isinstance(each, Unfinished)
+            )
     except MqttError as failure:
         found.append(failure.reason)
     return found
@@ -93,7 +115,9 @@ def test_stream_is_the_same_whole_and_byte_by_byte(version: int) -> None:
     st.lists(st.integers(-90, 330)),
     st.dictionaries(st.integers(-90, 330), st.integers(0, 255), max_size=3),
 )
-def test_damaged_stream_is_the_same_with_any_cuts(version: int, cuts: list[int], damage: dict[int, int]) -> None:
+def test_damaged_stream_is_the_same_with_any_cuts(
+    version: int, cuts: list[int], damage: dict[int, int]
+) -> None:
     """The parser raises nothing but MqttError."""
     stream = bytearray(STREAMS[version])
     for position, byte in damage.items():
@@ -132,7 +156,12 @@ INVALID = {
     "no filter": (written(Subscribe(1, []), V5), FORBIDDEN),
     "no pattern": (written(Unsubscribe(1, []), V5), FORBIDDEN),
     "many properties": (
-        written(Publish("a", b"", properties=Properties(user=(("", ""),) * (MQTT_PACKET_ITEMS_MAX + 1))), V5),
+        written(
+            Publish(
+                "a", b"", properties=Properties(user=(("", ""),) * (MQTT_PACKET_ITEMS_MAX + 1))
+            ),
+            V5,
+        ),
         Reason.PACKET_TOO_LARGE,
     ),
     "AUTH": (b"\xf0\0", FORBIDDEN),
@@ -154,7 +183,10 @@ INVALID_FIRST = {
     "reserved flag": (framed(0x10, b"\0\4MQTT\4\3\0\0\0\1a"), MALFORMED),
     "retain without will": (framed(0x10, b"\0\4MQTT\4\x22\0\0\0\1a"), MALFORMED),
     "password without user": (written(Connect(V3, "a", True, 0, password=b"x"), V3), MALFORMED),
-    "receive maximum 0": (written(Connect(V5, "a", True, 0, properties=Properties(receive_maximum=0)), V5), FORBIDDEN),
+    "receive maximum 0": (
+        written(Connect(V5, "a", True, 0, properties=Properties(receive_maximum=0)), V5),
+        FORBIDDEN,
+    ),
     "too large": (b"\x10" + write_varint(MQTT_CONNECT_BYTES_MAX), Reason.PACKET_TOO_LARGE),
 }
 
@@ -171,7 +203,11 @@ def test_invalid_first_packet_has_its_reason(name: str) -> None:
         (ConnAck(Reason.SUCCESS, True), "20020100", "2003010000"),
         (ConnAck(Reason.NOT_AUTHORIZED), "20020005", "2003008700"),
         (ConnAck(Reason.QUOTA_EXCEEDED), "20020003", "2003009700"),
-        (Publish("a", b"x", 1, True, True, 258, Properties(topic_alias=1)), "3b06000161010278", "3b0a00016101020323000178"),
+        (
+            Publish("a", b"x", 1, True, True, 258, Properties(topic_alias=1)),
+            "3b06000161010278",
+            "3b0a00016101020323000178",
+        ),
         (Publish("a", b"", is_duplicate=True), "3003000161", "300400016100"),
         (Ack(AckKind.PUBREL, 1), "62020001", "62020001"),
         (Ack(AckKind.PUBACK, 1, Reason.NOT_AUTHORIZED), "40020001", "400400018700"),
@@ -188,27 +224,38 @@ def test_packet_of_the_broker_has_these_bytes(packet: Outgoing, v3: str, v5: str
 # For each packet: the name of each property here and in paho, and a value.
 NAMES: dict[int, list[tuple[str, str, Any]]] = {
     PacketTypes.CONNACK: [
-        ("session_expiry_s", "SessionExpiryInterval", 70_000), ("assigned_client_id", "AssignedClientIdentifier", "ü"),
-        ("server_keep_alive_s", "ServerKeepAlive", 300), ("authentication_method", "AuthenticationMethod", "m"),
-        ("authentication_data", "AuthenticationData", b"\0"), ("response_information", "ResponseInformation", "r"),
-        ("server_reference", "ServerReference", "s"), ("reason_text", "ReasonString", "why"),
-        ("receive_maximum", "ReceiveMaximum", 9), ("topic_alias_maximum", "TopicAliasMaximum", 8),
-        ("maximum_qos", "MaximumQoS", 1), ("retain_available", "RetainAvailable", 0),
-        ("maximum_packet_size", "MaximumPacketSize", 99), ("wildcards_available", "WildcardSubscriptionAvailable", 1),
+        ("session_expiry_s", "SessionExpiryInterval", 70_000),
+        ("assigned_client_id", "AssignedClientIdentifier", "ü"),
+        ("server_keep_alive_s", "ServerKeepAlive", 300),
+        ("authentication_method", "AuthenticationMethod", "m"),
+        ("authentication_data", "AuthenticationData", b"\0"),
+        ("response_information", "ResponseInformation", "r"),
+        ("server_reference", "ServerReference", "s"),
+        ("reason_text", "ReasonString", "why"),
+        ("receive_maximum", "ReceiveMaximum", 9),
+        ("topic_alias_maximum", "TopicAliasMaximum", 8),
+        ("maximum_qos", "MaximumQoS", 1),
+        ("retain_available", "RetainAvailable", 0),
+        ("maximum_packet_size", "MaximumPacketSize", 99),
+        ("wildcards_available", "WildcardSubscriptionAvailable", 1),
         ("subscription_ids_available", "SubscriptionIdentifierAvailable", 0),
         ("shared_subscriptions_available", "SharedSubscriptionAvailable", 1),
     ],
     PacketTypes.WILLMESSAGE: [
-        ("payload_format", "PayloadFormatIndicator", 1), ("message_expiry_s", "MessageExpiryInterval", 5),
-        ("content_type", "ContentType", "t"), ("response_topic", "ResponseTopic", "a/b"),
-        ("correlation_data", "CorrelationData", b"\xff"), ("will_delay_s", "WillDelayInterval", 6),
+        ("payload_format", "PayloadFormatIndicator", 1),
+        ("message_expiry_s", "MessageExpiryInterval", 5),
+        ("content_type", "ContentType", "t"),
+        ("response_topic", "ResponseTopic", "a/b"),
+        ("correlation_data", "CorrelationData", b"\xff"),
+        ("will_delay_s", "WillDelayInterval", 6),
     ],
     PacketTypes.CONNECT: [
         ("request_problem_information", "RequestProblemInformation", 0),
         ("request_response_information", "RequestResponseInformation", 1),
     ],
     PacketTypes.PUBLISH: [
-        ("subscription_ids", "SubscriptionIdentifier", (20_000,)), ("topic_alias", "TopicAlias", 4),
+        ("subscription_ids", "SubscriptionIdentifier", (20_000,)),
+        ("topic_alias", "TopicAlias", 4),
         ("user", "UserProperty", (("b", "1"), ("a", ""), ("b", "2"))),
     ],
 }
@@ -216,7 +263,10 @@ NAMES: dict[int, list[tuple[str, str, Any]]] = {
 
 @pytest.mark.parametrize("kind", NAMES)
 def test_properties_have_the_bytes_of_paho(kind: int) -> None:
-    ours, theirs = Properties(**{name: value for name, _, value in NAMES[kind]}), PahoProperties(kind)  # type: ignore[no-untyped-call]  # paho
+    ours, theirs = (
+        Properties(**{name: value for name, _, value in NAMES[kind]}),
+        PahoProperties(kind),
+    )  # type: ignore[no-untyped-call]  # paho
     for _, name, value in NAMES[kind]:
         setattr(theirs, name, list(value) if isinstance(value, tuple) else value)
     data = theirs.pack()  # type: ignore[no-untyped-call]  # paho
@@ -238,8 +288,14 @@ def test_many_filters_are_read_in_steps() -> None:
 def test_fast_path_agrees_with_the_other_one(version: int) -> None:
     """A packet at the end of the input does not take it. Each variant has one changed bit."""
     start = written(Connect(version, "", True, 0), version) + written(Publish("t", b""), version)
-    for packet in (Publish("t", b""), Publish("t", b"x" * 130, 1, packet_id=1), Ack(AckKind.PUBACK, 1)):
+    for packet in (
+        Publish("t", b""),
+        Publish("t", b"x" * 130, 1, packet_id=1),
+        Ack(AckKind.PUBACK, 1),
+    ):
         for bit in range(72):
             data = bytearray(start + written(packet, version) + b"\xc0\0" * 3)
             data[len(start) + bit // 8] ^= 1 << bit % 8
-            assert _parse(bytes(data), []) == _parse(bytes(data), list(range(len(start), len(data))))
+            assert _parse(bytes(data), []) == _parse(
+                bytes(data), list(range(len(start), len(data)))
+            )

@@ -58,11 +58,15 @@ class Plant(Cluster):
         self.connect()
 
     def publish(self, *payloads: bytes) -> None:
-        self.device.conversation.on_publications([Publish("plant/1", each, 1, packet_id=1) for each in payloads])
+        self.device.conversation.on_publications(
+            [Publish("plant/1", each, 1, packet_id=1) for each in payloads]
+        )
         self.run()
 
     def confirmed(self) -> int:
-        return sum(isinstance(each, Ack) and each.reason == Reason.SUCCESS for each in self.device.packets)
+        return sum(
+            isinstance(each, Ack) and each.reason == Reason.SUCCESS for each in self.device.packets
+        )
 
     def stored(self) -> list[bytes]:
         body = {"deliver": "earliest", "encoding": "text", "config": {"max_wait_ms": 0}}
@@ -161,20 +165,26 @@ def test_publications_without_stored_copies_need_no_lease(plant: Plant) -> None:
 class AgentsOutOfReach:
     """The registry of a cluster in which a slot has no leader."""
 
-    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+    def find_mailbox_owner(
+        self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None
+    ) -> None:
         (on_unknown or partial(done, None))()
 
 
 def test_no_puback_while_an_agent_may_own_the_mailbox(plant: Plant) -> None:
     plant["a"].broker.agents = cast(Agents, AgentsOutOfReach())
     plant.device.version = V3
-    plant.device.conversation.on_publications([Publish(f"$mq9/{plant.address_at('a')}", b"x", 1, packet_id=1)])
+    plant.device.conversation.on_publications(
+        [Publish(f"$mq9/{plant.address_at('a')}", b"x", 1, packet_id=1)]
+    )
     plant.run()
     assert not any(isinstance(each, Ack) for each in plant.device.packets)
     assert not plant.device.is_ready()
 
 
-@pytest.mark.parametrize("codes", [("FORBIDDEN", "STORAGE_FAILED"), ("STORAGE_FAILED", "FORBIDDEN")])
+@pytest.mark.parametrize(
+    "codes", [("FORBIDDEN", "STORAGE_FAILED"), ("STORAGE_FAILED", "FORBIDDEN")]
+)
 def test_refusal_of_one_copy_hides_no_other_failure(codes: tuple[str, str]) -> None:
     results: list[Mq9Error | None] = []
     parts = Confirmation(2, results.append)
@@ -186,7 +196,8 @@ def test_refusal_of_one_copy_hides_no_other_failure(codes: tuple[str, str]) -> N
 def test_republished_message_reaches_device_and_queue() -> None:
     with closing(InProcessBroker(embedding="none")) as host:
         JsClient(host).request(
-            "$JS.API.STREAM.CREATE.S", {"name": "S", "subjects": ["in"], "republish": {"src": "in", "dest": "out"}}
+            "$JS.API.STREAM.CREATE.S",
+            {"name": "S", "subjects": ["in"], "republish": {"src": "in", "dest": "out"}},
         )
         offline(host, "away", "out")
         device = SimulatedDevice(host, is_clean=True, session_expiry_s=0)

@@ -16,7 +16,18 @@ from websockets.typing import Origin, Subprotocol
 
 from broker_node.protocols.mqtt.extension import MqttExtension
 from broker_node.protocols.mqtt.wire.codec import encode
-from broker_node.protocols.mqtt.wire.packets import V3, V5, Ack, ConnAck, Connect, Disconnect, Outgoing, Ping, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import (
+    V3,
+    V5,
+    Ack,
+    ConnAck,
+    Connect,
+    Disconnect,
+    Outgoing,
+    Ping,
+    Publish,
+    Reason,
+)
 from mq9.limits import MQTT_LOGIN_S, MQTT_RUN_MAX
 from tests.broker.hosted import HOST, Hosted
 from tests.protocols.mqtt.raw import Dial, RawDevice, framed, written
@@ -27,7 +38,9 @@ MQTT = [Subprotocol("mqtt")]
 
 
 def _start(**values: Any) -> Hosted:
-    return Hosted(mqtt_port=0, mqtt_ws_port=0, max_payload=64 * 1024, max_pending=2 * 1024 * 1024, **values)
+    return Hosted(
+        mqtt_port=0, mqtt_ws_port=0, max_payload=64 * 1024, max_pending=2 * 1024 * 1024, **values
+    )
 
 
 @pytest.fixture(scope="module")
@@ -68,11 +81,17 @@ def test_packets_before_the_connack_wait_for_it(device: Open, own_name: str) -> 
         (V3, framed(0x10, b"\0\6MQIsdp\3\2\0\0\0\1a"), [(ConnAck, 1)]),
         (V3, framed(0x10, b"\0\4MQTT\4\3\0\0\0\1a"), []),
         (V5, framed(0x10, b"\0\4MQTT\5\3\0\0\0\0\1a"), [(ConnAck, Reason.MALFORMED_PACKET)]),
-        (V5, framed(0x10, b"\0\4MQTT\5\2\0\0\4\x15\0\1m\0\1a"), [(ConnAck, Reason.BAD_AUTHENTICATION_METHOD)]),
+        (
+            V5,
+            framed(0x10, b"\0\4MQTT\5\2\0\0\4\x15\0\1m\0\1a"),
+            [(ConnAck, Reason.BAD_AUTHENTICATION_METHOD)],
+        ),
     ],
     ids=["HTTP", "3.1", "malformed 3.1.1", "malformed 5.0", "enhanced authentication"],
 )
-def test_wrong_first_packet_is_refused(device: Open, version: int, first: bytes, expected: list[tuple[type, int]]) -> None:
+def test_wrong_first_packet_is_refused(
+    device: Open, version: int, first: bytes, expected: list[tuple[type, int]]
+) -> None:
     client = device()
     client.version = version
     client.send(first)
@@ -80,12 +99,16 @@ def test_wrong_first_packet_is_refused(device: Open, version: int, first: bytes,
 
 
 @pytest.mark.parametrize("version", [V3, V5])
-def test_packets_before_an_error_have_their_effect(device: Open, own_name: str, version: int) -> None:
+def test_packets_before_an_error_have_their_effect(
+    device: Open, own_name: str, version: int
+) -> None:
     watcher = device().connect()
     watcher.subscribe(own_name)
     client = device().connect(version=version, will=Publish(own_name, b"will"), client_id=own_name)
     client.send(Publish(own_name, b"last"), Publish(own_name, bytes(100_000)))
-    assert _reasons(client.until_closed()) == ([(Disconnect, Reason.PACKET_TOO_LARGE)] if version == V5 else [])
+    assert _reasons(client.until_closed()) == (
+        [(Disconnect, Reason.PACKET_TOO_LARGE)] if version == V5 else []
+    )
     assert [watcher.message().payload, watcher.message().payload] == [b"last", b"will"]
 
 
@@ -94,7 +117,10 @@ def test_reason_has_its_text_only_if_the_client_takes_it(device: Open) -> None:
         client = device().connect("texts", **properties)
         ack = client.publish("$mq9/no.such.mailbox")
         client.send(b"\0\0")
-        return [isinstance(each, Ack | Disconnect) and bool(each.properties.reason_text) for each in (ack, client.packet())]
+        return [
+            isinstance(each, Ack | Disconnect) and bool(each.properties.reason_text)
+            for each in (ack, client.packet())
+        ]
 
     assert texts() == [True, True]
     assert texts(request_problem_information=0) == [False, True]
@@ -112,7 +138,10 @@ def test_client_without_connect_is_closed(hosted: Hosted, device: Open) -> None:
 def test_keep_alive_ends_only_silent_clients(hosted: Hosted, device: Open, own_name: str) -> None:
     patient = device().connect(keep_alive_s=0)
     patient.subscribe(own_name)
-    silent, active = device().connect(keep_alive_s=10, will=Publish(own_name, b"will")), device().connect(keep_alive_s=10)
+    silent, active = (
+        device().connect(keep_alive_s=10, will=Publish(own_name, b"will")),
+        device().connect(keep_alive_s=10),
+    )
     hosted.pass_time(14)
     assert (active.flush(), patient.flush()) == ([], [])
     hosted.pass_time(2)
@@ -122,7 +151,9 @@ def test_keep_alive_ends_only_silent_clients(hosted: Hosted, device: Open, own_n
     assert (len(active.until_closed()), patient.flush()) == (1, [])
 
 
-def test_client_that_does_not_read_stops_no_publisher(hosted: Hosted, device: Open, own_name: str) -> None:
+def test_client_that_does_not_read_stops_no_publisher(
+    hosted: Hosted, device: Open, own_name: str
+) -> None:
     watcher, publisher = device().connect(), device().connect()
     watcher.subscribe(f"{own_name}/state")
     slow = device().connect(will=Publish(f"{own_name}/state", b"gone"))
@@ -143,8 +174,16 @@ def test_connections_share_one_limit_and_end_with_a_reason(device: Open) -> None
         first = device(small).connect("first")
         with suppress(ConnectionError):
             assert device(small).until_closed() == []
-        (session,) = small.on_loop(lambda: [each for each in small.server.clients.sessions.values() if each.protocol == "mqtt"])
-        assert (session.name, session.version, small.server.broker.parts[MqttExtension].connections) == ("first", "5.0", 1)
+        (session,) = small.on_loop(
+            lambda: [
+                each for each in small.server.clients.sessions.values() if each.protocol == "mqtt"
+            ]
+        )
+        assert (
+            session.name,
+            session.version,
+            small.server.broker.parts[MqttExtension].connections,
+        ) == ("first", "5.0", 1)
         small.begin_drain()
         assert _reasons(first.until_closed()) == [(Disconnect, Reason.SERVER_SHUTTING_DOWN)]
         first.close()
@@ -161,7 +200,9 @@ def test_plain_client_on_the_websocket_port_is_closed(hosted: Hosted) -> None:
 
 def test_websocket_frames_may_cut_packets_anywhere(hosted: Hosted) -> None:
     stream = written(Connect(V3, "browser", True, 0), V3) + written(Ping(), V3)
-    with connect_websocket(f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}/mqtt", subprotocols=MQTT, proxy=None) as client:
+    with connect_websocket(
+        f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}/mqtt", subprotocols=MQTT, proxy=None
+    ) as client:
         assert client.subprotocol == "mqtt"
         for start in range(0, len(stream), 5):
             client.send(stream[start : start + 5])
@@ -172,12 +213,17 @@ def test_websocket_frames_may_cut_packets_anywhere(hosted: Hosted) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "status"), [({}, 400), ({"subprotocols": MQTT, "origin": Origin("https://example.org")}, 403)]
+    ("options", "status"),
+    [({}, 400), ({"subprotocols": MQTT, "origin": Origin("https://example.org")}, 403)],
 )
-def test_websocket_needs_subprotocol_and_origin(hosted: Hosted, options: dict[str, Any], status: int) -> None:
+def test_websocket_needs_subprotocol_and_origin(
+    hosted: Hosted, options: dict[str, Any], status: int
+) -> None:
     with (
         pytest.raises(InvalidStatus) as raised,
-        connect_websocket(f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}", proxy=None, **options),
+        connect_websocket(
+            f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}", proxy=None, **options
+        ),
     ):
         pass
     assert raised.value.response.status_code == status
@@ -185,7 +231,9 @@ def test_websocket_needs_subprotocol_and_origin(hosted: Hosted, options: dict[st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda each: each.name)
-def test_stop_of_the_broker_keeps_sessions_and_wills(start_server: Callable[..., ServerProcess], dial: Dial, number: int) -> None:
+def test_stop_of_the_broker_keeps_sessions_and_wills(
+    start_server: Callable[..., ServerProcess], dial: Dial, number: int
+) -> None:
     server = start_server(mqtt_port=0)
     keeps: dict[str, Any] = {"is_clean": False, "session_expiry_s": 600}
     watcher = dial(server).connect("watcher", **keeps)

@@ -14,10 +14,14 @@ __all__ = ["chromium"]  # a fixture
 
 
 @pytest.mark.slow
-def test_operator_sees_and_removes_an_mqtt_session(chromium: Browser, start_server: MakeServer) -> None:
+def test_operator_sees_and_removes_an_mqtt_session(
+    chromium: Browser, start_server: MakeServer
+) -> None:
     server = start_server(monitor_port=0, mqtt_port=0)
     with RawDevice(server.mqtt_port) as device, RawDevice(server.mqtt_port) as sender:
-        device.connect("<b>pump</b>", is_clean=False, session_expiry_s=7200).subscribe("plant/#", qos=1)
+        device.connect("<b>pump</b>", is_clean=False, session_expiry_s=7200).subscribe(
+            "plant/#", qos=1
+        )
         device.disconnect()
         sender.connect().publish("plant/stop", b"now", user=(("mq9-priority", "critical"),))
     chromium.open(f"{server.monitor_url}/console/#/devices")

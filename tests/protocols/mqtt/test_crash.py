@@ -11,7 +11,9 @@ from tests.conftest import MakeServer
 from tests.protocols.mqtt.load import MAILBOXES, Load
 
 
-@pytest.mark.parametrize("kills", [pytest.param(2, marks=pytest.mark.slow), pytest.param(9, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "kills", [pytest.param(2, marks=pytest.mark.slow), pytest.param(9, marks=pytest.mark.long)]
+)
 def test_acknowledged_messages_survive_kills(start_server: MakeServer, kills: int) -> None:
     server = start_server(mqtt_port=0, embedding="none")
     with mq9.connect_sync(server.url) as client:

@@ -7,7 +7,15 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
-from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, Filter, Properties, Publish, Subscribe, UnsubAck
+from broker_node.protocols.mqtt.wire.packets import (
+    Ack,
+    AckKind,
+    Filter,
+    Properties,
+    Publish,
+    Subscribe,
+    UnsubAck,
+)
 from mq9.limits import MQTT_ORDER_WAIT_S
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
@@ -15,7 +23,9 @@ from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.support.later import Scene, open_scene
 
 
-def subscriber(scene: Scene, pattern: str, name: str = "device", qos: int = 1, **options: Any) -> SimulatedDevice:
+def subscriber(
+    scene: Scene, pattern: str, name: str = "device", qos: int = 1, **options: Any
+) -> SimulatedDevice:
     device = SimulatedDevice(scene.host, name, **options)
     assert device.subscribe(pattern, qos=qos) == [qos]
     return device
@@ -52,7 +62,11 @@ def reopen(scene: Scene) -> None:
 def test_qos_0_keeps_its_place(scene: Scene, pattern: str) -> None:
     device = subscriber(scene, pattern, receive_maximum=2)
     sent = send(
-        scene, *[Publish(f"t/{number % 2}", b"%d" % (number % 4), int(qos)) for number, qos in enumerate("1010110011101")]
+        scene,
+        *[
+            Publish(f"t/{number % 2}", b"%d" % (number % 4), int(qos))
+            for number, qos in enumerate("1010110011101")
+        ],
     )
     assert device.drain() == sent
 
@@ -107,13 +121,18 @@ def test_consumer_that_confirms_in_batches(scene: Scene, stated: int | None, cou
     sent = send(scene, *numbered(1100))
     device.ack(*(batch := device.take()))
     device.close()
-    assert ([each.payload for each in batch], SimulatedDevice(scene.host).drain()) == (sent[:count], sent[count:])
+    assert ([each.payload for each in batch], SimulatedDevice(scene.host).drain()) == (
+        sent[:count],
+        sent[count:],
+    )
 
 
 # --- Retained and shared messages ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("pattern", "qos"), [("t/+", 1), ("t/+", 2), ("$share/g/t/+", 1), ("$share/g/t/+", 2)])
+@pytest.mark.parametrize(
+    ("pattern", "qos"), [("t/+", 1), ("t/+", 2), ("$share/g/t/+", 1), ("$share/g/t/+", 2)]
+)
 def test_unconfirmed_message_is_repeated(scene: Scene, pattern: str, qos: int) -> None:
     sent, is_retained = send(scene, *numbered(3, 2, retain=True)), pattern == "t/+"
     device = SimulatedDevice(scene.host, receive_maximum=1)
@@ -128,7 +147,9 @@ def test_unconfirmed_message_is_repeated(scene: Scene, pattern: str, qos: int) -
     reopen(scene)
     for found in (again, SimulatedDevice(scene.host).take()):
         assert [each.payload for each in found] == sent
-        assert {(each.qos, each.retain, each.properties.subscription_ids) for each in found} == {(qos, is_retained, (7,))}
+        assert {(each.qos, each.retain, each.properties.subscription_ids) for each in found} == {
+            (qos, is_retained, (7,))
+        }
 
 
 def test_retained_messages_do_not_overflow_the_queue() -> None:
@@ -142,13 +163,21 @@ def test_retained_messages_do_not_overflow_the_queue() -> None:
 def test_retained_message_does_not_follow_a_newer_one(scene: Scene) -> None:
     send(scene, *numbered(2, retain=True))
     device = subscriber(scene, "t/+", receive_maximum=1)
-    send(scene, Publish("t/0001", b"new", 1, True, properties=Properties(user=(("mq9-priority", "urgent"),))))
+    send(
+        scene,
+        Publish(
+            "t/0001", b"new", 1, True, properties=Properties(user=(("mq9-priority", "urgent"),))
+        ),
+    )
     assert device.drain() == [b"0000", b"new"]
 
 
 @pytest.mark.parametrize("expiry_s", [0, 60])
 def test_shared_subscriptions_with_one_name(scene: Scene, expiry_s: int) -> None:
-    members = [subscriber(scene, f"$share/g/{each}", each, session_expiry_s=expiry_s) for each in ("t/#", "t/+", "t/a")]
+    members = [
+        subscriber(scene, f"$share/g/{each}", each, session_expiry_s=expiry_s)
+        for each in ("t/#", "t/+", "t/a")
+    ]
     sent = send(scene, Publish("t/a", b"x", 1))
     assert [each.drain() for each in members] == [sent] * 3
 
@@ -161,16 +190,22 @@ def test_shared_messages_wait_only_if_all_members_are_offline(scene: Scene) -> N
     assert send(scene, *numbered(4)) == guest.drain()
     guest.close()
     sent = send(scene, *numbered(6, 2))
-    assert sorted(each for name in "xy" for each in SimulatedDevice(scene.host, name).drain()) == sent
+    assert (
+        sorted(each for name in "xy" for each in SimulatedDevice(scene.host, name).drain()) == sent
+    )
 
 
 # --- QoS 2 and expiry ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("turns", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))])
+@pytest.mark.parametrize(
+    "turns", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))]
+)
 @pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "taken over"])
 def test_interrupted_qos_2_arrives_once(scene: Scene, turns: int, is_closed: bool) -> None:
-    readers = [subscriber(scene, "sale", str(expiry_s), session_expiry_s=expiry_s) for expiry_s in (0, 60)]
+    readers = [
+        subscriber(scene, "sale", str(expiry_s), session_expiry_s=expiry_s) for expiry_s in (0, 60)
+    ]
     till, sale = SimulatedDevice(scene.host, "till"), Publish("sale", b"x", 2, packet_id=1)
     till.conversation.on_publications([sale])
     for _ in range(turns):
@@ -189,7 +224,9 @@ def test_interrupted_qos_2_arrives_once(scene: Scene, turns: int, is_closed: boo
 @pytest.mark.parametrize("scene", ["cluster"], indirect=True)
 def test_qos_2_is_repeated_before_it_is_stored(scene: Scene) -> None:
     assert isinstance(scene.host, ClusterBroker)
-    readers = [subscriber(scene, "sale", str(expiry_s), session_expiry_s=expiry_s) for expiry_s in (0, 60)]
+    readers = [
+        subscriber(scene, "sale", str(expiry_s), session_expiry_s=expiry_s) for expiry_s in (0, 60)
+    ]
     cluster = scene.host.cluster
     slot = cluster.slot(address_of("", "60").decode())
     name = next(each for each in "uvwxyz" if cluster.slot(address_of("", each).decode()) != slot)
@@ -202,12 +239,21 @@ def test_qos_2_is_repeated_before_it_is_stored(scene: Scene) -> None:
     assert len(till.packets) == 1, "only the CONNACK"
     cluster.elect(slot, "b")
     cluster.advance(1)
-    assert ([each.drain() for each in readers], till.packets[-1]) == ([[b"x"]] * 2, Ack(AckKind.PUBREC, 1))
+    assert ([each.drain() for each in readers], till.packets[-1]) == (
+        [[b"x"]] * 2,
+        Ack(AckKind.PUBREC, 1),
+    )
 
 
 def test_expiry_ends_no_delivery_with_qos_2_that_has_begun(scene: Scene) -> None:
     device = subscriber(scene, "t", qos=2, receive_maximum=1)
-    send(scene, *[Publish("t", each, 2, properties=Properties(message_expiry_s=5)) for each in (b"sent", b"waits")])
+    send(
+        scene,
+        *[
+            Publish("t", each, 2, properties=Properties(message_expiry_s=5))
+            for each in (b"sent", b"waits")
+        ],
+    )
     device.close()
     scene.host.clock.advance(10)
     assert [each.payload for each in SimulatedDevice(scene.host).take()] == [b"sent"]
@@ -215,7 +261,13 @@ def test_expiry_ends_no_delivery_with_qos_2_that_has_begun(scene: Scene) -> None
 
 def test_live_message_expires_while_it_waits(scene: Scene) -> None:
     device = subscriber(scene, "t", session_expiry_s=0, receive_maximum=1)
-    send(scene, *[Publish("t", b"", 1, properties=Properties(message_expiry_s=each)) for each in (None, 5, 60)])
+    send(
+        scene,
+        *[
+            Publish("t", b"", 1, properties=Properties(message_expiry_s=each))
+            for each in (None, 5, 60)
+        ],
+    )
     scene.host.clock.advance(10.5)
     device.ack(*device.take())
     assert [each.properties.message_expiry_s for each in device.take()] == [50]

@@ -59,7 +59,10 @@ class Site(InProcessCluster):
     def groups(self, address: str) -> dict[str, int]:
         """The lag of each group."""
         self.run()
-        return {each["name"]: each["lag"] for each in self.agent.command(f"MAILBOX.INFO.{address}")["groups"]}
+        return {
+            each["name"]: each["lag"]
+            for each in self.agent.command(f"MAILBOX.INFO.{address}")["groups"]
+        }
 
     def waiting(self, address: str) -> int:
         partition = self["b"].partition(self.slot(address))
@@ -102,7 +105,9 @@ def test_each_message_is_the_most_urgent_one(site: Site, session: dict[str, Any]
     """Messages arrive in three mailboxes, while the device confirms some of those that it has."""
     rng, boxes = random.Random(1), [site.box, site.other, site.create("near", at="a")]
     device = site.device(*[f"$mq9/{box}/+" for box in boxes], receive_maximum=4, **session)
-    waiting: dict[tuple[int, str], list[bytes]] = {(tier, box): [] for tier in range(len(NAMES)) for box in boxes}
+    waiting: dict[tuple[int, str], list[bytes]] = {
+        (tier, box): [] for tier in range(len(NAMES)) for box in boxes
+    }
     unconfirmed: list[Publish] = []
     for step in range(150):
         if step < 100 and rng.random() < 0.7:
@@ -110,7 +115,9 @@ def test_each_message_is_the_most_urgent_one(site: Site, session: dict[str, Any]
             waiting[tier, box].append(b"%d" % step)
             site.agent.send(box, b"%d" % step, priority=NAMES[tier])
         else:
-            device.ack(*[unconfirmed.pop() for _ in range(min(len(unconfirmed), rng.randint(1, 4)))])
+            device.ack(
+                *[unconfirmed.pop() for _ in range(min(len(unconfirmed), rng.randint(1, 4)))]
+            )
         for message in device.take():
             _, box, priority = message.topic.split("/")
             assert NAMES.index(priority) == min(tier for (tier, _), each in waiting.items() if each)
@@ -217,10 +224,15 @@ def test_a_broken_link_loses_and_repeats_nothing(site: Site) -> None:
 
 def test_devices_and_agents_share_a_group(site: Site) -> None:
     sent = site.fill(site.box, 10)
-    devices = [site.device(f"$share/workers/$mq9/{site.box}", name=name, receive_maximum=2, **CLEAN) for name in "xy"]
+    devices = [
+        site.device(f"$share/workers/$mq9/{site.box}", name=name, receive_maximum=2, **CLEAN)
+        for name in "xy"
+    ]
     kept, lost = (device.take() for device in devices)
     assert {each.topic for each in kept + lost} == {f"$mq9/{site.box}"}
-    assert payloads(kept + lost) + [each["payload"].encode() for each in site.fetch(site.box)] == sent
+    assert (
+        payloads(kept + lost) + [each["payload"].encode() for each in site.fetch(site.box)] == sent
+    )
     devices[1].close()
     site.run()
     assert [each["payload"].encode() for each in site.fetch(site.box)] == payloads(lost)
@@ -231,12 +243,16 @@ def test_devices_and_agents_share_a_group(site: Site) -> None:
 
 def test_a_filter_for_one_priority_leaves_the_rest_to_others(site: Site) -> None:
     device = site.device(f"$share/workers/$mq9/{site.box}/urgent")
-    reply = site.agent.publish(f"MSG.FETCH.{site.box}", {"group_name": "workers", "config": {"max_wait_ms": 9000}})
+    reply = site.agent.publish(
+        f"MSG.FETCH.{site.box}", {"group_name": "workers", "config": {"max_wait_ms": 9000}}
+    )
     site.agent.send(site.box, b"for the agent")
     site.run()
     assert site.agent.decode(reply)["messages"][0]["payload"] == "for the agent"
     site.agent.send(site.box, b"for the device", priority="urgent")
-    assert [(each.topic, each.payload) for each in device.take()] == [(f"$mq9/{site.box}/urgent", b"for the device")]
+    assert [(each.topic, each.payload) for each in device.take()] == [
+        (f"$mq9/{site.box}/urgent", b"for the device")
+    ]
 
 
 def test_a_clean_session_reads_and_changes_nothing(site: Site) -> None:
@@ -249,7 +265,9 @@ def test_a_clean_session_reads_and_changes_nothing(site: Site) -> None:
     assert site.agent.command(f"TASK.GET.{site.box}.{task}")["state"] == "submitted"
 
 
-@pytest.mark.parametrize(("end", "shown"), [("", ""), ("/+", "/critical"), ("/critical", "/critical")])
+@pytest.mark.parametrize(
+    ("end", "shown"), [("", ""), ("/+", "/critical"), ("/critical", "/critical")]
+)
 def test_a_clean_session_can_skip_an_old_emergency_stop(site: Site, end: str, shown: str) -> None:
     pattern = f"$mq9/{site.box}/new{end}"
     site.agent.send(site.box, b"old", priority="critical")
@@ -265,7 +283,10 @@ def test_a_clean_session_can_skip_an_old_emergency_stop(site: Site, end: str, sh
 
 def test_the_window_is_the_receive_maximum(site: Site) -> None:
     normal, urgent = site.fill(site.box, 20), site.fill(site.other, 20, "urgent")
-    assert payloads(site.device(f"$mq9/{site.box}", f"$mq9/{site.other}", receive_maximum=30).take()) == urgent + normal[:10]
+    assert (
+        payloads(site.device(f"$mq9/{site.box}", f"$mq9/{site.other}", receive_maximum=30).take())
+        == urgent + normal[:10]
+    )
 
 
 def test_the_group_of_a_session_ends_with_its_last_filter(site: Site) -> None:
@@ -295,7 +316,10 @@ def test_the_confirmation_completes_a_task(site: Site) -> None:
     device = site.device(f"$mq9/{site.box}")
     task = site.agent.send(site.box, b"work", task="new", priority="urgent")["task"]
     [message] = device.take()
-    assert dict(message.properties.user).items() >= {"mq9-task": task, "mq9-priority": "urgent", "mq9-msg-id": "1"}.items()
+    assert (
+        dict(message.properties.user).items()
+        >= {"mq9-task": task, "mq9-priority": "urgent", "mq9-msg-id": "1"}.items()
+    )
     assert message.properties.response_topic is None
     assert site.agent.command(f"TASK.GET.{site.box}.{task}")["state"] == "working"
     device.ack(message)
@@ -307,7 +331,9 @@ def test_an_expired_message_does_not_arrive(site: Site) -> None:
     site.agent.send(site.box, b"old", ttl=10)
     site.agent.send(site.box, b"valid", ttl=100)
     site.clock.advance(60)
-    assert [(each.payload, each.properties.message_expiry_s) for each in site.device().take()] == [(b"valid", 40)]
+    assert [(each.payload, each.properties.message_expiry_s) for each in site.device().take()] == [
+        (b"valid", 40)
+    ]
 
 
 def test_a_message_that_the_device_cannot_take_is_dead(site: Site) -> None:
@@ -325,7 +351,9 @@ def test_a_message_that_the_device_cannot_take_is_dead(site: Site) -> None:
 
 def test_another_member_gets_a_message_that_is_too_large(site: Site) -> None:
     device = site.device(f"$share/workers/$mq9/{site.box}", maximum_packet_size=300)
-    reply = site.agent.publish(f"MSG.FETCH.{site.box}", {"group_name": "workers", "config": {"max_wait_ms": 9000}})
+    reply = site.agent.publish(
+        f"MSG.FETCH.{site.box}", {"group_name": "workers", "config": {"max_wait_ms": 9000}}
+    )
     site.agent.send(site.box, b"x" * 500)
     site.advance(2)
     assert [each["deliveries"] for each in site.agent.decode(reply)["messages"]] == [2]
@@ -344,7 +372,16 @@ def test_qos_0_acknowledges_without_a_confirmation(site: Site) -> None:
 
 def test_wrong_filters_are_refused_one_by_one(site: Site) -> None:
     private = site.agent.command("MAILBOX.CREATE", {})["mail_address"]
-    wrong = ["#", "+/urgent", "missing", f"{site.box}/soon", f"{site.box}/low/#", "$mqtt.x", "$js.x", private.partition("~")[0]]
+    wrong = [
+        "#",
+        "+/urgent",
+        "missing",
+        f"{site.box}/soon",
+        f"{site.box}/low/#",
+        "$mqtt.x",
+        "$js.x",
+        private.partition("~")[0],
+    ]
     results = site.device().subscribe(*[f"$mq9/{each}" for each in (*wrong, private)], qos=2)
     assert results == [Reason.TOPIC_FILTER_INVALID] * len(wrong) + [1]
 
@@ -352,7 +389,10 @@ def test_wrong_filters_are_refused_one_by_one(site: Site) -> None:
 def test_the_grant_is_needed_before_and_after_the_suback(site: Site) -> None:
     device = site.device()
     device.change_access(f"anyone may receive {site.box}\n")
-    assert device.subscribe(f"$mq9/{site.other}", f"$share/workers/$mq9/{site.box}") == [Reason.NOT_AUTHORIZED, 1]
+    assert device.subscribe(f"$mq9/{site.other}", f"$share/workers/$mq9/{site.box}") == [
+        Reason.NOT_AUTHORIZED,
+        1,
+    ]
     device.change_access("anyone may send >\n")
     site.fill(site.box, 2)
     assert not device.take()
@@ -389,9 +429,13 @@ def test_a_subscription_continues_with_a_new_mailbox(site: Site, session: dict[s
 
 
 def test_a_client_has_a_limited_number_of_mailboxes(site: Site) -> None:
-    patterns = [f"$share/g{number}/$mq9/{site.box}" for number in range(MQTT_MAILBOXES_PER_CLIENT_MAX + 1)]
+    patterns = [
+        f"$share/g{number}/$mq9/{site.box}" for number in range(MQTT_MAILBOXES_PER_CLIENT_MAX + 1)
+    ]
     device = site.device()
-    assert device.subscribe(*patterns) == [1] * MQTT_MAILBOXES_PER_CLIENT_MAX + [Reason.QUOTA_EXCEEDED]
+    assert device.subscribe(*patterns) == [1] * MQTT_MAILBOXES_PER_CLIENT_MAX + [
+        Reason.QUOTA_EXCEEDED
+    ]
     assert device.subscribe(patterns[0]) == [1]
     device.unsubscribe(patterns[0])
     assert device.subscribe(patterns[-1]) == [1]
@@ -399,12 +443,19 @@ def test_a_client_has_a_limited_number_of_mailboxes(site: Site) -> None:
 
 def test_idle_devices_send_no_requests_and_leave_the_places(site: Site) -> None:
     count = 20
-    devices = [site.device(f"$mq9/{site.box}", name=f"d{number}", **CLEAN) for number in range(count)]
+    devices = [
+        site.device(f"$mq9/{site.box}", name=f"d{number}", **CLEAN) for number in range(count)
+    ]
     counters, forwarder = site["b"].broker.counters, site["a"].router.forwarder
     fetches = counters.fetches
     site.clock.advance(3600)
     site.advance(1)
-    assert (counters.fetches, forwarder.in_flight, forwarder.bytes, forwarder.long_polls.used) == (fetches, 0, 0, 0)
+    assert (counters.fetches, forwarder.in_flight, forwarder.bytes, forwarder.long_polls.used) == (
+        fetches,
+        0,
+        0,
+        0,
+    )
     body = {"config": {"max_wait_ms": 9000}}
     for number in range(WAITERS_PER_MAILBOX_MAX - count // 2):
         (site.agent if number % 2 else site["b"].client()).publish(f"MSG.FETCH.{site.box}", body)

@@ -13,7 +13,10 @@ __all__ = ["host"]  # a fixture
 def test_each_mqtt_publication_that_is_read_gets_its_ack(host: Host) -> None:
     """The session of the watcher stores each message, so an ACK waits for a commit."""
     hosted = host(**DEFAULTS, mqtt_port=0)
-    with RawDevice(hosted.server.ports["mqtt_port"]) as watcher, RawDevice(hosted.server.ports["mqtt_port"]) as device:
+    with (
+        RawDevice(hosted.server.ports["mqtt_port"]) as watcher,
+        RawDevice(hosted.server.ports["mqtt_port"]) as device,
+    ):
         watcher.connect("watcher", is_clean=False, session_expiry_s=600).subscribe("state", qos=1)
         watcher.disconnect()
         device.connect().publish("state")

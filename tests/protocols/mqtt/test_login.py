@@ -12,7 +12,15 @@ import pytest
 from websockets.asyncio.client import connect as connect_websocket
 from websockets.typing import Subprotocol
 
-from broker_node.protocols.mqtt.wire.packets import V3, V5, ConnAck, Connect, Disconnect, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import (
+    V3,
+    V5,
+    ConnAck,
+    Connect,
+    Disconnect,
+    Publish,
+    Reason,
+)
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from mq9.errors import Mq9Error
@@ -49,7 +57,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     document = f"user anna password={hash_password(PASSWORD)}\n{key_line}\n"
     (directory / "access").write_text(document)
     hosted = Hosted(
-        mqtt_port=0, mqtt_ws_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
+        mqtt_port=0,
+        mqtt_ws_port=0,
+        access_file=str(directory / "access"),
+        tls_cert=str(pair.cert),
+        tls_key=str(pair.key),
         **dict[str, Any](issuer.settings),
     )
     yield Site(hosted, client_context(authority), key, issuer, document)
@@ -59,32 +71,52 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @pytest.fixture
 def device(site: Site) -> Iterator[Open]:
     with ExitStack() as stack:
-        yield lambda: stack.enter_context(RawDevice(site.hosted.server.ports["mqtt_port"], site.tls))
+        yield lambda: stack.enter_context(
+            RawDevice(site.hosted.server.ports["mqtt_port"], site.tls)
+        )
     site.load(site.document)
 
 
 def _user_of(hosted: Hosted, client_id: str) -> str:
     return hosted.on_loop(
-        lambda: next(each.actor.name for each in hosted.server.clients.sessions.values() if each.name == client_id)
+        lambda: next(
+            each.actor.name
+            for each in hosted.server.clients.sessions.values()
+            if each.name == client_id
+        )
     )
 
 
 def _wait_for_failure(site: Site, failures_before: int) -> None:
-    while site.hosted.on_loop(lambda: site.hosted.server.clients.traffic.auth_failures == failures_before):
+    while site.hosted.on_loop(
+        lambda: site.hosted.server.clients.traffic.auth_failures == failures_before
+    ):
         continue  # each look is a round trip to the thread of the server
 
 
 def test_password_and_key_name_the_user(site: Site, device: Open) -> None:
-    logins = [("anna", PASSWORD, "anna"), ("token", site.key, "robot"), (None, site.key, "robot"), (site.key, "", "robot")]
+    logins = [
+        ("anna", PASSWORD, "anna"),
+        ("token", site.key, "robot"),
+        (None, site.key, "robot"),
+        (site.key, "", "robot"),
+    ]
     logins.append(("robot", site.key, "robot"))
     for number, (user, password, name) in enumerate(logins):
-        assert device().connect(f"login{number}", user=user, password=password.encode()).connack.reason == Reason.SUCCESS
+        assert (
+            device().connect(f"login{number}", user=user, password=password.encode()).connack.reason
+            == Reason.SUCCESS
+        )
         assert _user_of(site.hosted, f"login{number}") == name
 
 
 @pytest.mark.parametrize(
     ("version", "user", "password", "reason"),
-    [(V5, "anna", b"\xff", Reason.BAD_USER_NAME_OR_PASSWORD), (V3, "token", b"wrong", 4), (V3, None, None, 5)],
+    [
+        (V5, "anna", b"\xff", Reason.BAD_USER_NAME_OR_PASSWORD),
+        (V3, "token", b"wrong", 4),
+        (V3, None, None, 5),
+    ],
 )
 def test_wrong_credentials_get_a_late_refusal(
     site: Site, device: Open, version: int, user: str | None, password: bytes | None, reason: int
@@ -95,7 +127,9 @@ def test_wrong_credentials_get_a_late_refusal(
     client.version = version
     client.send(Connect(version, "guess", True, 0, user, password), Publish("a", b"too early"))
     _wait_for_failure(site, before[0])
-    assert site.hosted.on_loop(lambda: len(site.hosted.server.clients.unauthenticated)) == 1, "the refusal waits for its turn"
+    assert site.hosted.on_loop(lambda: len(site.hosted.server.clients.unauthenticated)) == 1, (
+        "the refusal waits for its turn"
+    )
     site.hosted.pass_time(2)
     assert client.next_of(ConnAck).reason == reason
     assert (traffic.auth_failures, traffic.in_msgs) == (before[0] + 1, before[1])
@@ -137,7 +171,9 @@ def test_quota_counts_mqtt_connections(site: Site, device: Open) -> None:
 async def test_websocket_has_tls_too(site: Site) -> None:
     """The blocking client of websockets uses one TLS socket in two threads, which is not safe."""
     url = f"wss://localhost:{site.hosted.server.ports['mqtt_ws_port']}"
-    async with connect_websocket(url, ssl=site.tls, subprotocols=[Subprotocol("mqtt")], proxy=None) as client:
+    async with connect_websocket(
+        url, ssl=site.tls, subprotocols=[Subprotocol("mqtt")], proxy=None
+    ) as client:
         await client.send(written(Connect(V3, "browser", True, 0, "token", site.key.encode()), V3))
         assert await client.recv() == b"\x20\2\0\0"
 
@@ -146,14 +182,26 @@ def test_certificate_names_the_user(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "trusted")
     pair = authority.issue("server")
     (tmp_path / "access").write_text("user gateway certificate=gateway.example.org")
-    files = {"tls_cert": pair.cert, "tls_key": pair.key, "tls_ca": authority.cert, "access_file": tmp_path / "access"}
-    hosted = Hosted(mqtt_port=0, tls_verify=True, **dict[str, Any]({name: str(path) for name, path in files.items()}))
+    files = {
+        "tls_cert": pair.cert,
+        "tls_key": pair.key,
+        "tls_ca": authority.cert,
+        "access_file": tmp_path / "access",
+    }
+    hosted = Hosted(
+        mqtt_port=0,
+        tls_verify=True,
+        **dict[str, Any]({name: str(path) for name, path in files.items()}),
+    )
     try:
         own = client_context(authority, authority.issue("gateway", hosts=["gateway.example.org"]))
         with RawDevice(hosted.server.ports["mqtt_port"], own) as client:
             assert client.connect("certified").connack.reason == Reason.SUCCESS
             assert _user_of(hosted, "certified") == "gateway"
-        with suppress(Closed, OSError), RawDevice(hosted.server.ports["mqtt_port"], client_context(authority)) as client:
+        with (
+            suppress(Closed, OSError),
+            RawDevice(hosted.server.ports["mqtt_port"], client_context(authority)) as client,
+        ):
             pytest.fail(f"a client without a certificate has got {client.connect().connack}")
     finally:
         hosted.stop()

@@ -103,7 +103,9 @@ def test_fetch_of_a_closed_connection_is_not_repeated(site: Site) -> None:
     site.run()
     site.device.conversation.on_publications([Publish(f"$mq9/{box}", b"status", 1, packet_id=1)])
     # is repeated too
-    site["b"].broker.on_command(site.device.caller, b"$mq9.AI.MAILBOX.INFO." + box.encode(), b"", b"", b"")
+    site["b"].broker.on_command(
+        site.device.caller, b"$mq9.AI.MAILBOX.INFO." + box.encode(), b"", b"", b""
+    )
     # only the reply to the FETCH arrives, so the next one is later
     site.network.dialed["b", "a"].other.is_held = False
     site.network.wake()
@@ -187,7 +189,9 @@ def test_message_is_returned_again_if_its_release_is_lost(site: Site, room_after
     site.publish()
     site.run()
     site.publish()
-    site.loop.call_later(FORWARD_WAIT_S + 0.3, lambda: setattr(link, "queued_bytes_max", PEER_QUEUE_BYTES_MAX))
+    site.loop.call_later(
+        FORWARD_WAIT_S + 0.3, lambda: setattr(link, "queued_bytes_max", PEER_QUEUE_BYTES_MAX)
+    )
     site.advance(room_after_s)
     site.device.ack(live)
     site.advance(5)
@@ -196,7 +200,12 @@ def test_message_is_returned_again_if_its_release_is_lost(site: Site, room_after
 
 def disturb(site: Site, chance: random.Random) -> None:
     """One fault, or one repair."""
-    kind, names, slot, network = chance.randrange(12), chance.sample("abc", 2), site.slot_of_queue, site.network
+    kind, names, slot, network = (
+        chance.randrange(12),
+        chance.sample("abc", 2),
+        site.slot_of_queue,
+        site.network,
+    )
     link = network.dialed.get((names[0], names[1]))
     if kind == 0:
         network.cut(*names)
@@ -214,7 +223,9 @@ def disturb(site: Site, chance: random.Random) -> None:
     elif kind == 8:
         site.advance(chance.choice((0.15, 1.1, MQTT_ANNOUNCE_WAIT_S + 0.1)))
     elif kind == 9 and site.device.is_ready() and site.is_accepted:
-        site.device.conversation.on_publications([Publish(f"$mq9/{site.address_at(names[0])}", b"status", 1, packet_id=1)])
+        site.device.conversation.on_publications(
+            [Publish(f"$mq9/{site.address_at(names[0])}", b"status", 1, packet_id=1)]
+        )
     elif kind == 10 or not site.device.is_ready():
         if chance.random() < 0.5:
             site.device.close()
@@ -232,7 +243,9 @@ def repair(site: Site) -> None:
         site.connect("c")
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 3)) for seed in range(20)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 3)) for seed in range(20)]
+)
 def test_messages_arrive_once_and_in_order(site: Site, seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(4):

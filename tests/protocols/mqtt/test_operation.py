@@ -26,9 +26,15 @@ QUEUE_MAX = 3
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("operation")
-    users = "".join(f"user {name} password={hash_password('secret')}\n" for name in ("north", "south"))
+    users = "".join(
+        f"user {name} password={hash_password('secret')}\n" for name in ("north", "south")
+    )
     (directory / "access").write_text(f"{users}anyone may publish, subscribe, receive >\n")
-    settings: dict[str, Any] = {"token": TOKEN, "access_file": str(directory / "access"), "max_mailbox_messages": QUEUE_MAX}
+    settings: dict[str, Any] = {
+        "token": TOKEN,
+        "access_file": str(directory / "access"),
+        "max_mailbox_messages": QUEUE_MAX,
+    }
     server = ServerProcess(directory, mqtt_port=0, monitor_port=0, **settings).start()
     yield server
     assert server.stop() == 0
@@ -43,7 +49,9 @@ def operator(broker: ServerProcess) -> Cli:
 
 
 def _persistent(device: RawDevice, client_id: str, user: str = "north") -> RawDevice:
-    return device.connect(client_id, user=user, password=b"secret", is_clean=False, session_expiry_s=3600)
+    return device.connect(
+        client_id, user=user, password=b"secret", is_clean=False, session_expiry_s=3600
+    )
 
 
 def _leave(device: RawDevice, client_id: str, operator: Cli) -> None:
@@ -59,35 +67,59 @@ def _get(broker: ServerProcess, path: str) -> str:
 
 
 def _metrics(broker: ServerProcess) -> dict[str, float]:
-    return {name: float(value) for name, value in re.findall(r"^mq9_mqtt_(\w+) (\S+)$", _get(broker, "/metrics"), re.MULTILINE)}
+    return {
+        name: float(value)
+        for name, value in re.findall(
+            r"^mq9_mqtt_(\w+) (\S+)$", _get(broker, "/metrics"), re.MULTILINE
+        )
+    }
 
 
-def test_operator_sees_a_full_queue_and_removes_it(broker: ServerProcess, operator: Cli, dial: Dial, own_name: str) -> None:
+def test_operator_sees_a_full_queue_and_removes_it(
+    broker: ServerProcess, operator: Cli, dial: Dial, own_name: str
+) -> None:
     before = _metrics(broker)
     device = _persistent(dial(broker), own_name)
     device.subscribe(f"{own_name}/#", qos=1)
     _leave(device, own_name, operator)
     sender = dial(broker).connect(f"to-{own_name}", user="south", password=b"secret")
-    for level, priority in (("old", "low"), ("v1.2", "low"), ("a b", "normal"), ("stop", "critical")):
+    for level, priority in (
+        ("old", "low"),
+        ("v1.2", "low"),
+        ("a b", "normal"),
+        ("stop", "critical"),
+    ):
         sender.publish(f"{own_name}/{level}", b"payload", user=(("mq9-priority", priority),))
 
     (listed,) = operator.ok("mqtt", "ls", own_name.upper()).lines
     assert listed.split("\t")[:4] == [own_name, "north", "offline", "3"]
     found = operator.ok("mqtt", "info", own_name, "--json").json
     assert found["filters"] == [{"filter": f"{own_name}/#", "qos": 1}]
-    waiting = [(each["topic"].removeprefix(own_name), each["priority"], each["bytes"]) for each in found["next"]]
+    waiting = [
+        (each["topic"].removeprefix(own_name), each["priority"], each["bytes"])
+        for each in found["next"]
+    ]
     assert waiting == [("/stop", "critical", 7), ("/a b", "normal", 7), ("/v1.2", "low", 7)]
     assert 3000 < found["expires_at"] - found["next"][0]["created_at"] <= 3601
     assert f"{own_name}/stop\tcritical" in operator.ok("mqtt", "info", own_name).out
 
     now = _metrics(broker)
-    assert [now[name] - before[name] for name in ("sessions", "queued_messages_total", "dropped_messages_total")] == [1, 4, 1]
+    assert [
+        now[name] - before[name]
+        for name in ("sessions", "queued_messages_total", "dropped_messages_total")
+    ] == [1, 4, 1]
     assert min(now["connections"], now["sessions_offline"], now["filters"]) >= 1
     page = json.loads(_get(broker, "/varz"))["mqtt"]
     assert (page["port"], page["sessions"], page["dropped_messages"]) == (
-        broker.mqtt_port, now["sessions"], now["dropped_messages_total"],
+        broker.mqtt_port,
+        now["sessions"],
+        now["dropped_messages_total"],
     )
-    (row,) = [each for each in json.loads(_get(broker, "/connz"))["connections"] if each.get("mqtt_client") == f"to-{own_name}"]
+    (row,) = [
+        each
+        for each in json.loads(_get(broker, "/connz"))["connections"]
+        if each.get("mqtt_client") == f"to-{own_name}"
+    ]
     assert (row["type"], row["version"], row["in_msgs"]) == ("mqtt", "5.0", 4)
     assert own_name not in _get(broker, "/mailz?sort=messages"), "this page needs no login"
 
@@ -98,7 +130,9 @@ def test_operator_sees_a_full_queue_and_removes_it(broker: ServerProcess, operat
 
 
 @pytest.mark.slow
-def test_removal_ends_only_the_session_of_one_user(broker: ServerProcess, operator: Cli, dial: Dial, own_name: str) -> None:
+def test_removal_ends_only_the_session_of_one_user(
+    broker: ServerProcess, operator: Cli, dial: Dial, own_name: str
+) -> None:
     north, south = (_persistent(dial(broker), own_name, user) for user in ("north", "south"))
     _persistent(dial(broker), f"{own_name}-longer")
     assert "select one of 'north', 'south' with --of" in operator("mqtt", "rm", own_name).err
@@ -107,11 +141,14 @@ def test_removal_ends_only_the_session_of_one_user(broker: ServerProcess, operat
     assert south.flush() == []
     left = operator.ok("mqtt", "ls", own_name, "--json").json["sessions"]
     assert [(each["client_id"], each["user"], each["connected"]) for each in left] == [
-        (own_name, "south", True), (f"{own_name}-longer", "north", True),
+        (own_name, "south", True),
+        (f"{own_name}-longer", "north", True),
     ]
 
 
-def test_only_operators_see_sessions_and_no_token(broker: ServerProcess, operator: Cli, dial: Dial, own_name: str) -> None:
+def test_only_operators_see_sessions_and_no_token(
+    broker: ServerProcess, operator: Cli, dial: Dial, own_name: str
+) -> None:
     address = operator.ok("mailbox", "create", own_name, "--private").out.strip()
     assert _persistent(dial(broker), own_name).subscribe(f"$mq9/{address}/+", qos=1) == [1]
     found = operator.ok("mqtt", "info", own_name, "--json").json
@@ -162,6 +199,9 @@ def test_sessions_of_a_local_cluster_are_in_one_list(tmp_path: Path) -> None:
                 device.connect(name, is_clean=False, session_expiry_s=3600)
                 assert device.subscribe("all", qos=1) == [1]
         cli.ok("mqtt", "rm", names.pop(), "--timeout", "60")
-        assert [each["client_id"] for each in cli.ok("mqtt", "ls", "--json", "--timeout", "60").json["sessions"]] == names
+        assert [
+            each["client_id"]
+            for each in cli.ok("mqtt", "ls", "--json", "--timeout", "60").json["sessions"]
+        ] == names
     finally:
         end(up)

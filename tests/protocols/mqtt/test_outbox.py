@@ -15,7 +15,9 @@ def test_each_message_is_released_once() -> None:
         first = SimulatedDevice(broker)
         first.subscribe("t", qos=2)
         sender = SimulatedDevice(broker, "sender")
-        sender.conversation.on_publications([Publish("t", b"%d" % number, 2, packet_id=number) for number in (1, 2, 3)])
+        sender.conversation.on_publications(
+            [Publish("t", b"%d" % number, 2, packet_id=number) for number in (1, 2, 3)]
+        )
         ids = [message.packet_id for message in first.take()]
         for packet_id in ids:
             first.conversation.on_packet(Ack(AckKind.PUBREC, packet_id))
@@ -27,6 +29,8 @@ def test_each_message_is_released_once() -> None:
             elif isinstance(packet, Ack):
                 second.request(Ack(AckKind.PUBCOMP, packet.packet_id))
         assert len(ids) == 3
-        assert sorted(packet.packet_id for packet in second.packets if isinstance(packet, Ack)) == ids
+        assert (
+            sorted(packet.packet_id for packet in second.packets if isinstance(packet, Ack)) == ids
+        )
         second.close()
         assert len(SimulatedDevice(broker).packets) == 1, "only the CONNACK"

@@ -23,14 +23,20 @@ def blocks(kind: str) -> list[str]:
 
 
 def test_topics_have_these_subjects() -> None:
-    rows = re.findall(r"^\| `(/?home[^`]*)` \| (.*?) \|", (DOCS / "reference" / "mqtt.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| `(/?home[^`]*)` \| (.*?) \|",
+        (DOCS / "reference" / "mqtt.md").read_text(),
+        re.MULTILINE,
+    )
     assert len(rows) == 6
     for topic, subjects in rows:
         assert " and ".join(f"`{each.decode()}`" for each in to_subjects(topic)) == subjects
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("mosquitto_sub") is None, reason="the mosquitto tools are not installed")
+@pytest.mark.skipif(
+    shutil.which("mosquitto_sub") is None, reason="the mosquitto tools are not installed"
+)
 def test_robot_gets_the_emergency_stop_first(start_server: MakeServer) -> None:
     start, example, sessions = blocks("sh")
     assert start == "mq9 server --mqtt-port 1883\n"
@@ -39,7 +45,9 @@ def test_robot_gets_the_emergency_stop_first(start_server: MakeServer) -> None:
 
     def run(lines: str) -> str:
         command = ["sh", "-ec", lines.replace("-p 1883", f"-p {server.mqtt_port}")]
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run(
+            command, env=env, capture_output=True, text=True, timeout=120, check=False
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -23,7 +23,9 @@ def _create(scene: Scene, *names: str) -> None:
 
 
 def _publish(scene: Scene, subject: bytes, reply: bytes = b"", lines: bytes = b"") -> None:
-    scene.host.broker.publisher.publish(scene.host.client(), Message(subject, reply, b"NATS/1.0\r\n%b\r\n" % lines, b"x"), True)
+    scene.host.broker.publisher.publish(
+        scene.host.client(), Message(subject, reply, b"NATS/1.0\r\n%b\r\n" % lines, b"x"), True
+    )
 
 
 # --- Present rights -----------------------------------------------------------------------------------------------------
@@ -34,7 +36,9 @@ def test_stopped_will_waits_until_it_is_outdated(scene: Scene, event: str, count
     scene.grant("eve may publish gone")
     boss = SimulatedDevice(scene.host, user="boss")
     boss.subscribe("gone")
-    device = SimulatedDevice(scene.host, user="eve", will=Publish("gone", b"x", 1), session_expiry_s=0)
+    device = SimulatedDevice(
+        scene.host, user="eve", will=Publish("gone", b"x", 1), session_expiry_s=0
+    )
     scene.grant()
     device.close()
     assert boss.drain() == []
@@ -81,13 +85,27 @@ def test_wills_of_one_user_leave_room_for_others(scene: Scene) -> None:
 def test_response_topic_lends_no_rights(scene: Scene) -> None:
     scene.grant("eve may publish, send time", "eve may receive own")
     _create(scene, "time", "own")
-    service, device = SimulatedDevice(scene.host, user="boss"), SimulatedDevice(scene.host, user="eve")
+    service, device = (
+        SimulatedDevice(scene.host, user="boss"),
+        SimulatedDevice(scene.host, user="eve"),
+    )
     service.subscribe("time", "$mq9/time")
     for topic in ("time", "$mq9/time"):
-        for response in ("$mq9/hr.in", "$mq9/hr/low", "$mq9/AI/MAILBOX/REMOVE/own", "$JS/API/STREAM/DELETE/S", "door/open"):
-            assert device.publish(topic, retain=True, response_topic=response) == Reason.NOT_AUTHORIZED
+        for response in (
+            "$mq9/hr.in",
+            "$mq9/hr/low",
+            "$mq9/AI/MAILBOX/REMOVE/own",
+            "$JS/API/STREAM/DELETE/S",
+            "door/open",
+        ):
+            assert (
+                device.publish(topic, retain=True, response_topic=response) == Reason.NOT_AUTHORIZED
+            )
             will = Publish(topic, b"x", properties=Properties(response_topic=response))
-            assert "response topic" in SimulatedDevice(scene.host, "other", user="eve", will=will).closed_for
+            assert (
+                "response topic"
+                in SimulatedDevice(scene.host, "other", user="eve", will=will).closed_for
+            )
         assert device.publish(topic, retain=True, response_topic="$mq9/own/urgent") == 0
     service.subscribe("time")  # for the retained message
     assert [each.properties.response_topic for each in service.take()] == ["$mq9/own/urgent"] * 3
@@ -127,7 +145,9 @@ def test_monitoring_shows_no_key_of_a_session(start_server: MakeServer, dial: Di
     server = start_server(mqtt_port=0, monitor_port=0)
     dial(server).connect("visible")
     for _ in range(2):  # the log has a line for the takeover
-        dial(server).connect("top-secret", session_expiry_s=60).subscribe("_INBOX/top-secret", qos=1)
+        dial(server).connect("top-secret", session_expiry_s=60).subscribe(
+            "_INBOX/top-secret", qos=1
+        )
     shown = server.log
     for path in ("/connz?subs=1", "/subsz?subs=1", "/mailz", "/varz", "/metrics"):
         with urllib.request.urlopen(server.monitor_url + path) as page:  # noqa: S310  # the broker of this test
@@ -139,7 +159,10 @@ def test_monitoring_shows_no_key_of_a_session(start_server: MakeServer, dial: Di
 
 
 @pytest.mark.parametrize("of_mailbox", [False, True])
-@pytest.mark.parametrize("line", [b'mqtt-user: [["mq9-from","x"],[" MQ9-To","x"]]', b"mq\xff9-from: x", b"mq9-fr\xffom: x"])
+@pytest.mark.parametrize(
+    "line",
+    [b'mqtt-user: [["mq9-from","x"],[" MQ9-To","x"]]', b"mq\xff9-from: x", b"mq9-fr\xffom: x"],
+)
 def test_no_property_imitates_a_header_of_the_broker(line: bytes, of_mailbox: bool) -> None:
     packet = packet_of("a", b"", b"NATS/1.0\r\n%b\r\n\r\n" % line, b"", 0, of_mailbox=of_mailbox)
     assert packet is not None

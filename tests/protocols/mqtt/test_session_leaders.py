@@ -18,7 +18,16 @@ from mq9.features import MQTT
 from mq9.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S
 from mq9.nats.frames import Publish as Message
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
-from tests.protocols.mqtt.devices import Device, Results, clean, copy, offline, packet, watch_wills, will_of
+from tests.protocols.mqtt.devices import (
+    Device,
+    Results,
+    clean,
+    copy,
+    offline,
+    packet,
+    watch_wills,
+    will_of,
+)
 
 
 class Cluster(InProcessCluster):
@@ -31,7 +40,11 @@ class Cluster(InProcessCluster):
 
     def id_at(self, name: str) -> str:
         """A client id whose session this broker leads."""
-        return next(each for number in range(100) if self.leaders[self.slot_of_session(each := f"edge{number}")][0] == name)
+        return next(
+            each
+            for number in range(100)
+            if self.leaders[self.slot_of_session(each := f"edge{number}")][0] == name
+        )
 
     def fail(self, name: str, successor: str) -> None:
         """A broker ends without a word, and another one gets its slots."""
@@ -71,19 +84,27 @@ def test_publishers_on_every_broker_reach_a_queue(cluster: Cluster) -> None:
     offline(cluster["b"], edge, "cmd/+")
     for name in "abc":
         assert copy(cluster[name], Message(b"cmd.nats", b"", b"", name.encode())) == 1
-        assert clean(cluster[name], name).publish(packet("cmd/mqtt", name.upper().encode())) == [None]
+        assert clean(cluster[name], name).publish(packet("cmd/mqtt", name.upper().encode())) == [
+            None
+        ]
     assert b"".join(Device(cluster["c"], edge).payloads()) == b"aAbBcC"
 
 
 @pytest.mark.parametrize("expiry_s", [0, 60])
 @pytest.mark.parametrize("new_leader", ["a", "c"])
-def test_takeover_closes_the_connection_elsewhere(cluster: Cluster, expiry_s: int, new_leader: str) -> None:
+def test_takeover_closes_the_connection_elsewhere(
+    cluster: Cluster, expiry_s: int, new_leader: str
+) -> None:
     edge = cluster.id_at("a")
     first = Device(cluster["b"], edge, expiry_s=expiry_s)
     cluster.move(cluster.slot_of_session(edge), new_leader)
     assert first.subscribe("a") == [None]
     second = Device(cluster["c"], edge, expiry_s=expiry_s)
-    assert (first.lost, second.lost, second.session.has_existed) == ([Reason.SESSION_TAKEN_OVER], [], bool(expiry_s))
+    assert (first.lost, second.lost, second.session.has_existed) == (
+        [Reason.SESSION_TAKEN_OVER],
+        [],
+        bool(expiry_s),
+    )
 
 
 def test_takeover_that_overtakes_the_first_connack(cluster: Cluster) -> None:
@@ -134,7 +155,9 @@ def test_publisher_gets_an_error_without_a_leader(cluster: Cluster) -> None:
     assert publisher.publish(packet("other")) == [None]
     results, refused = publisher.publish(packet("a")), Device(cluster["b"], edge)
     cluster.advance(MQTT_LEADER_WAIT_S + 6)
-    assert [each.code for each in [*results, *refused.opened] if isinstance(each, Mq9Error)] == ["UNAVAILABLE"] * 2
+    assert [each.code for each in [*results, *refused.opened] if isinstance(each, Mq9Error)] == [
+        "UNAVAILABLE"
+    ] * 2
     assert cluster["c"].broker.parts[MqttSessions].copies.waiting_bytes == 0
     cluster.elect(slot, "b")
     assert Device(cluster["b"], edge).payloads() == [b"stored"]
@@ -150,7 +173,9 @@ def test_new_broker_learns_filters_without_mqtt_clients(cluster: Cluster) -> Non
 
 @pytest.mark.parametrize("leader", ["a", "b"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_will_is_published_when_the_broker_fails(cluster: Cluster, leader: str, restarts: bool) -> None:
+def test_will_is_published_when_the_broker_fails(
+    cluster: Cluster, leader: str, restarts: bool
+) -> None:
     wills = watch_wills(cluster["c"])
     clean(cluster["b"], cluster.id_at(leader), will_of())
     cluster.advance(MQTT_BROKER_LOST_S + 2)
@@ -226,13 +251,24 @@ def test_confirmed_messages_arrive_once_and_in_order(cluster: Cluster, seed: int
             device.session.subscribe([Filter("a", 2)], subscribed.setdefault(device, []).append)
         name, results = chance.choice("abc"), Results()
         payload = b"%b%03d" % (name.encode(), number)
-        sent.append((payload, results, [device for device, result in subscribed.items() if result == [None]]))
-        Port(cluster[name].broker, "mqtt").publish(Message(b"a", b"", b"", payload), DeviceTerms(results.append, qos=2))
+        sent.append(
+            (
+                payload,
+                results,
+                [device for device, result in subscribed.items() if result == [None]],
+            )
+        )
+        Port(cluster[name].broker, "mqtt").publish(
+            Message(b"a", b"", b"", payload), DeviceTerms(results.append, qos=2)
+        )
         disturb(cluster, chance)
     for slot in [slot for slot, (name, _) in cluster.leaders.items() if not name]:
         cluster.elect(slot, "a")
     cluster.heal()
-    assert all(results == [None] for results in [*subscribed.values(), *(results for _, results, _ in sent)])
+    assert all(
+        results == [None]
+        for results in [*subscribed.values(), *(results for _, results, _ in sent)]
+    )
     for device in devices:
         payloads = device.payloads()
         assert {payload for payload, _, receivers in sent if device in receivers} <= set(payloads)
@@ -246,7 +282,9 @@ def test_qos_2_repetition_can_overtake_the_first_attempt(cluster: Cluster) -> No
     first.publish(packet("other"))
     cluster.network.hold("b", "a")
     late = first.publish(Publish("a", b"x", 2, packet_id=3))
-    assert Device(cluster["c"], sensor).publish(Publish("a", b"x", 2, is_duplicate=True, packet_id=3)) == [None]
+    assert Device(cluster["c"], sensor).publish(
+        Publish("a", b"x", 2, is_duplicate=True, packet_id=3)
+    ) == [None]
     cluster.network.release("b", "a")
     cluster.run()
     assert (late, Device(cluster["a"], edge).payloads()) == ([None], [b"x"])

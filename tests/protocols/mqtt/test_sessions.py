@@ -20,7 +20,17 @@ from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.priority import NORMAL
 from mq9.testing.broker import InProcessBroker, header_block
-from tests.protocols.mqtt.devices import DAY_S, Device, clean, client_of, copy, offline, packet, watch_wills, will_of
+from tests.protocols.mqtt.devices import (
+    DAY_S,
+    Device,
+    clean,
+    client_of,
+    copy,
+    offline,
+    packet,
+    watch_wills,
+    will_of,
+)
 
 
 class FillingStore(MemoryStore):
@@ -41,7 +51,9 @@ def store() -> FillingStore:
 
 @pytest.fixture
 def broker(store: FillingStore) -> Iterator[InProcessBroker]:
-    broker = InProcessBroker(store=store, embedding="none", max_mailbox_messages=100, max_mailbox_bytes=1 << 20)
+    broker = InProcessBroker(
+        store=store, embedding="none", max_mailbox_messages=100, max_mailbox_bytes=1 << 20
+    )
     yield broker
     assert broker.broker.counters.errors == 0
     broker.close()
@@ -49,9 +61,13 @@ def broker(store: FillingStore) -> Iterator[InProcessBroker]:
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[InProcessBroker]:
-    grants = "anyone may send, receive, manage, publish, subscribe >\nanyone may manage $mailboxes\n"
+    grants = (
+        "anyone may send, receive, manage, publish, subscribe >\nanyone may manage $mailboxes\n"
+    )
     grants += "anyone may send, receive, manage $mqtt.>\nanyone may receive $js.>\nanyone may manage $mailboxes.>\n"
-    (tmp_path / "access").write_text(grants + "limit small mailboxes=1 bytes=1MiB\nanyone never subscribe home.secret\n")
+    (tmp_path / "access").write_text(
+        grants + "limit small mailboxes=1 bytes=1MiB\nanyone never subscribe home.secret\n"
+    )
     broker = InProcessBroker(embedding="none", access_file=str(tmp_path / "access"))
     yield broker
     broker.close()
@@ -89,7 +105,12 @@ def test_session_and_queue_survive_a_restart(tmp_path: Path) -> None:
     assert clean(broker).publish(packet("cmd", b"stop", "critical")) == [None]
     device = Device(broker, "edge")
     session = device.session
-    assert (session.has_existed, session.filters, session.received, session.released) == (True, {"cmd/#": wanted}, {5}, {6})
+    assert (session.has_existed, session.filters, session.received, session.released) == (
+        True,
+        {"cmd/#": wanted},
+        {5},
+        {6},
+    )
     assert device.payloads() == [b"stop", b"low"]
     broker.close()
     assert verify_directory(tmp_path).ok
@@ -98,13 +119,19 @@ def test_session_and_queue_survive_a_restart(tmp_path: Path) -> None:
 def test_clean_session_without_a_will_stores_nothing(broker: InProcessBroker) -> None:
     device = clean(broker)
     assert device.subscribe("a") == [None]
-    assert (list(device.session.filters), device.session.is_persistent, rows(broker)) == (["a"], False, 0)
+    assert (list(device.session.filters), device.session.is_persistent, rows(broker)) == (
+        ["a"],
+        False,
+        0,
+    )
     assert broker.broker.partition.count_mailboxes() == stats(broker)["filters"] == 0
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
 @pytest.mark.parametrize("expiry_s", [0, 60])
-def test_new_connection_takes_the_session(broker: InProcessBroker, is_clean: bool, expiry_s: int) -> None:
+def test_new_connection_takes_the_session(
+    broker: InProcessBroker, is_clean: bool, expiry_s: int
+) -> None:
     first = Device(broker, "edge", expiry_s=expiry_s)
     first.subscribe("a")
     second = Device(broker, "edge", is_clean=is_clean)
@@ -132,7 +159,9 @@ def test_session_expires_only_while_offline(broker: InProcessBroker) -> None:
     broker.restart()
     assert (stats(broker)["stored"], stats(broker)["offline"]) == (1, 1)
     skip(broker, 6)
-    assert rows(broker) == broker.broker.partition.count_mailboxes() == stats(broker)["filters"] == 0
+    assert (
+        rows(broker) == broker.broker.partition.count_mailboxes() == stats(broker)["filters"] == 0
+    )
     assert broker.broker.parts[MqttSessions].host.filter_bytes.used == 0
     assert Device(broker, "edge", expiry_s=0xFFFFFFFF).session.expiry_s == MQTT_SESSION_EXPIRY_S_MAX
 
@@ -161,7 +190,11 @@ def test_failed_commits_change_nothing(broker: InProcessBroker, store: FillingSt
     device.subscribe("a")
     publisher = clean(broker)
     store.is_full = True
-    results: list[Any] = [*device.subscribe("b"), *publisher.publish(packet("a")), *Device(broker, "edge", is_clean=True).opened]
+    results: list[Any] = [
+        *device.subscribe("b"),
+        *publisher.publish(packet("a")),
+        *Device(broker, "edge", is_clean=True).opened,
+    ]
     assert [failure.code for failure in results] == ["STORAGE_FULL"] * 3
     device.close()
     store.is_full = False
@@ -203,22 +236,44 @@ def test_one_copy_has_the_highest_qos_of_the_filters(broker: InProcessBroker) ->
 
 def test_wildcards_collect_no_replies_of_others(broker: InProcessBroker) -> None:
     offline(broker, "edge", "#", "+/x", "$SYS/named")
-    counts = [copy(broker, Message(subject, b"", b"", b"")) for subject in (b"_INBOX.x", b"$SYS.x", b"$SYS.named", b"a.x")]
+    counts = [
+        copy(broker, Message(subject, b"", b"", b""))
+        for subject in (b"_INBOX.x", b"$SYS.x", b"$SYS.named", b"a.x")
+    ]
     assert counts == [0, 0, 1, 1]
 
 
 def test_only_priority_and_ttl_control_a_queue(broker: InProcessBroker) -> None:
     offline(broker, "edge", "a")
-    options = header_block(task="t1", key="k", delay=60, msg_id="1", storage="archive", max_deliver=1, priority="x", ttl="?")
-    for header in (options, options, header_block(ttl=5), b"NATS/1.0 503\r\nmqtt-copy: 2 forged\r\n\r\n"):
+    options = header_block(
+        task="t1",
+        key="k",
+        delay=60,
+        msg_id="1",
+        storage="archive",
+        max_deliver=1,
+        priority="x",
+        ttl="?",
+    )
+    for header in (
+        options,
+        options,
+        header_block(ttl=5),
+        b"NATS/1.0 503\r\nmqtt-copy: 2 forged\r\n\r\n",
+    ):
         copy(broker, Message(b"a", b"_INBOX.r", header, b"x"))
-    clean(broker).publish(Publish("a", b"expired", 1, packet_id=1, properties=Properties(message_expiry_s=5)))
+    clean(broker).publish(
+        Publish("a", b"expired", 1, packet_id=1, properties=Properties(message_expiry_s=5))
+    )
     skip(broker, 6)
     found = Device(broker, "edge").fetch()
-    assert [(each.tier, each.message.reply, parts_of(each.message.header)[1]) for each in found] == [
-        (NORMAL, b"_INBOX.r", b"a")
-    ] * 3
-    assert found[0].message.header == b"NATS/1.0\r\nmqtt-copy: 1 a\r\nmq9-priority: x\r\nmq9-ttl: ?\r\n\r\n"
+    assert [
+        (each.tier, each.message.reply, parts_of(each.message.header)[1]) for each in found
+    ] == [(NORMAL, b"_INBOX.r", b"a")] * 3
+    assert (
+        found[0].message.header
+        == b"NATS/1.0\r\nmqtt-copy: 1 a\r\nmq9-priority: x\r\nmq9-ttl: ?\r\n\r\n"
+    )
 
 
 def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> None:
@@ -231,7 +286,10 @@ def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> 
         assert publisher.publish(packet("a", b"%d" % number)) == [None]
         if number == 97:
             assert stats(broker)["dropped"] == 1
-    assert Device(broker, "forgotten").payloads() == [b"stop", *(b"%d" % number for number in range(1, 100))]
+    assert Device(broker, "forgotten").payloads() == [
+        b"stop",
+        *(b"%d" % number for number in range(1, 100)),
+    ]
 
 
 def test_burst_above_the_limit_leaves_the_newest(broker: InProcessBroker) -> None:
@@ -297,11 +355,17 @@ def test_sessions_count_for_the_quotas(guarded: InProcessBroker) -> None:
     for letter in b"abcdefgh":
         assert publisher.publish(packet("a", bytes([letter]) * 400_000)) == [None]
         guarded.advance(1)
-    assert [payload[:1] for payload in Device(guarded, "edge", user="small").payloads()] == [b"f", b"g", b"h"]
+    assert [payload[:1] for payload in Device(guarded, "edge", user="small").payloads()] == [
+        b"f",
+        b"g",
+        b"h",
+    ]
 
 
 @pytest.mark.parametrize("has_grants", [False, True])
-def test_no_command_reaches_a_queue(broker: InProcessBroker, guarded: InProcessBroker, has_grants: bool) -> None:
+def test_no_command_reaches_a_queue(
+    broker: InProcessBroker, guarded: InProcessBroker, has_grants: bool
+) -> None:
     broker, user = (guarded, "alice") if has_grants else (broker, "")
     address = offline(broker, "edge", "a", user=user).decode()
     Device(broker, "sensor", user=user).publish(packet("a", b"secret"))
@@ -311,12 +375,23 @@ def test_no_command_reaches_a_queue(broker: InProcessBroker, guarded: InProcessB
     client.command("MSG.FETCH.box", {"group_name": "g"})
     commands: list[tuple[str, dict[str, Any]]] = [
         (f"{name}.{address}", {"group_name": address, "msg_id": 1, "url": "http://127.0.0.1:9/"})
-        for name in ("MSG.SEND", "MSG.FETCH", "MSG.QUERY", "MSG.ACK", "MAILBOX.INFO", "MAILBOX.REMOVE", "MAILBOX.LIST")
+        for name in (
+            "MSG.SEND",
+            "MSG.FETCH",
+            "MSG.QUERY",
+            "MSG.ACK",
+            "MAILBOX.INFO",
+            "MAILBOX.REMOVE",
+            "MAILBOX.LIST",
+        )
     ]
     commands += [
         (f"MSG.DELETE.{address}.1", {}),
         ("MAILBOX.CREATE", {"name": address, "public": True}),
-        ("MSG.ACK.box", {"group_name": "g", "msg_id": 1, "sends": [{"to": address, "payload": "forged"}]}),
+        (
+            "MSG.ACK.box",
+            {"group_name": "g", "msg_id": 1, "sends": [{"to": address, "payload": "forged"}]},
+        ),
     ]
     replies = [client.command(name, body) for name, body in commands]
     replies += client.send_run(address, [(b"", b"forged")] * 3)
@@ -333,7 +408,9 @@ def test_operator_ends_a_session_by_its_mailbox_id(guarded: InProcessBroker) -> 
     device.subscribe("a")
     queue = guarded.broker.partition.mailboxes.lookup_hidden(device.session.address)
     assert queue is not None
-    assert client_of(guarded, "admin").command(f"MAILBOX.REMOVE.$mailboxes.{queue.id}") == {"error": ""}
+    assert client_of(guarded, "admin").command(f"MAILBOX.REMOVE.$mailboxes.{queue.id}") == {
+        "error": ""
+    }
     assert (len(device.lost), rows(guarded), stats(guarded)["filters"]) == (1, 0, 0)
 
 
@@ -341,14 +418,18 @@ def test_operator_ends_a_session_by_its_mailbox_id(guarded: InProcessBroker) -> 
 
 
 @pytest.mark.parametrize("keeps_will", [False, True])
-def test_will_is_published_unless_the_client_cancels_it(broker: InProcessBroker, keeps_will: bool) -> None:
+def test_will_is_published_unless_the_client_cancels_it(
+    broker: InProcessBroker, keeps_will: bool
+) -> None:
     wills = watch_wills(broker)
     # the session ends before the delay
     clean(broker, "edge", will_of(delay_s=60)).close(keeps_will=keeps_will)
     assert (len(wills), rows(broker)) == (keeps_will, 0)
 
 
-@pytest.mark.parametrize(("action", "count"), [("none", 1), ("continue", 0), ("clean start", 1), ("restart", 1)])
+@pytest.mark.parametrize(
+    ("action", "count"), [("none", 1), ("continue", 0), ("clean start", 1), ("restart", 1)]
+)
 def test_delayed_will(broker: InProcessBroker, action: str, count: int) -> None:
     wills = watch_wills(broker)
     Device(broker, "edge", will=will_of(delay_s=10)).close(keeps_will=True)
@@ -365,11 +446,17 @@ def test_delayed_will(broker: InProcessBroker, action: str, count: int) -> None:
 
 
 @pytest.mark.parametrize(("delay_s", "count"), [(0, 1), (10, 0)])
-def test_takeover_publishes_a_will_without_delay(broker: InProcessBroker, delay_s: int, count: int) -> None:
+def test_takeover_publishes_a_will_without_delay(
+    broker: InProcessBroker, delay_s: int, count: int
+) -> None:
     wills, seen = watch_wills(broker), list[int]()
     Device(broker, "edge", will=will_of(delay_s))
     broker.broker.parts[MqttSessions].open(
-        broker.client(), "", Wanted("edge", False, 60, None), on_lost=print, done=lambda _: seen.append(len(wills))
+        broker.client(),
+        "",
+        Wanted("edge", False, 60, None),
+        on_lost=print,
+        done=lambda _: seen.append(len(wills)),
     )
     skip(broker, 0)
     skip(broker, 11)

@@ -46,8 +46,14 @@ def test_sessions_wills_and_retained_messages_move(site: Site) -> None:
         site.reshape(shards)
     assert publisher.publish("news", b"new") == 0
     site.advance(3)
-    assert len(wills) == sum(site[node].broker.parts[MqttSessions].stats()["offline"] for node in "abc") == 6
-    assert [Device(site["c"], name).payloads() for name in names] == [[b"old", b"old", b"new"]] * 3 + [[b"old", b"new"]] * 3
+    assert (
+        len(wills)
+        == sum(site[node].broker.parts[MqttSessions].stats()["offline"] for node in "abc")
+        == 6
+    )
+    assert [Device(site["c"], name).payloads() for name in names] == [
+        [b"old", b"old", b"new"]
+    ] * 3 + [[b"old", b"new"]] * 3
     publisher.subscribe("news")
     assert publisher.drain() == [b"old"]
 

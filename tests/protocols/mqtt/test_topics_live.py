@@ -40,7 +40,9 @@ def last_reason(device: RawDevice) -> int:
 
 
 @pytest.mark.parametrize("version", [V3, V5])
-def test_the_lower_qos_counts(shared_mqtt: ServerProcess, dial: Dial, own_name: str, version: int) -> None:
+def test_the_lower_qos_counts(
+    shared_mqtt: ServerProcess, dial: Dial, own_name: str, version: int
+) -> None:
     device = dial(shared_mqtt).connect(version=version)
     for granted in range(3):
         assert device.subscribe(f"{own_name}/#", qos=granted) == [granted]
@@ -55,10 +57,23 @@ def test_the_lower_qos_counts(shared_mqtt: ServerProcess, dial: Dial, own_name: 
 
 def test_a_repetition_with_qos_2_is_dropped(device: RawDevice, own_name: str) -> None:
     device.subscribe(own_name)
-    first, again = Publish(own_name, b"1", 2, packet_id=7), Publish(own_name, b"1", 2, is_duplicate=True, packet_id=7)
-    device.send(first, again, Ack(AckKind.PUBREL, 7), Publish(own_name, b"2", 2, packet_id=7), Ack(AckKind.PUBREL, 8))
+    first, again = (
+        Publish(own_name, b"1", 2, packet_id=7),
+        Publish(own_name, b"1", 2, is_duplicate=True, packet_id=7),
+    )
+    device.send(
+        first,
+        again,
+        Ack(AckKind.PUBREL, 7),
+        Publish(own_name, b"2", 2, packet_id=7),
+        Ack(AckKind.PUBREL, 8),
+    )
     assert [(ack.kind.name, ack.reason) for ack in [device.next_of(Ack) for _ in range(5)]] == [
-        ("PUBREC", 0), ("PUBREC", 0), ("PUBCOMP", 0), ("PUBREC", 0), ("PUBCOMP", Reason.PACKET_ID_NOT_FOUND),
+        ("PUBREC", 0),
+        ("PUBREC", 0),
+        ("PUBCOMP", 0),
+        ("PUBREC", 0),
+        ("PUBCOMP", Reason.PACKET_ID_NOT_FOUND),
     ]
     assert payloads(device) == [b"1", b"2"]
 
@@ -66,7 +81,9 @@ def test_a_repetition_with_qos_2_is_dropped(device: RawDevice, own_name: str) ->
 def test_confirmations_keep_their_order(device: RawDevice, own_name: str) -> None:
     """Only the first message waits for the disk, and the client ignores the Receive Maximum."""
     ids = range(1, 2 * MQTT_RECEIVE_MAX)
-    device.send(*(Publish(own_name, b"x", 1, retain=number == 1, packet_id=number) for number in ids))
+    device.send(
+        *(Publish(own_name, b"x", 1, retain=number == 1, packet_id=number) for number in ids)
+    )
     assert [device.next_of(Ack).packet_id for _ in ids] == list(ids)
 
 
@@ -78,18 +95,26 @@ def test_overlapping_filters_give_one_message(device: RawDevice, own_name: str) 
     [message] = device.flush()
     assert isinstance(message, Publish)
     assert (message.qos, message.properties.subscription_ids) == (1, (2,))
-    assert device.unsubscribe(f"{own_name}/a", f"{own_name}/+", "other") == [0, 0, Reason.NO_SUBSCRIPTION_EXISTED]
+    assert device.unsubscribe(f"{own_name}/a", f"{own_name}/+", "other") == [
+        0,
+        0,
+        Reason.NO_SUBSCRIPTION_EXISTED,
+    ]
     device.publish(f"{own_name}/a", b"x")
     assert device.flush() == []
 
 
 def test_a_thousand_filters_match_one_topic(device: RawDevice, own_name: str) -> None:
-    device.subscribe(*("/".join((own_name, *levels)) for levels in product("a+", repeat=10)), retain_handling=2)
+    device.subscribe(
+        *("/".join((own_name, *levels)) for levels in product("a+", repeat=10)), retain_handling=2
+    )
     device.publish(own_name + "/a" * 10, b"x")
     assert payloads(device) == [b"x"]
 
 
-def test_wildcards_do_not_match_replies(shared_mqtt: ServerProcess, device: RawDevice, own_name: str) -> None:
+def test_wildcards_do_not_match_replies(
+    shared_mqtt: ServerProcess, device: RawDevice, own_name: str
+) -> None:
     device.subscribe(f"+/{own_name}", "#", retain_handling=2)
     agent = shared_mqtt.raw()
     for first in (b"_INBOX", b"$other", b"no/topic", b"plain"):
@@ -98,42 +123,63 @@ def test_wildcards_do_not_match_replies(shared_mqtt: ServerProcess, device: RawD
     assert payloads(device) == [b"plain"]
 
 
-def test_agents_and_devices_answer_each_other(shared_mqtt: ServerProcess, device: RawDevice, own_name: str) -> None:
+def test_agents_and_devices_answer_each_other(
+    shared_mqtt: ServerProcess, device: RawDevice, own_name: str
+) -> None:
     agent = shared_mqtt.raw()
     agent.sub(b"%b.agent" % own_name.encode())
     agent.sub(b"_INBOX.%b" % own_name.encode())
     agent.flush()
     device.subscribe(f"{own_name}/device", qos=2)
-    device.publish(f"{own_name}/agent", b"?", response_topic=f"{own_name}/device", correlation_data=b"\0\1")
+    device.publish(
+        f"{own_name}/agent", b"?", response_topic=f"{own_name}/device", correlation_data=b"\0\1"
+    )
     question = agent.next_frame()
-    header = header_block({"mqtt-correlation-data": question.headers["mqtt-correlation-data"], "unit": "C"})
+    header = header_block(
+        {"mqtt-correlation-data": question.headers["mqtt-correlation-data"], "unit": "C"}
+    )
     agent.pub(question.reply, b"21", reply=b"_INBOX.%b" % own_name.encode(), header=header)
     answer = device.message()
-    assert (answer.qos, answer.properties.correlation_data, answer.properties.user) == (1, b"\0\1", (("unit", "C"),))
+    assert (answer.qos, answer.properties.correlation_data, answer.properties.user) == (
+        1,
+        b"\0\1",
+        (("unit", "C"),),
+    )
     device.publish(answer.properties.response_topic or "", b"thanks")
     assert agent.next_frame().payload == b"thanks"
 
 
 @pytest.mark.parametrize("no_ack", [False, True])
-def test_a_stream_stores_before_the_puback(shared_mqtt: ServerProcess, device: RawDevice, own_name: str, no_ack: bool) -> None:
-    agent, config = shared_mqtt.raw(), {"subjects": [f"{own_name}.>"], "max_msgs": 1, "discard": "new", "no_ack": no_ack}
+def test_a_stream_stores_before_the_puback(
+    shared_mqtt: ServerProcess, device: RawDevice, own_name: str, no_ack: bool
+) -> None:
+    agent, config = (
+        shared_mqtt.raw(),
+        {"subjects": [f"{own_name}.>"], "max_msgs": 1, "discard": "new", "no_ack": no_ack},
+    )
     agent.call(b"$JS.API.STREAM.CREATE.%b" % own_name.encode(), config)
     replies = [device.publish(f"{own_name}/a", b"x") for _ in range(2)]
     assert [reply and reply.reason for reply in replies] == [0, Reason.QUOTA_EXCEEDED]
     assert agent.call(b"$JS.API.STREAM.INFO.%b" % own_name.encode())["state"]["messages"] == 1
 
 
-def test_a_group_shares_the_messages(shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str) -> None:
+def test_a_group_shares_the_messages(
+    shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str
+) -> None:
     device.publish(own_name, b"retained", retain=True)
     members = [dial(shared_mqtt).connect() for _ in range(2)]
     for member in members:
         member.subscribe(f"$share/a b/{own_name}")
     for number in range(10):
         device.publish(own_name, b"%d" % number)
-    assert sorted(payloads(members[0]) + payloads(members[1])) == [b"%d" % number for number in range(10)]
+    assert sorted(payloads(members[0]) + payloads(members[1])) == [
+        b"%d" % number for number in range(10)
+    ]
 
 
-def test_messages_wait_for_the_receive_maximum(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
+def test_messages_wait_for_the_receive_maximum(
+    shared_mqtt: ServerProcess, dial: Dial, own_name: str
+) -> None:
     device = dial(shared_mqtt).connect(receive_maximum=1, maximum_packet_size=60)
     device.subscribe(own_name, qos=1)
     for payload in (b"1", b"too large" * 10, b"2"):
@@ -144,7 +190,9 @@ def test_messages_wait_for_the_receive_maximum(shared_mqtt: ServerProcess, dial:
     assert payloads(device) == [b"2"]
 
 
-def test_a_client_that_never_confirms_is_closed(shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str) -> None:
+def test_a_client_that_never_confirms_is_closed(
+    shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str
+) -> None:
     slow = dial(shared_mqtt).connect(receive_maximum=1)
     slow.subscribe(own_name, qos=1)
     device.publish(own_name)
@@ -159,7 +207,12 @@ def test_aliases_in_both_directions(shared_mqtt: ServerProcess, dial: Dial, own_
     for topic in (f"{own_name}/a", "", f"{own_name}/b", ""):
         device.publish(topic, topic_alias=5)
     messages = [device.message() for _ in range(4)]
-    assert [(each.topic[-1:], each.properties.topic_alias) for each in messages] == [("a", 1), ("", 1), ("b", None), ("b", None)]
+    assert [(each.topic[-1:], each.properties.topic_alias) for each in messages] == [
+        ("a", 1),
+        ("", 1),
+        ("b", None),
+        ("b", None),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -167,32 +220,55 @@ def test_aliases_in_both_directions(shared_mqtt: ServerProcess, dial: Dial, own_
     [
         ([Publish("a/+", b"")], Reason.TOPIC_NAME_INVALID),
         ([Publish("", b"", properties=Properties(topic_alias=1))], Reason.PROTOCOL_ERROR),
-        ([Publish("a", b"", properties=Properties(topic_alias=MQTT_TOPIC_ALIASES_MAX + 1))], Reason.TOPIC_ALIAS_INVALID),
+        (
+            [Publish("a", b"", properties=Properties(topic_alias=MQTT_TOPIC_ALIASES_MAX + 1))],
+            Reason.TOPIC_ALIAS_INVALID,
+        ),
         ([Subscribe(1, [Filter("$share/g/a", no_local=True)])], Reason.PROTOCOL_ERROR),
-        ([Publish("x", b"", 2, packet_id=n + 1) for n in range(MQTT_RECEIVE_MAX + 1)], Reason.RECEIVE_MAXIMUM_EXCEEDED),
+        (
+            [Publish("x", b"", 2, packet_id=n + 1) for n in range(MQTT_RECEIVE_MAX + 1)],
+            Reason.RECEIVE_MAXIMUM_EXCEEDED,
+        ),
     ],
     ids=["wildcard", "unknown alias", "large alias", "shared no local", "receive maximum"],
 )
-def test_breaking_the_protocol_ends_the_connection(device: RawDevice, packets: list[Publish | Subscribe], reason: Reason) -> None:
+def test_breaking_the_protocol_ends_the_connection(
+    device: RawDevice, packets: list[Publish | Subscribe], reason: Reason
+) -> None:
     device.send(*packets)
     assert last_reason(device) == reason
 
 
 @pytest.mark.parametrize(("version", "reason"), [(V3, 0), (V5, Reason.TOPIC_NAME_INVALID)])
-def test_refusals_keep_the_connection(shared_mqtt: ServerProcess, dial: Dial, own_name: str, version: int, reason: int) -> None:
+def test_refusals_keep_the_connection(
+    shared_mqtt: ServerProcess, dial: Dial, own_name: str, version: int, reason: int
+) -> None:
     device = dial(shared_mqtt).connect(version=version)
     refused = Reason.TOPIC_FILTER_INVALID if version == V5 else 0x80
-    assert device.subscribe("a/#/b", f"{own_name}/#", "$share/g", "$JS/#") == [refused, 0, refused, 0]
+    assert device.subscribe("a/#/b", f"{own_name}/#", "$share/g", "$JS/#") == [
+        refused,
+        0,
+        refused,
+        0,
+    ]
     for topic in ("$JS/API/INFO", "$mq9/missing.box", f"{own_name}/{'x' * 500}"):
         reply = device.publish(topic, b"x", retain=True)
         assert reply is not None
-        assert (reply.reason, bool(reply.properties.reason_text)) == (reason, version == V5 and "$JS" not in topic)
+        assert (reply.reason, bool(reply.properties.reason_text)) == (
+            reason,
+            version == V5 and "$JS" not in topic,
+        )
     assert device.flush() == []
 
 
-def test_the_log_explains_a_dropped_message(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
+def test_the_log_explains_a_dropped_message(
+    shared_mqtt: ServerProcess, dial: Dial, own_name: str
+) -> None:
     dial(shared_mqtt).connect(own_name, version=V3).publish("$mq9/secret.address", b"x")
-    assert f"{own_name!r} from 127.0.0.1: MAILBOX_NOT_FOUND. The mailbox does not exist" in shared_mqtt.log
+    assert (
+        f"{own_name!r} from 127.0.0.1: MAILBOX_NOT_FOUND. The mailbox does not exist"
+        in shared_mqtt.log
+    )
     assert "secret.address" not in shared_mqtt.log
 
 
@@ -203,7 +279,9 @@ def test_client_ids(shared_mqtt: ServerProcess, dial: Dial, device: RawDevice) -
     assert int(dial(shared_mqtt).connect(version=V3, is_clean=False).connack.reason) == 2
 
 
-@pytest.mark.parametrize(("reason", "expected"), [(0, []), (Reason.DISCONNECT_WITH_WILL, [b"gone"])])
+@pytest.mark.parametrize(
+    ("reason", "expected"), [(0, []), (Reason.DISCONNECT_WITH_WILL, [b"gone"])]
+)
 def test_a_disconnect_decides_about_the_will(
     shared_mqtt: ServerProcess, dial: Dial, own_name: str, reason: int, expected: list[bytes]
 ) -> None:
@@ -214,7 +292,9 @@ def test_a_disconnect_decides_about_the_will(
     assert payloads(watcher) == [*expected, b"back"]
 
 
-def test_qos_2_continues_after_a_reconnect(shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str) -> None:
+def test_qos_2_continues_after_a_reconnect(
+    shared_mqtt: ServerProcess, dial: Dial, device: RawDevice, own_name: str
+) -> None:
     first = dial(shared_mqtt).connect(own_name, session_expiry_s=60)
     first.subscribe(own_name, qos=2)
     device.publish(own_name, b"in", 2)
@@ -224,7 +304,10 @@ def test_qos_2_continues_after_a_reconnect(shared_mqtt: ServerProcess, dial: Dia
     assert {first.next_of(Ack).kind, first.next_of(Ack).kind} == {AckKind.PUBREL, AckKind.PUBREC}
     second = dial(shared_mqtt).connect(own_name, is_clean=False)
     assert second.next_of(Ack) == Ack(AckKind.PUBREL, packet_id)
-    second.send(Ack(AckKind.PUBCOMP, packet_id), Publish(f"{own_name}/out", b"out", 2, is_duplicate=True, packet_id=9))
+    second.send(
+        Ack(AckKind.PUBCOMP, packet_id),
+        Publish(f"{own_name}/out", b"out", 2, is_duplicate=True, packet_id=9),
+    )
     assert second.next_of(Ack) == Ack(AckKind.PUBREC, 9)
     device.publish(own_name, b"next", 2)
     assert (second.message().payload, payloads(device)) == (b"next", [b"out"])

@@ -36,7 +36,9 @@ def test_many_copies_delay_only_their_publisher(scene: Scene) -> None:
     other.subscribe("one")
     flooder, seen = client_of(host, "eve"), []
     with WorkCounter(host.loop) as work:
-        publisher.publish_burst(flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(50)], True)
+        publisher.publish_burst(
+            flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(50)], True
+        )
         assert list(publisher.slowed) == [flooder.id]
         assert host.broker.parts[MqttSessions].copies.waiting_bytes < 100_000
         terms = Terms(lambda _: seen.append(_stats(scene)["copies"]))
@@ -49,7 +51,9 @@ def test_many_copies_delay_only_their_publisher(scene: Scene) -> None:
 
 def test_slowed_publisher_continues(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
     for number in range(20):
-        dial(shared_mqtt).connect(f"{own_name}{number}", session_expiry_s=5).subscribe(own_name, qos=1)
+        dial(shared_mqtt).connect(f"{own_name}{number}", session_expiry_s=5).subscribe(
+            own_name, qos=1
+        )
     device = dial(shared_mqtt).connect()
     device.send(*[Publish(own_name, b"x" * 2000, 1, packet_id=number) for number in range(1, 301)])
     assert [device.next_of(Ack).packet_id for _ in range(300)] == list(range(1, 301))
@@ -58,7 +62,10 @@ def test_slowed_publisher_continues(shared_mqtt: ServerProcess, dial: Dial, own_
 def test_wills_and_expiry_of_many_sessions(scene: Scene) -> None:
     for number in range(500):
         device = Device(
-            scene.host, str(number), expiry_s=2, will=Publish(f"gone/{number}", b"x", 1, True, properties=will_of(1).properties)
+            scene.host,
+            str(number),
+            expiry_s=2,
+            will=Publish(f"gone/{number}", b"x", 1, True, properties=will_of(1).properties),
         )
         device.subscribe(f"gone/{number}/#")
         device.close(keeps_will=True)
@@ -95,7 +102,11 @@ def test_session_with_many_filters(scene: Scene) -> None:
         assert (_stats(scene)["filters"], len(scene.host.broker.core.sublist)) == (250, 500)
         assert SimulatedDevice(scene.host, is_clean=True).packets
     assert work.most <= TURN_CALLS_MAX
-    assert (_stats(scene)["filters"], _stats(scene)["stored"], len(scene.host.broker.core.sublist)) == (0, 1, 0)
+    assert (
+        _stats(scene)["filters"],
+        _stats(scene)["stored"],
+        len(scene.host.broker.core.sublist),
+    ) == (0, 1, 0)
 
 
 def test_session_that_has_begun_to_end_is_not_continued(scene: Scene) -> None:
@@ -107,7 +118,9 @@ def test_session_that_has_begun_to_end_is_not_continued(scene: Scene) -> None:
 
 
 def test_no_local_holds_in_a_later_turn(scene: Scene) -> None:
-    other, device = (SimulatedDevice(scene.host, name, session_expiry_s=0) for name in ("other", "own"))
+    other, device = (
+        SimulatedDevice(scene.host, name, session_expiry_s=0) for name in ("other", "own")
+    )
     other.subscribe(*[f"$share/{number}/a" for number in range(5000)], qos=0)
     device.request(Subscribe(1, [Filter("a", no_local=True)]))
     with WorkCounter(scene.host.loop):
@@ -126,10 +139,17 @@ def _retain(host: InProcessBroker, topics: list[str]) -> SimulatedDevice:
 
 def test_filters_get_exactly_their_retained_messages(scene: Scene) -> None:
     rng, levels = random.Random(1), ["a", "a-", "ab", "", "b"]
-    topics = ["/".join(("t", *each)) for count in range(5) for each in itertools.product(levels, repeat=count)]
+    topics = [
+        "/".join(("t", *each))
+        for count in range(5)
+        for each in itertools.product(levels, repeat=count)
+    ]
     device = _retain(scene.host, topics)
     for count in [1] * 20 + [3] * 10 + [150]:
-        parts = ([rng.choice("t+"), *rng.choices([*levels, "+"], k=rng.randrange(1, 5))] for _ in range(count))
+        parts = (
+            [rng.choice("t+"), *rng.choices([*levels, "+"], k=rng.randrange(1, 5))]
+            for _ in range(count)
+        )
         patterns = sorted({"/".join(each) + rng.choice(["", "/#"]) for each in parts})
         with WorkCounter(scene.host.loop) as work:
             device.subscribe(*patterns, qos=0)

@@ -22,7 +22,9 @@ def _check(port: int) -> None:
     with ExitStack() as stack:
 
         def device(client_id: str) -> RawDevice:
-            return stack.enter_context(RawDevice(port)).connect(client_id, is_clean=False, session_expiry_s=60)
+            return stack.enter_context(RawDevice(port)).connect(
+                client_id, is_clean=False, session_expiry_s=60
+            )
 
         lamps = [device(f"lamp{number}") for number in range(8)]
         assert [lamp.subscribe("lamps/#", qos=1) for lamp in lamps] == [[1]] * 8
@@ -36,9 +38,24 @@ def _check(port: int) -> None:
 @pytest.mark.slow
 def test_devices_meet_on_any_worker(tmp_path: Path) -> None:
     (port,), data = free_ports(1), tmp_path / "data"
-    flags = ["--workers", "2", "--port", "0", "--monitor-port", "-1", "--embedding", "none", "--data-dir", str(data)]
+    flags = [
+        "--workers",
+        "2",
+        "--port",
+        "0",
+        "--monitor-port",
+        "-1",
+        "--embedding",
+        "none",
+        "--data-dir",
+        str(data),
+    ]
     prepare_cluster(data, brokers=2, metas=1, is_shared=True)
-    server = Process([*COMMAND, "server", *flags, "--mqtt-port", str(port)], tmp_path / "server.log", environment())
+    server = Process(
+        [*COMMAND, "server", *flags, "--mqtt-port", str(port)],
+        tmp_path / "server.log",
+        environment(),
+    )
     server.spawn()
     try:
         assert server.read_line(60).endswith(f" mqtt=mqtt://127.0.0.1:{port}\n"), server.log

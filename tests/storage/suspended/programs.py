@@ -116,7 +116,9 @@ class Shop:
         return await task.call(self.helper, "sleep", name="help")
 
     async def subtasks(self, task: mq9.RunningTask) -> Any:
-        return await asyncio.gather(*(task.call(self.helper, kind) for kind in ("quick", "sleep", "question")))
+        return await asyncio.gather(
+            *(task.call(self.helper, kind) for kind in ("quick", "sleep", "question"))
+        )
 
     async def branches(self, task: mq9.RunningTask) -> Any:
         async def branch(kind: str) -> list[Any]:

@@ -36,8 +36,24 @@ Notes = dict[str, Any]
 FRAMEWORKS: Final = ("pydantic_ai", "openai_agents", "langgraph", "langchain", "ai_sdk")
 # The programs, by the reason for which they wait in the fixture, or else by their state.
 PROGRAMS: Final = {
-    "sleep": ("sleep", "early_signal", "backoff", "backoff_nested", "handled_failure", "retry_later", "saved", "batch"),
-    "signal": ("signal", "signal_in_time", "signal_too_late", "branches", "compensation", "canceled"),
+    "sleep": (
+        "sleep",
+        "early_signal",
+        "backoff",
+        "backoff_nested",
+        "handled_failure",
+        "retry_later",
+        "saved",
+        "batch",
+    ),
+    "signal": (
+        "signal",
+        "signal_in_time",
+        "signal_too_late",
+        "branches",
+        "compensation",
+        "canceled",
+    ),
     "answer": ("question", "second_question", "unanswered", "subtasks"),
     "children": ("subtask",),
     "retry": ("failed_attempt",),
@@ -70,7 +86,11 @@ async def suspend(client: mq9.Client, shop: Shop, waiting: str) -> Notes:
     if shop.program == "batch":
         notes["group"] = (await client.submit_many(shop.program, ["quick", "tea"])).id
         await until("the batch to rest", partial(is_at_rest, client, shop), TIMEOUT_S)
-        (task,) = (client.task(each.id) for each in (await client.task_list(shop.program)).tasks if not each.has_ended)
+        (task,) = (
+            client.task(each.id)
+            for each in (await client.task_list(shop.program)).tasks
+            if not each.has_ended
+        )
     else:
         task = await client.submit(shop.program, "tea")
     if shop.program == "early_signal":
@@ -90,10 +110,16 @@ async def suspend(client: mq9.Client, shop: Shop, waiting: str) -> Notes:
 
 
 async def suspend_tasks(client: mq9.Client, workers: AsyncExitStack) -> Notes:
-    shops = {Shop(program, is_old=True): waiting for waiting, programs in PROGRAMS.items() for program in programs}
+    shops = {
+        Shop(program, is_old=True): waiting
+        for waiting, programs in PROGRAMS.items()
+        for program in programs
+    }
     for shop in shops:
         await workers.enter_async_context(shop.working(client))
-    notes = await asyncio.gather(*(suspend(client, shop, waiting) for shop, waiting in shops.items()))
+    notes = await asyncio.gather(
+        *(suspend(client, shop, waiting) for shop, waiting in shops.items())
+    )
     return {shop.program: each for shop, each in zip(shops, notes, strict=True)}
 
 
@@ -101,7 +127,9 @@ def start_worker(framework: str, order: dict[str, Any]) -> Kill:
     if framework == "ai_sdk":
         return _start_node(order)
     command = [sys.executable, "-m", "tests.integrations.frameworks.agents", framework]
-    with subprocess.Popen(command, env=environment(), text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        command, env=environment(), text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
         process.stdin.write(json.dumps(order) + "\n")
         process.stdin.flush()
         return partial(_kill, int(process.stdout.readline()))
@@ -112,7 +140,9 @@ async def converse(stage: Stage) -> Notes:
     session = await stage.client.mailbox_create()
     first = await stage.submit(plan([("search", "first")]), session=session, context=1024)
     await first.result(timeout_s=TIMEOUT_S)
-    second = await stage.submit(plan([("search", "second")], [("send", "mail")]), session=session, context=1024)
+    second = await stage.submit(
+        plan([("search", "second")], [("send", "mail")]), session=session, context=1024
+    )
     await until_state(second, "answer")
     return {"session": str(session), "task": second.id, "request": stage.models.requests[-1]}
 
@@ -121,7 +151,13 @@ async def suspend_conversations(url: str, client: mq9.Client, workers: AsyncExit
     notes, models = {}, workers.enter_context(ModelServer())
     for framework in FRAMEWORKS:
         address = await client.mailbox_create(framework.replace("_", "."))
-        order = {"url": url, "address": address, "helper": "helper", "models": models.url, "connect": {}}
+        order = {
+            "url": url,
+            "address": address,
+            "helper": "helper",
+            "models": models.url,
+            "connect": {},
+        }
         stage = Stage(client, models, partial(start_worker, framework), order)
         workers.callback(stage.kill)
         notes[framework] = {answer: await converse(stage) for answer in ("yes", "no")}
@@ -147,7 +183,9 @@ async def record(kind: str, directory: Path) -> None:
     (server.data_dir / "access.path").unlink(missing_ok=True)  # a path of this machine
     pack(name, directory, "data", NOTES.parent.name)
     content = lzma.decompress((FIXTURES / f"{name}.tar.xz").read_bytes())
-    assert not [path for path in (ROOT, directory, sys.prefix) if os.fsencode(path) in content], "it contains a path"
+    assert not [path for path in (ROOT, directory, sys.prefix) if os.fsencode(path) in content], (
+        "it contains a path"
+    )
 
 
 def main() -> None:

@@ -40,7 +40,11 @@ def credentials(name: str) -> dict[str, Any]:
 
 
 def settings(name: str, directory: Path) -> dict[str, Any]:
-    access = {"access_file": write_document(directory / "access", tenant_lines(TENANT))} if "tenant" in name else {}
+    access = (
+        {"access_file": write_document(directory / "access", tenant_lines(TENANT))}
+        if "tenant" in name
+        else {}
+    )
     return {"embedding": "none", **access}
 
 
@@ -50,7 +54,11 @@ def _set_downtime(data_dir: Path, downtime_s: int) -> None:
         saved = SavedTime(*_ROW.unpack_from(unseal(TIME_KEY, store.get(Table.META, TIME_KEY))))
         shift_ms = round((time.time() - downtime_s) * 1000) - saved.time_ms
         batch = Batch()
-        batch.put(Table.META, TIME_KEY, seal(TIME_KEY, saved._replace(shift_ms=shift_ms, boot_id=bytes(16)).pack()))
+        batch.put(
+            Table.META,
+            TIME_KEY,
+            seal(TIME_KEY, saved._replace(shift_ms=shift_ms, boot_id=bytes(16)).pack()),
+        )
         store.commit(batch)
 
 

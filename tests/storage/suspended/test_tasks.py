@@ -36,7 +36,9 @@ ENDINGS: Final = {
     "second_question": Ending(["green", 3], answer=3),
     "unanswered": Ending(False),
     "subtask": Ending(["old pack sleep", None]),
-    "subtasks": Ending([["old pack quick", None], ["old pack sleep", None], ["old pack question", 3]], answer=3),
+    "subtasks": Ending(
+        [["old pack quick", None], ["old pack sleep", None], ["old pack question", 3]], answer=3
+    ),
     "branches": Ending([["old open sleep", None], ["old open signal", "cash"]], signal="cash"),
     "handled_failure": Ending(None),
     "compensation": Ending("cash", signal="cash"),
@@ -53,7 +55,11 @@ class Order(NamedTuple):
 
     async def check_charge(self) -> None:
         """Only the unfinished step runs again, and the bank sees the idempotency key that it knows."""
-        assert await self.task.result(timeout_s=TIMEOUT_S) == ["old reserve tea", "new charge", "new ship tea"]
+        assert await self.task.result(timeout_s=TIMEOUT_S) == [
+            "old reserve tea",
+            "new charge",
+            "new ship tea",
+        ]
         assert self.shop.calls == ["charge", "ship tea"]
         assert self.shop.keys["charge"] == self.notes["keys"]["charge"]
 
@@ -63,8 +69,12 @@ class Order(NamedTuple):
 
 
 @pytest.fixture(scope="module", params=names("tasks"))
-def recording(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
-    with serve(request.param, tmp_path_factory.mktemp("recording"), downtime_s=2 * HOUR_S) as served:
+def recording(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Recording]:
+    with serve(
+        request.param, tmp_path_factory.mktemp("recording"), downtime_s=2 * HOUR_S
+    ) as served:
         yield served
 
 
@@ -92,7 +102,11 @@ async def test_task_continues_after_its_wait(order: Order, program: str) -> None
         assert await order.task.signal("paid", ending.signal)
     if ending.answer is not None:
         assert await order.task.answer(ending.answer)
-    assert await order.task.result(timeout_s=TIMEOUT_S) == ["old reserve tea", ending.outcome, "new ship tea"]
+    assert await order.task.result(timeout_s=TIMEOUT_S) == [
+        "old reserve tea",
+        ending.outcome,
+        "new ship tea",
+    ]
     assert order.shop.calls == ["ship tea"]
 
 
@@ -115,7 +129,11 @@ async def test_interrupted_step_keeps_its_key(recording: Recording, program: str
 
 @pytest.mark.parametrize("program", ["saved"])
 async def test_task_continues_from_its_snapshot(order: Order) -> None:
-    assert await order.task.result(timeout_s=TIMEOUT_S) == ["old count", "old count again", "new ship tea"]
+    assert await order.task.result(timeout_s=TIMEOUT_S) == [
+        "old count",
+        "old count again",
+        "new ship tea",
+    ]
     assert order.shop.calls == ["ship tea"]
 
 
@@ -131,7 +149,10 @@ async def test_cancellation_runs_the_stored_compensation(order: Order) -> None:
 @pytest.mark.parametrize("program", ["batch"])
 async def test_batch_has_the_results_of_both_releases(order: Order) -> None:
     results = await order.client.task_group(order.notes["group"]).results(timeout_s=TIMEOUT_S)
-    assert results == [["old reserve quick", None, "old ship quick"], ["old reserve tea", None, "new ship tea"]]
+    assert results == [
+        ["old reserve quick", None, "old ship quick"],
+        ["old reserve tea", None, "new ship tea"],
+    ]
     assert order.shop.calls == ["ship tea"]
 
 

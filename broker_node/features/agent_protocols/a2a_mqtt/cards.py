@@ -75,30 +75,51 @@ class CardFeed(Proxy):
         is_complete = True
         for page in range(1, A2A_MQTT_CARDS_MAX // _PAGE + 1):
             try:
-                reply = await self.call("AGENT.DISCOVER", {"tags": [wire.OFFER], "status": "any", "limit": _PAGE, "page": page})
+                reply = await self.call(
+                    "AGENT.DISCOVER",
+                    {"tags": [wire.OFFER], "status": "any", "limit": _PAGE, "page": page},
+                )
             except Mq9Error as failure:
                 reply = {"agents": [], "partial": failure.code != "FORBIDDEN"}
             is_complete &= not reply.get("partial")
             for agent in reply["agents"]:
                 subject = wire.DISCOVERY + wire.place_of(agent["name"])
-                if subject != wire.DISCOVERY and subject not in found and agent.get("protocol") != wire.PROTOCOL:
-                    first = [new[sub.subject] for sub in tree.select(subject, lambda sub: sub.is_active).plain]
+                if (
+                    subject != wire.DISCOVERY
+                    and subject not in found
+                    and agent.get("protocol") != wire.PROTOCOL
+                ):
+                    first = [
+                        new[sub.subject]
+                        for sub in tree.select(subject, lambda sub: sub.is_active).plain
+                    ]
                     found[subject] = self._show(subject, agent, first)
             if len(reply["agents"]) < _PAGE:
                 break
         known = self._known or {}
         self._known = found if is_complete else known | found
         for subject in known.keys() - self._known.keys():
-            wire.deliver(self.broker, self.client, Publish(subject, b"", LIVE_START + _LINES % b"offline", b""))
+            wire.deliver(
+                self.broker,
+                self.client,
+                Publish(subject, b"", LIVE_START + _LINES % b"offline", b""),
+            )
         if not is_complete:
             self._on_change()
 
     def _show(self, subject: bytes, agent: Json, first: list[Deliver]) -> int:
         """Send the card to new filters, or to the others if it has changed. Returns its hash."""
-        lines, card = _LINES % (b"offline" if agent["status"] in UNAVAILABLE else b"online"), _card_of(agent)
+        lines, card = (
+            _LINES % (b"offline" if agent["status"] in UNAVAILABLE else b"online"),
+            _card_of(agent),
+        )
         for deliver in first:
             deliver(Publish(subject, b"", b"NATS/1.0\r\n" + lines, card))
-        if not first and self._known is not None and self._known.get(subject) != hash((lines, card)):
+        if (
+            not first
+            and self._known is not None
+            and self._known.get(subject) != hash((lines, card))
+        ):
             wire.deliver(self.broker, self.client, Publish(subject, b"", LIVE_START + lines, card))
         return hash((lines, card))
 
@@ -113,9 +134,25 @@ def _card_of(agent: Json) -> bytes:
         body = msgspec.json.decode(agent["agent_info"], type=dict[str, msgspec.Raw])
         raw = bytes(body.get("agent_card") or body.get("payload") or msgspec.json.encode(card))
         return msgspec.json.decode(raw, type=str).encode() if raw.startswith(b'"') else raw
-    texts, modes = {"name": name, "description": agent["description"] or name}, ["text/plain", "application/json"]
+    texts, modes = (
+        {"name": name, "description": agent["description"] or name},
+        ["text/plain", "application/json"],
+    )
     skills = agent.get("skills") or [{"id": name, **texts, "tags": agent.get("tags") or []}]
-    defaults = {**texts, "version": "1", "defaultInputModes": modes, "defaultOutputModes": modes, "skills": skills}
+    defaults = {
+        **texts,
+        "version": "1",
+        "defaultInputModes": modes,
+        "defaultOutputModes": modes,
+        "skills": skills,
+    }
     url = f"mqtt://broker/{wire.topic_of(wire.REQUEST + wire.place_of(name))}"
     interface = {"url": url, "protocolBinding": "MQTTv5+JSONRPCv2", "protocolVersion": "1.0.0"}
-    return msgspec.json.encode({**defaults, **card, "supportedInterfaces": [interface], "capabilities": {"streaming": True}})
+    return msgspec.json.encode(
+        {
+            **defaults,
+            **card,
+            "supportedInterfaces": [interface],
+            "capabilities": {"streaming": True},
+        }
+    )

@@ -6,7 +6,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from broker_node.core import Agent, Broker, Client, ClientPort, Done, Extension, Subscription, may_find
+from broker_node.core import (
+    Agent,
+    Broker,
+    Client,
+    ClientPort,
+    Done,
+    Extension,
+    Subscription,
+    may_find,
+)
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.a2a_mqtt.cards import CHANGED, CardFeed, Deliver
 from broker_node.features.agent_protocols.a2a_mqtt.requester import MqttWorker
@@ -32,7 +41,9 @@ class A2aMqttExtension(Extension):
             broker.registry.table.watchers[wire.OFFER] = self._on_offer
 
     def takes(self, client: Client, message: Publish) -> bool:
-        worker = self._workers.get((client.id, wire.place_in(message.subject.rpartition(b".")[0], wire.REPLY)))
+        worker = self._workers.get(
+            (client.id, wire.place_in(message.subject.rpartition(b".")[0], wire.REPLY))
+        )
         call = None if worker is None else worker.calls.get(message.subject)
         if call is not None:
             call.on_reply(message)
@@ -40,7 +51,9 @@ class A2aMqttExtension(Extension):
 
     def on_published(self, client: Client, message: Publish, done: Done) -> None:
         try:
-            if (place := wire.place_in(message.subject, wire.DISCOVERY)) and b"mqtt-retain" in wire.properties_of(message):
+            if (
+                place := wire.place_in(message.subject, wire.DISCOVERY)
+            ) and b"mqtt-retain" in wire.properties_of(message):
                 self._on_card(client, place, message, done)
             elif _may_be_for_offer(client, message):
                 Responder(self.broker, client, message, done)
@@ -49,19 +62,25 @@ class A2aMqttExtension(Extension):
         except Mq9Error as failure:
             done(failure)
 
-    def on_subscribed(self, client: Client, client_id: str, sub: Subscription, deliver: Deliver | None) -> None:
+    def on_subscribed(
+        self, client: Client, client_id: str, sub: Subscription, deliver: Deliver | None
+    ) -> None:
         with suppress(CapacityError):  # the subscription itself works
             place = wire.place_in(sub.subject, wire.REQUEST)
             if place and (wire.topic_of(place) == client_id or (client.id, place) in self._workers):
                 self._worker(client, place).find_card()
             elif _may_match_cards(sub):
                 if client.id not in self._feeds:
-                    self._feeds[client.id] = CardFeed(self.broker, client, partial(self._feeds.pop, client.id))
+                    self._feeds[client.id] = CardFeed(
+                        self.broker, client, partial(self._feeds.pop, client.id)
+                    )
                 self._feeds[client.id].add(sub, deliver)
 
     def _worker(self, client: Client, place: bytes) -> MqttWorker:
         if (key := (client.id, place)) not in self._workers:
-            self._workers[key] = MqttWorker(self.broker, client, place, partial(self._workers.pop, key))
+            self._workers[key] = MqttWorker(
+                self.broker, client, place, partial(self._workers.pop, key)
+            )
         return self._workers[key]
 
     def _on_card(self, client: Client, place: bytes, card: Publish, done: Done) -> None:
@@ -71,7 +90,10 @@ class A2aMqttExtension(Extension):
             body |= {"mailbox": address_of(name), **self._fields_of(card)}
         if has_worker:
             self._worker(client, place).use_card(body)
-        if client.access is not None and not client.access.decide("manage", f"$agents.{name}".encode()).is_permitted:
+        if (
+            client.access is not None
+            and not client.access.decide("manage", f"$agents.{name}".encode()).is_permitted
+        ):
             done(None)  # the user has only the grants for topics
             return
         harmless = "UNAVAILABLE" if has_worker else "AGENT_NOT_FOUND"  # a worker registers again
@@ -79,7 +101,9 @@ class A2aMqttExtension(Extension):
             b"AGENT.REGISTER" if card.payload else b"AGENT.UNREGISTER",
             body,
             Json,
-            lambda reply: done(reply if isinstance(reply, Mq9Error) and reply.code != harmless else None),
+            lambda reply: done(
+                reply if isinstance(reply, Mq9Error) and reply.code != harmless else None
+            ),
         )
 
     def _fields_of(self, card: Publish) -> Json:
@@ -87,22 +111,34 @@ class A2aMqttExtension(Extension):
         if wire.object_in(card) is None:
             raise error("INVALID_REQUEST", reason="a card must be a JSON object")
         expires_ms = wire.properties_of(card).get(b"mqtt-expires-at")
-        ttl_s = min(max(1, round((int(expires_ms) - self.broker.clock.wall_ms()) / 1000)), TTL_S_MAX) if expires_ms else 0
-        status, text = "offline" if wire.is_offline(card) else "online", card.payload.decode("utf-8-sig", "replace")
+        ttl_s = (
+            min(max(1, round((int(expires_ms) - self.broker.clock.wall_ms()) / 1000)), TTL_S_MAX)
+            if expires_ms
+            else 0
+        )
+        status, text = (
+            "offline" if wire.is_offline(card) else "online",
+            card.payload.decode("utf-8-sig", "replace"),
+        )
         return {"ttl": ttl_s, "protocol": wire.PROTOCOL, "agent_card": text, "status": status}
 
     def _on_offer(self, agent: Agent) -> None:
         """A heartbeat alone wakes no feed."""
         before = self._offers.pop(agent.name, None)
         if not (agent.gone or agent.is_stopped) and wire.OFFER in agent.tags:
-            self._offers[agent.name] = agent.revision, agent.is_available(self.broker.clock.wall_ms())
+            self._offers[agent.name] = (
+                agent.revision,
+                agent.is_available(self.broker.clock.wall_ms()),
+            )
         if self._offers.get(agent.name) != before:
             self.broker.core.publish(CHANGED, b"", b"", b"", None)
 
 
 def _may_be_for_offer(client: Client, message: Publish) -> bool:
     place = wire.place_in(message.subject, wire.REQUEST)
-    return bool(place and message.reply and client.id) and any(may_find(client.access, name) for name in wire.names_at(place))
+    return bool(place and message.reply and client.id) and any(
+        may_find(client.access, name) for name in wire.names_at(place)
+    )
 
 
 def _may_match_cards(sub: Subscription) -> bool:

@@ -30,7 +30,9 @@ _CARD_FIELDS: Final = ("ttl", "protocol", "agent_card")
 class MqttWorker(Worker):
     """One agent on one connection. It gets tasks while it has a card, and subscribes to its request topic."""
 
-    def __init__(self, broker: Broker, client: Client, place: bytes, on_closed: Callable[[], object]) -> None:
+    def __init__(
+        self, broker: Broker, client: Client, place: bytes, on_closed: Callable[[], object]
+    ) -> None:
         super().__init__(broker, client)
         self.place = place
         self.calls: dict[bytes, Call] = {}  # by reply subject
@@ -78,11 +80,18 @@ class MqttWorker(Worker):
             if not isinstance(reply, dict) or (reply.get("partial") and not reply["agents"]):
                 await self.sleep(1)  # for the election
                 self.find_card(delay_s)
-            elif reply["agents"] and reply["agents"][0].get("protocol") == wire.PROTOCOL and not self.method:
+            elif (
+                reply["agents"]
+                and reply["agents"][0].get("protocol") == wire.PROTOCOL
+                and not self.method
+            ):
                 self.use_card(msgspec.json.decode(reply["agents"][0]["agent_info"]))
 
     def is_listening(self) -> bool:
-        return bool(self.method) and subscription_of(self.broker, self.client, wire.REQUEST + self.place) is not None
+        return (
+            bool(self.method)
+            and subscription_of(self.broker, self.client, wire.REQUEST + self.place) is not None
+        )
 
     def close(self) -> None:
         if not self.is_closed:
@@ -127,7 +136,9 @@ class Call:
         self._is_full = self._has_ended = False
 
     def on_reply(self, message: Publish) -> None:
-        if self._is_full or not wire.properties_of(message).get(wire.CORRELATION, b"").endswith(self._turn):
+        if self._is_full or not wire.properties_of(message).get(wire.CORRELATION, b"").endswith(
+            self._turn
+        ):
             return
         self._is_full = not self._attempt.hold(len(message.header) + len(message.payload))
         self._replies.put(message)
@@ -135,12 +146,18 @@ class Call:
     async def run(self) -> object:
         status = await self._exchange(self._attempt.text)
         while status.name in ASKING:
-            status = await self._exchange(await self._attempt.ask(as_text(status.value), status.name) or "")
+            status = await self._exchange(
+                await self._attempt.ask(as_text(status.value), status.name) or ""
+            )
         self._has_ended = True
         if status.name != "completed":  # an agent that stops cancels its tasks
             reason = as_text(status.value) or f"the agent reports the state {status.name}"
             raise Failure(reason, "rejected" if status.name == "rejected" else "")
-        return wire.value_of([part for parts in self._artifacts.values() for part in parts]) if self._artifacts else status.value
+        return (
+            wire.value_of([part for parts in self._artifacts.values() for part in parts])
+            if self._artifacts
+            else status.value
+        )
 
     def cancel(self) -> None:
         if not self._has_ended and not self._worker.is_closed:
@@ -151,11 +168,17 @@ class Call:
         """Send a message, and read until the task ends or asks."""
         self._turn = secrets.token_hex(8).encode()
         self._replies.items.clear()
-        params = {"message": wire.message_of("ROLE_USER", text, taskId=self._task, contextId=self._context)}
+        params = {
+            "message": wire.message_of(
+                "ROLE_USER", text, taskId=self._task, contextId=self._context
+            )
+        }
         reply = await self._request(self._worker.method, params)
         while True:
             update = self._read(reply)
-            self._artifacts.update({each.artifact_id: each.parts for each in update.artifacts or ()})
+            self._artifacts.update(
+                {each.artifact_id: each.parts for each in update.artifacts or ()}
+            )
             if (artifact := update.artifact) is not None:
                 if not update.append:
                     self._artifacts[artifact.artifact_id] = []
@@ -165,7 +188,9 @@ class Call:
             if update.status.name in (*ENDED, *ASKING):
                 return update.status
             await self._attempt.output(as_text(update.status.value))
-            reply = await self._replies.get(_IDLE_S) or await self._request("GetTask", {"id": self._task})
+            reply = await self._replies.get(_IDLE_S) or await self._request(
+                "GetTask", {"id": self._task}
+            )
 
     async def _request(self, method: str, params: Json) -> Publish:
         for number in range(_TRIES_MAX):
@@ -188,12 +213,25 @@ class Call:
             raise Failure("the replies of the agent need too much memory")
         properties = wire.properties_of(reply)
         responder = properties.get(b"a2a-responder-agent-id", b"").replace(b".", b"//")
-        self._place = wire.place_in(b"%b.%b" % (self._place.rpartition(b".")[0], responder), b"") or self._place
-        response, is_probe = msgspec.convert(wire.object_in(reply), _Response), properties[wire.CORRELATION].startswith(_PROBE)
+        self._place = (
+            wire.place_in(b"%b.%b" % (self._place.rpartition(b".")[0], responder), b"")
+            or self._place
+        )
+        response, is_probe = (
+            msgspec.convert(wire.object_in(reply), _Response),
+            properties[wire.CORRELATION].startswith(_PROBE),
+        )
         # The Python SDK answers GetTask with an error, which shows that it is alive.
-        if (problem := response.error) is not None and (not is_probe or problem.code == wire.TASK_NOT_FOUND):
+        if (problem := response.error) is not None and (
+            not is_probe or problem.code == wire.TASK_NOT_FOUND
+        ):
             self._has_ended = True
-            may_pass = problem.code in (wire.EXPIRED, wire.UNAVAILABLE, wire.INTERNAL, wire.TASK_NOT_FOUND)
+            may_pass = problem.code in (
+                wire.EXPIRED,
+                wire.UNAVAILABLE,
+                wire.INTERNAL,
+                wire.TASK_NOT_FOUND,
+            )
             raise Failure(f"{problem.message} ({problem.code})", "" if may_pass else "rejected")
         update = wire.update_in(response.result or {})
         if update.artifact is None and not update.artifacts:

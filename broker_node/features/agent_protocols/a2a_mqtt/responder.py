@@ -24,7 +24,10 @@ from mq9.protocol.headers import with_lines
 from mq9.protocol.task_states import ASKING
 
 _is_uuid: Final = re.compile(r"(?i)[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}").fullmatch
-_NAMES: Final = {wire.UNAVAILABLE: "responder_unavailable", wire.TRANSPORT: "transport_protocol_error"}
+_NAMES: Final = {
+    wire.UNAVAILABLE: "responder_unavailable",
+    wire.TRANSPORT: "transport_protocol_error",
+}
 _CODES: Final = {
     "TASK_NOT_FOUND": wire.TASK_NOT_FOUND,
     "TASK_EVICTED": wire.TASK_NOT_FOUND,
@@ -82,7 +85,10 @@ class Responder(Caller):
             self._refuse(wire.INVALID_PARAMS, str(failure))
         except Mq9Error as failure:
             may_pass = failure.retryable or isinstance(failure, CapacityError)
-            self._refuse(wire.UNAVAILABLE if may_pass else _CODES.get(failure.code, wire.INVALID_PARAMS), failure.text)
+            self._refuse(
+                wire.UNAVAILABLE if may_pass else _CODES.get(failure.code, wire.INVALID_PARAMS),
+                failure.text,
+            )
         self.close()
 
     async def _find_mailbox(self) -> str:
@@ -93,14 +99,24 @@ class Responder(Caller):
                 break  # a shorter name is another agent; the requester tries again
             for agent in reply["agents"]:
                 self._is_executor = _EXECUTOR in agent["agent_info"]
-                return "" if agent.get("protocol") == wire.PROTOCOL else str((await self.find(wire.OFFER, name))["mailbox"])
+                return (
+                    ""
+                    if agent.get("protocol") == wire.PROTOCOL
+                    else str((await self.find(wire.OFFER, name))["mailbox"])
+                )
         return ""
 
     async def _serve(self) -> None:
         body = wire.object_in(self._request)
         self._rpc_id = body.get("id") if body else None
-        if not self._properties.get(wire.CORRELATION) or b"a2a-security-profile" in self._properties:
-            raise _RpcError(wire.TRANSPORT, "a request needs Correlation Data, and cannot have a security profile")
+        if (
+            not self._properties.get(wire.CORRELATION)
+            or b"a2a-security-profile" in self._properties
+        ):
+            raise _RpcError(
+                wire.TRANSPORT,
+                "a request needs Correlation Data, and cannot have a security profile",
+            )
         if body is None:
             raise _RpcError(wire.PARSE_ERROR, "the request is not a JSON object")
         method, params = body.get("method"), msgspec.convert(body.get("params", {}), _Params)
@@ -108,7 +124,10 @@ class Responder(Caller):
             await self._send(params)
             return
         if method not in ("GetTask", "CancelTask", "SubscribeToTask"):
-            raise _RpcError(wire.UNKNOWN_METHOD, "use SendMessage, SendStreamingMessage, GetTask, CancelTask or SubscribeToTask")
+            raise _RpcError(
+                wire.UNKNOWN_METHOD,
+                "use SendMessage, SendStreamingMessage, GetTask, CancelTask or SubscribeToTask",
+            )
         await self._find_task(params.id)
         if method == "CancelTask":
             await self.call(f"TASK.CANCEL.{self.address}.{self.task}", {}, once())
@@ -124,15 +143,31 @@ class Responder(Caller):
         self._id, self._context = message.task_id or "", message.context_id or message.task_id or ""
         if not _is_uuid(self._id):
             raise _RpcError(wire.TRANSPORT, "message.taskId must be a UUID")
-        if self._properties.get(b"a2a-context-id", self._context.encode()) != self._context.encode():
-            raise _RpcError(wire.TRANSPORT, "the property a2a-context-id differs from message.contextId")
+        if (
+            self._properties.get(b"a2a-context-id", self._context.encode())
+            != self._context.encode()
+        ):
+            raise _RpcError(
+                wire.TRANSPORT, "the property a2a-context-id differs from message.contextId"
+            )
         if not message.parts:
             raise _RpcError(wire.INVALID_PARAMS, "the message has no parts")
-        value, message_id = wire.value_of(message.parts), _once_id(self._id + (message.message_id or str(message.parts)))
+        value, message_id = (
+            wire.value_of(message.parts),
+            _once_id(self._id + (message.message_id or str(message.parts))),
+        )
         for_agent = value
         if self._is_executor:
-            for_agent = {"message": {**msgspec.to_builtins(message), "role": "ROLE_USER", "contextId": self._context}}
-        lines = f"a2a-context-id: {quote(self._context)}\r\na2a-message-id: {message_id}\r\n".encode()
+            for_agent = {
+                "message": {
+                    **msgspec.to_builtins(message),
+                    "role": "ROLE_USER",
+                    "contextId": self._context,
+                }
+            }
+        lines = (
+            f"a2a-context-id: {quote(self._context)}\r\na2a-message-id: {message_id}\r\n".encode()
+        )
         items: list[Json] = []
         if not await self.submit(self.address, for_agent, _once_id(self._id), lines):
             await self._load()
@@ -146,20 +181,26 @@ class Responder(Caller):
             self._event("statusUpdate", status=wire.status_of("submitted"))
             await self._stream(items)
 
-    async def _continue(self, for_agent: object, for_subtask: object, message_id: str) -> list[Json]:
+    async def _continue(
+        self, for_agent: object, for_subtask: object, message_id: str
+    ) -> list[Json]:
         """Answer the open question, if there is one. Returns the items that the requester still needs."""
         items = await self.read(0)
         questions = [item for item in items if item["kind"] == "question"]
         if not questions:
             return items
         question = questions[0]["value"]
-        await self.answer(for_subtask if question["node"] else for_agent, question["id"], message_id)
+        await self.answer(
+            for_subtask if question["node"] else for_agent, question["id"], message_id
+        )
         return questions[1:]
 
     async def _find_task(self, task_id: str) -> None:
         """The first SEND is for a task that does not exist, so it succeeds only as a repetition. Neither stores anything."""
         self._id = self._context = task_id
-        await self.call(f"MSG.SEND.{self.address}", b"", with_lines(once(_once_id(task_id)), _NO_TASK))
+        await self.call(
+            f"MSG.SEND.{self.address}", b"", with_lines(once(_once_id(task_id)), _NO_TASK)
+        )
         await self.submit(self.address, "", _once_id(task_id))
         await self._load()
 
@@ -185,7 +226,10 @@ class Responder(Caller):
                 # the request has repeated an earlier answer
                 if task.get("questions") or task["state"] in ASKING:
                     break
-                self._event("statusUpdate", status=wire.status_of("submitted" if _is_new(task) else "working"))
+                self._event(
+                    "statusUpdate",
+                    status=wire.status_of("submitted" if _is_new(task) else "working"),
+                )
         task = await self._as_task()
         for artifact in task["artifacts"]:
             self._event("artifactUpdate", artifact=artifact, lastChunk=True)
@@ -199,17 +243,30 @@ class Responder(Caller):
             status = self._question(task["questions"][0])
         elif state in ASKING:  # the leader of the task has an earlier release
             items = (await self._follow("STREAM", {"questions": True}))["parts"]
-            status = next((self._question(item["value"]) for item in items if item["kind"] == "question"), status)
-        artifacts = [] if result is None else [{"artifactId": "result", "parts": wire.parts_of(result)}]
+            status = next(
+                (self._question(item["value"]) for item in items if item["kind"] == "question"),
+                status,
+            )
+        artifacts = (
+            [] if result is None else [{"artifactId": "result", "parts": wire.parts_of(result)}]
+        )
         if self._is_executor and isinstance(result, dict):
             update = wire.update_in(result)
             artifacts = msgspec.to_builtins(update.artifacts or [])
             if state in ASKING or not task.get("questions"):  # else a subtask asks
                 status = wire.status_of(state, update.status.value or task.get("reason") or "")
-        return {"id": self._id, "contextId": self._context, "status": status, "artifacts": artifacts}
+        return {
+            "id": self._id,
+            "contextId": self._context,
+            "status": status,
+            "artifacts": artifacts,
+        }
 
     def _question(self, fields: Json) -> Json:
-        question, is_of_executor = fields.get("question", ""), self._is_executor and not fields["node"]
+        question, is_of_executor = (
+            fields.get("question", ""),
+            self._is_executor and not fields["node"],
+        )
         if is_of_executor and isinstance(question, dict):
             question = wire.update_in(question).status.value
         return wire.status_of(fields["state"], question)
@@ -218,12 +275,19 @@ class Responder(Caller):
         self._respond(result={kind: {"taskId": self._id, "contextId": self._context, **fields}})
 
     def _refuse(self, code: int, text: str) -> None:
-        self._respond(error={"code": code, "message": text} | ({"data": {"a2a_error": _NAMES[code]}} if code in _NAMES else {}))
+        self._respond(
+            error={"code": code, "message": text}
+            | ({"data": {"a2a_error": _NAMES[code]}} if code in _NAMES else {})
+        )
 
     def _respond(self, **fields: object) -> None:
         self._confirm()
         correlation = self._properties.get(wire.CORRELATION, b"")
-        wire.deliver(self.broker, self.client, wire.rpc(self._request.reply, correlation, {"id": self._rpc_id, **fields}))
+        wire.deliver(
+            self.broker,
+            self.client,
+            wire.rpc(self._request.reply, correlation, {"id": self._rpc_id, **fields}),
+        )
 
 
 def _is_new(task: Json) -> bool:

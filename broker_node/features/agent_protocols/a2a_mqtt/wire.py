@@ -20,7 +20,13 @@ REPLY: Final = b"$a2a.v1.reply."
 CORRELATION: Final = b"mqtt-correlation-data"
 
 # The error codes of JSON-RPC, of A2A, and of the profile.
-PARSE_ERROR, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL = -32700, -32600, -32601, -32602, -32603
+PARSE_ERROR, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL = (
+    -32700,
+    -32600,
+    -32601,
+    -32602,
+    -32603,
+)
 TASK_NOT_FOUND, NOT_CANCELABLE = -32001, -32002
 EXPIRED, UNAVAILABLE, TRANSPORT = -32003, -32004, -32005
 
@@ -34,7 +40,11 @@ _LINES: Final = re.compile(rb"\r\n((?:mqtt|a2a)-[a-z-]++): ([^\r\n]*)", re.IGNOR
 
 def place_in(subject: bytes, prefix: bytes) -> bytes:
     """Empty if the subject has another prefix, or is not that of one agent."""
-    return subject[len(prefix) :] if subject.startswith(prefix) and _is_place(subject, len(prefix)) else b""
+    return (
+        subject[len(prefix) :]
+        if subject.startswith(prefix) and _is_place(subject, len(prefix))
+        else b""
+    )
 
 
 def name_of(place: bytes) -> str:
@@ -70,7 +80,10 @@ def properties_of(message: Publish) -> dict[bytes, bytes]:
 
 def is_offline(card: Publish) -> bool:
     """A card without a status counts as online."""
-    return not card.payload or properties_of(card).get(b"a2a-status", b"").strip().lower() == b"offline"
+    return (
+        not card.payload
+        or properties_of(card).get(b"a2a-status", b"").strip().lower() == b"offline"
+    )
 
 
 def object_in(message: Publish) -> Json | None:
@@ -81,12 +94,21 @@ def object_in(message: Publish) -> Json | None:
 def rpc(subject: bytes, correlation: bytes, fields: Json, reply: bytes = b"") -> Publish:
     """A request or a response."""
     lines = b"%b: %b\r\n" % (CORRELATION, correlation) if correlation else b""
-    return Publish(subject, reply, LIVE_START + lines + b"\r\n", msgspec.json.encode({"jsonrpc": "2.0", **fields}))
+    return Publish(
+        subject,
+        reply,
+        LIVE_START + lines + b"\r\n",
+        msgspec.json.encode({"jsonrpc": "2.0", **fields}),
+    )
 
 
 def deliver(broker: Broker, client: Client, message: Publish) -> None:
     """Only to this client. MQTT joins the copies for overlapping filters, and expects them all."""
-    subs = [sub for sub in (broker.core.sublist.match(message.subject) or NO_MATCH).candidates() if sub.client is client]
+    subs = [
+        sub
+        for sub in (broker.core.sublist.match(message.subject) or NO_MATCH).candidates()
+        if sub.client is client
+    ]
     for sub in [sub for sub in subs if not sub.queue] or subs[:1]:
         client.receive(sub, message.subject, message.reply, message.header, message.payload)
 
@@ -117,7 +139,11 @@ class Status(msgspec.Struct):
 
     @property
     def value(self) -> object:
-        return value_of(self.message.parts) if isinstance(self.message, Content) else self.message or ""
+        return (
+            value_of(self.message.parts)
+            if isinstance(self.message, Content)
+            else self.message or ""
+        )
 
 
 class Update(msgspec.Struct, rename="camel"):
@@ -134,7 +160,10 @@ def update_in(result: Json) -> Update:
     """The `result` of any response. A message without a task is a complete answer. Raises msgspec.ValidationError."""
     if "message" in result:
         return Update(Status("completed", msgspec.convert(result["message"], Content)))
-    return msgspec.convert(result.get("statusUpdate") or result.get("artifactUpdate") or result.get("task") or result, Update)
+    return msgspec.convert(
+        result.get("statusUpdate") or result.get("artifactUpdate") or result.get("task") or result,
+        Update,
+    )
 
 
 def value_of(parts: list[Json]) -> object:

@@ -10,7 +10,13 @@ from zlib import crc32
 from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.offers import Caller
-from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, hand_to, subscription_of
+from broker_node.features.agent_protocols.proxy import (
+    Json,
+    Queue,
+    as_text,
+    hand_to,
+    subscription_of,
+)
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 
@@ -95,7 +101,12 @@ class Call(Caller):
     def _finish(self, task: Json) -> None:
         """Callers join all responses, so the result comes without the beginning that was live output."""
         if task["state"] != "completed":
-            self._send(b"", wire.error_header(_CODES_OF_STATES.get(task["state"], 500), task.get("reason") or task["state"]))
+            self._send(
+                b"",
+                wire.error_header(
+                    _CODES_OF_STATES.get(task["state"], 500), task.get("reason") or task["state"]
+                ),
+            )
         elif task.get("result") is not None:
             text = as_text(task["result"])
             if crc32(text[: self._sent_chars].encode()) != self._sent_crc:
@@ -110,7 +121,10 @@ class Call(Caller):
         self._sent_chars = self._sent_crc = 0
 
     def _respond(self, text: str) -> None:
-        self._sent_chars, self._sent_crc = self._sent_chars + len(text), crc32(text.encode(), self._sent_crc)
+        self._sent_chars, self._sent_crc = (
+            self._sent_chars + len(text),
+            crc32(text.encode(), self._sent_crc),
+        )
         for start in range(0, len(text), _CHUNK_CHARS):
             self._send(wire.chunk("response", text[start : start + _CHUNK_CHARS]))
 
@@ -122,7 +136,11 @@ class Call(Caller):
         if choices := question.get("choices"):
             text = prompt = f"{text} ({' / '.join(map(as_text, choices))})"
         while True:
-            self._send(wire.chunk("query", {"id": question["id"], "reply_subject": subject, "prompt": prompt}))
+            self._send(
+                wire.chunk(
+                    "query", {"id": question["id"], "reply_subject": subject, "prompt": prompt}
+                )
+            )
             try:
                 await self.answer(wire.prompt_in(await answers.get() or b""), question["id"])
             except Mq9Error as failure:

@@ -31,7 +31,9 @@ class NatsAgents(Extension):
         self._instances: dict[Subscription, Instance] = {}
         self._heartbeats = services.Heartbeats(broker)
         if broker.settings.agent_protocols:
-            broker.publisher.observers.update({each[:OBSERVED_BYTES]: self for each in self.subjects})
+            broker.publisher.observers.update(
+                {each[:OBSERVED_BYTES]: self for each in self.subjects}
+            )
             broker.registry.table.watchers[services.TAG] = self._heartbeats.on_agent
 
     def close(self) -> None:
@@ -40,9 +42,15 @@ class NatsAgents(Extension):
     def on_subscription(self, client: Client, sub: Subscription) -> None:
         if sub in self._instances:
             self._instances[sub].on_change()
-        elif sub.is_active and sub.subject.startswith(wire.INFO_PREFIX) and not has_wildcard(sub.subject):
+        elif (
+            sub.is_active
+            and sub.subject.startswith(wire.INFO_PREFIX)
+            and not has_wildcard(sub.subject)
+        ):
             with suppress(Mq9Error):  # there is no place; each heartbeat tries again
-                self._instances[sub] = Instance(self.broker, client, sub, partial(self._instances.pop, sub))
+                self._instances[sub] = Instance(
+                    self.broker, client, sub, partial(self._instances.pop, sub)
+                )
 
     def on_publication(self, client: Client, message: Publish) -> bool:
         subject = message.subject
@@ -57,7 +65,11 @@ class NatsAgents(Extension):
     def _on_heartbeat(self, client: Client, message: Publish) -> None:
         """It counts only on the connection of its service."""
         beat = wire.decode(message.payload, wire.Heartbeat)
-        if beat is not None and (sub := subscription_of(self.broker, client, wire.INFO_PREFIX + beat.instance_id.encode())):
+        if beat is not None and (
+            sub := subscription_of(
+                self.broker, client, wire.INFO_PREFIX + beat.instance_id.encode()
+            )
+        ):
             self.on_subscription(client, sub)
             if sub in self._instances:
                 self._instances[sub].on_heartbeat(message.subject, beat.interval_s)
@@ -69,7 +81,9 @@ class NatsAgents(Extension):
         if is_ours and services.QUEUE in self.broker.core.queue_groups(message.subject):
             with suppress(Mq9Error):  # an error would look like the reply of a service
                 call = Call(self.broker, client, message.reply)
-                call.spawn(call.list_services(start.partition(b".")[2].decode(), wire.name_of(token)))
+                call.spawn(
+                    call.list_services(start.partition(b".")[2].decode(), wire.name_of(token))
+                )
 
     def _on_request(self, client: Client, message: Publish) -> bool:
         if wire.SERVICE in queue_groups(self.broker, client, message.subject):
@@ -81,7 +95,13 @@ class NatsAgents(Extension):
             refuse(self.broker, client, message.reply, failure)
             return True
         is_prompt = message.subject.startswith(_PROMPT)
-        call.spawn(call.run(partial(call.prompt, name, message.payload) if is_prompt else partial(call.status, name)))
+        call.spawn(
+            call.run(
+                partial(call.prompt, name, message.payload)
+                if is_prompt
+                else partial(call.status, name)
+            )
+        )
         return True
 
 

@@ -28,7 +28,9 @@ _CHUNKS_PER_TURN: Final = 100
 class Instance(Worker):
     """It begins with the subscription to its $SRV.INFO subject, so after a reconnect it need not wait for a heartbeat."""
 
-    def __init__(self, broker: Broker, client: Client, sub: Subscription, on_closed: Callable[[], object]) -> None:
+    def __init__(
+        self, broker: Broker, client: Client, sub: Subscription, on_closed: Callable[[], object]
+    ) -> None:
         super().__init__(broker, client)
         self._sub, self._on_closed = sub, on_closed
         self._prompt = wire.Endpoint("", "")
@@ -58,13 +60,22 @@ class Instance(Worker):
         return self._left_s() > 0 and self._has_endpoint()
 
     def has_other_instances(self) -> bool:
-        return not self._has_endpoint() and wire.SERVICE in queue_groups(self.broker, self.client, self._prompt.subject.encode())
+        return not self._has_endpoint() and wire.SERVICE in queue_groups(
+            self.broker, self.client, self._prompt.subject.encode()
+        )
 
     def _has_endpoint(self) -> bool:
-        return bool(self.name) and subscription_of(self.broker, self.client, self._prompt.subject.encode()) is not None
+        return (
+            bool(self.name)
+            and subscription_of(self.broker, self.client, self._prompt.subject.encode()) is not None
+        )
 
     def _left_s(self) -> float:
-        return self._beat_s + wire.BEATS_MISSED_MAX * self._interval_s - self.broker.clock.monotonic_s()
+        return (
+            self._beat_s
+            + wire.BEATS_MISSED_MAX * self._interval_s
+            - self.broker.clock.monotonic_s()
+        )
 
     async def _follow(self) -> None:
         inbox = self.listen(self._on_info, wire.INBOXES)
@@ -82,16 +93,26 @@ class Instance(Worker):
 
     def _on_info(self, message: Publish) -> None:
         info = wire.decode(message.payload, wire.Info)
-        if self.name or info is None or not info.metadata.get("protocol_version", "").startswith("0."):
+        if (
+            self.name
+            or info is None
+            or not info.metadata.get("protocol_version", "").startswith("0.")
+        ):
             return
-        prompt = next((each for each in info.endpoints if each.name == "prompt" and each.subject), None)
+        prompt = next(
+            (each for each in info.endpoints if each.name == "prompt" and each.subject), None
+        )
         if prompt is None:
             return
         tokens = prompt.subject.split(".")
         is_usual = len(tokens) == _TOKENS and tokens[:2] == ["agents", "prompt"]
         if name := ".".join(tokens[2:]) if is_usual else self._beat_name:
             self._prompt = prompt
-            fields = {"description": info.description or "", "version": info.version, "metadata": info.metadata}
+            fields = {
+                "description": info.description or "",
+                "version": info.version,
+                "metadata": info.metadata,
+            }
             self.announce(name, {**fields, "protocol": "nats-agents"})
 
     # --- One prompt -----------------------------------------------------------------------------------------------
@@ -99,7 +120,11 @@ class Instance(Worker):
     async def perform(self, attempt: Attempt) -> object:
         replies: Queue[Publish | Failure] = Queue(self.broker)
         inbox = attempt.listen(partial(self._on_reply, attempt, replies), wire.INBOXES)
-        if not hand_to(self.broker, self.client, Publish(self._prompt.subject.encode(), inbox, b"", self._request(attempt.text))):
+        if not hand_to(
+            self.broker,
+            self.client,
+            Publish(self._prompt.subject.encode(), inbox, b"", self._request(attempt.text)),
+        ):
             raise Failure("the agent has gone offline")
         try:
             return await self._read(attempt, replies)
@@ -116,13 +141,20 @@ class Instance(Worker):
             raise Failure("this agent needs a text that is not empty", "rejected")
         if envelope.get("attachments") and declared.get("attachments_ok") == "false":
             raise Failure("this agent takes no attachments", "rejected")
-        if len(payload) > (wire.size_of(declared.get("max_payload")) or self.broker.settings.max_payload):
-            raise Failure(f"the input is larger than the max_payload of this agent ({declared.get('max_payload')})", "rejected")
+        if len(payload) > (
+            wire.size_of(declared.get("max_payload")) or self.broker.settings.max_payload
+        ):
+            raise Failure(
+                f"the input is larger than the max_payload of this agent ({declared.get('max_payload')})",
+                "rejected",
+            )
         if declared.get("min_sender_trust", "any") != "any":
             raise Failure("this agent takes only prompts that their sender has signed", "rejected")
         return payload
 
-    def _on_reply(self, attempt: Attempt, replies: Queue[Publish | Failure], message: Publish) -> None:
+    def _on_reply(
+        self, attempt: Attempt, replies: Queue[Publish | Failure], message: Publish
+    ) -> None:
         if replies.items and isinstance(replies.items[-1], Failure):
             return
         failure = _failure_in(message)
@@ -136,7 +168,9 @@ class Instance(Worker):
     async def _next(self, attempt: Attempt, replies: Queue[Publish | Failure]) -> bytes:
         """Many agents take one prompt after the other, so the time of a prompt does not run while the agent has another."""
         while (reply := await replies.get(wire.SILENCE_S)) is None:
-            is_busy = self._accepted or self.broker.clock.monotonic_s() < self._free_s + wire.SILENCE_S
+            is_busy = (
+                self._accepted or self.broker.clock.monotonic_s() < self._free_s + wire.SILENCE_S
+            )
             if attempt in self._accepted or not is_busy:
                 raise Failure(f"the agent has sent nothing for {wire.SILENCE_S} seconds")
         if isinstance(reply, Failure):
@@ -161,9 +195,17 @@ class Instance(Worker):
             if chunk.type == "query" or not replies.items or len(unsent) == _CHUNKS_PER_TURN:
                 await attempt.output(*unsent)
                 unsent.clear()
-            if chunk.type == "query" and content.reply_subject and (answer := await attempt.ask(content.prompt)) is not None:
+            if (
+                chunk.type == "query"
+                and content.reply_subject
+                and (answer := await attempt.ask(content.prompt)) is not None
+            ):
                 reply = msgspec.json.encode(wire.envelope_of(answer))
-                hand_to(self.broker, self.client, Publish(content.reply_subject.encode(), b"", b"", reply))
+                hand_to(
+                    self.broker,
+                    self.client,
+                    Publish(content.reply_subject.encode(), b"", b"", reply),
+                )
         await attempt.output(*unsent)
         return {"text": text.decode(), "attachments": attachments} if attachments else text.decode()
 

@@ -31,7 +31,10 @@ def subject_of(verb: str, name: str = "") -> str:
 
 def heartbeat(broker: Broker, name: str) -> bytes:
     """Also the reply of the endpoint `status`."""
-    fields = {"instance_id": ID_PREFIX + wire.token_of(name), "ts": _iso(broker.clock.real_ms() // 1000)}
+    fields = {
+        "instance_id": ID_PREFIX + wire.token_of(name),
+        "ts": _iso(broker.clock.real_ms() // 1000),
+    }
     return msgspec.json.encode({**_IDENTITY, **fields, "interval_s": wire.INTERVAL_S})
 
 
@@ -49,7 +52,12 @@ def describe(broker: Broker, verb: str, agent: Json) -> bytes:
         prompt = {"max_payload": f"{broker.settings.max_payload}B", "attachments_ok": "false"}
         reply["description"] = agent["description"]
         reply["endpoints"] = [
-            {"name": each, "subject": subject_of(each, name), "queue_group": "agents", "metadata": metadata}
+            {
+                "name": each,
+                "subject": subject_of(each, name),
+                "queue_group": "agents",
+                "metadata": metadata,
+            }
             for each, metadata in (("prompt", prompt), ("status", {}))
         ]
     elif verb == "STATS":
@@ -68,7 +76,10 @@ class Heartbeats:
         self._broker = broker
         self._timers: dict[Agent, Cancellable] = {}
         port = Port(broker, PROTOCOL)
-        self._subs = [Subscription(port, each, QUEUE, b"") for each in (b"$SRV.*", b"$SRV.*.agents", b"$SRV.*.agents.*")]
+        self._subs = [
+            Subscription(port, each, QUEUE, b"")
+            for each in (b"$SRV.*", b"$SRV.*.agents", b"$SRV.*.agents.*")
+        ]
 
     def on_agent(self, agent: Agent) -> None:
         if agent.gone:
@@ -97,7 +108,9 @@ class Heartbeats:
             name = names.short(agent.name)
             subject = space_of(names.tenant) + subject_of("hb", name).encode()
             self._broker.core.publish(subject, b"", b"", heartbeat(self._broker, name), None)
-        message = Publish(subject_of("hb", agent.name).encode(), b"", b"", heartbeat(self._broker, agent.name))
+        message = Publish(
+            subject_of("hb", agent.name).encode(), b"", b"", heartbeat(self._broker, agent.name)
+        )
         with suppress(Mq9Error):  # without the grant, callers can still find and call the agent
             port_of(self._broker, agent).publish(message, Terms())
 

@@ -90,7 +90,9 @@ def chunk(kind: str, data: object) -> bytes:
 
 def error_header(code: int, text: str) -> bytes:
     """9.1."""
-    return with_lines(b"", f"{ERROR_CODE}: {code}\r\n{ERROR_TEXT}: {' '.join(text.split())}\r\n".encode())
+    return with_lines(
+        b"", f"{ERROR_CODE}: {code}\r\n{ERROR_TEXT}: {' '.join(text.split())}\r\n".encode()
+    )
 
 
 def envelope_of(text: str) -> dict[str, Any]:
@@ -107,7 +109,9 @@ def prompt_in(payload: bytes) -> str:
     except UnicodeDecodeError:
         content = None
     if content is None or not content.prompt:
-        raise error("INVALID_REQUEST", reason="send text, or a JSON object with the text in `prompt`")
+        raise error(
+            "INVALID_REQUEST", reason="send text, or a JSON object with the text in `prompt`"
+        )
     if content.attachments:
         raise error("INVALID_REQUEST", reason="this agent takes no attachments")
     return content.prompt
@@ -121,7 +125,9 @@ def size_of(text: object) -> int | None:
 
 def token_of(name: str) -> str:
     """The name of an agent as one token of a subject. `name_of` reverses it, so no broker needs a table."""
-    return _ESCAPED.sub(lambda found: b"=%02x" % found[0][0], name.encode()).decode().replace(".", "_")
+    return (
+        _ESCAPED.sub(lambda found: b"=%02x" % found[0][0], name.encode()).decode().replace(".", "_")
+    )
 
 
 def name_of(token: bytes) -> str:

@@ -14,17 +14,40 @@ from msgspec.structs import replace
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
 
-from broker_node.core import Broker, Permission, Port, Sent, gather, ignore_result, resolve_name, spawn, wait
+from broker_node.core import (
+    Broker,
+    Permission,
+    Port,
+    Sent,
+    gather,
+    ignore_result,
+    resolve_name,
+    spawn,
+    wait,
+)
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import texts_of_arguments
-from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Opened, refused
+from broker_node.protocols.amqp.routing.model import (
+    ALTERNATE,
+    Ask,
+    Binding,
+    Copies,
+    Opened,
+    refused,
+)
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from mq9.access.tenants import Names
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.features import AMQP, AMQP_ROUTES
-from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_HEADERS_BYTES_MAX, AMQP_RUN_MAX, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
+from mq9.limits import (
+    AMQP_COPIES_BYTES_MAX,
+    AMQP_HEADERS_BYTES_MAX,
+    AMQP_RUN_MAX,
+    HEADERS_BYTES_MAX,
+    PAYLOAD_BYTES_MAX,
+)
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hash_token, new_secret, split_token
 
@@ -118,22 +141,41 @@ class Routing:
         """A method of the classes Queue and Exchange. The result is its reply."""
         self._add(_Job(partial(self._run, method), done))
 
-    def open(self, queue: str, done: Callable[[Any], None], *, consumes: bool, exclusive: bool = False, number: int = -1) -> None:
+    def open(
+        self,
+        queue: str,
+        done: Callable[[Any], None],
+        *,
+        consumes: bool,
+        exclusive: bool = False,
+        number: int = -1,
+    ) -> None:
         """Before a consumer begins, while it waits for its turn, and before each `get`. The result is a `Source`."""
-        self._add(_Job(partial(self._open, queue, -1 if exclusive else int(consumes), number), done))
+        self._add(
+            _Job(partial(self._open, queue, -1 if exclusive else int(consumes), number), done)
+        )
 
     def cancel(self, source: Source, done: Callable[[Any], None], number: int = -1) -> None:
         self._add(_Job(partial(self._cancel, split_token(source.address)[0], number), done))
 
     def publish(
-        self, exchange: str, key: str, messages: Sequence[tuple[Publish, Routed]], more_keys: tuple[str, ...] = ()
+        self,
+        exchange: str,
+        key: str,
+        messages: Sequence[tuple[Publish, Routed]],
+        more_keys: tuple[str, ...] = (),
     ) -> None:
         """The result says whether a queue has the message. `more_keys`: those in the headers CC and BCC."""
         is_known = not (exchange or more_keys or self._is_busy) and key in self._addresses
-        if is_known and not any(len(each.header) > HEADERS_BYTES_MAX or _depends_on_queue(each.header) for each, _ in messages):
+        if is_known and not any(
+            len(each.header) > HEADERS_BYTES_MAX or _depends_on_queue(each.header)
+            for each, _ in messages
+        ):
             self._send("", Binding(self._addresses[key], key=key), messages)
         else:
-            self._extension.unrouted_bytes += sum(len(each.header) + len(each.payload) for each, _ in messages)
+            self._extension.unrouted_bytes += sum(
+                len(each.header) + len(each.payload) for each, _ in messages
+            )
             self._add(*[_Publication(exchange, key, more_keys, *each) for each in messages])
 
     def close(self, done: Callable[[Any], None] = ignore_result) -> None:
@@ -157,7 +199,14 @@ class Routing:
         while self._steps and not self._broker.is_closed:
             if isinstance(step := self._steps[0], _Job):
                 await self._sent_all()
-            (result,) = await gather([partial(spawn, step.work() if isinstance(step, _Job) else self._publish(step.exchange))])
+            (result,) = await gather(
+                [
+                    partial(
+                        spawn,
+                        step.work() if isinstance(step, _Job) else self._publish(step.exchange),
+                    )
+                ]
+            )
             if self._steps and self._steps[0] is step:
                 self._take().done(result)
         self._is_busy = False
@@ -171,10 +220,21 @@ class Routing:
         if self._broker.feature_level < level:
             raise error("UNAVAILABLE", reason=f"{what} needs the newest release on all brokers")
 
-    async def _call(self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any) -> T:
+    async def _call(
+        self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any
+    ) -> T:
         self._require(AMQP, "AMQP")
-        address, token = (address, b"") if address.startswith(model.EXCHANGES) else split_token(address)
-        ask = Ask(name, self._names.prefix, self._id, hash_token(token), is_exact=self._names.is_exact, **fields)
+        address, token = (
+            (address, b"") if address.startswith(model.EXCHANGES) else split_token(address)
+        )
+        ask = Ask(
+            name,
+            self._names.prefix,
+            self._id,
+            hash_token(token),
+            is_exact=self._names.is_exact,
+            **fields,
+        )
         try:
             return await model.call(self._port, command, address, ask, kind)
         except Mq9Error as failure:
@@ -189,8 +249,17 @@ class Routing:
         if queue not in self._addresses:
             if queue and not queue.startswith((_GENERATED, "$")) and "~" not in queue:
                 name = self._names.full(queue)
-                found = (await wait(lambda done: resolve_name(self._broker, name, done, done, self._names.prefix))).encode()
-                if found and (access is None or any(access.decide(each, found).is_permitted for each in Permission)):
+                found = (
+                    await wait(
+                        lambda done: resolve_name(
+                            self._broker, name, done, done, self._names.prefix
+                        )
+                    )
+                ).encode()
+                if found and (
+                    access is None
+                    or any(access.decide(each, found).is_permitted for each in Permission)
+                ):
                     address = address if found == name.encode() else found
             if len(self._addresses) >= _NAMES_MAX:
                 self._addresses.clear()
@@ -209,15 +278,32 @@ class Routing:
             return await self._declare(method)
         if isinstance(method, Exchange.Declare):
             options = None if method.passive else self._exchange_options(method)
-            await self._call("DECLARE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=options)
+            await self._call(
+                "DECLARE_EXCHANGE",
+                self._exchange(method.exchange),
+                object,
+                method.exchange,
+                options=options,
+            )
             return Exchange.DeclareOk()
         if isinstance(method, Exchange.Delete):
-            await self._call("DELETE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=_flags(method))
+            await self._call(
+                "DELETE_EXCHANGE",
+                self._exchange(method.exchange),
+                object,
+                method.exchange,
+                options=_flags(method),
+            )
             return Exchange.DeleteOk()
         if isinstance(method, Exchange.Bind | Exchange.Unbind):
             self._require(AMQP_ROUTES, "a binding between exchanges")
             is_new, destination = isinstance(method, Exchange.Bind), method.destination
-            await self._bind("BIND_EXCHANGE" if is_new else "UNBIND_EXCHANGE", self._exchange(destination), destination, method)
+            await self._bind(
+                "BIND_EXCHANGE" if is_new else "UNBIND_EXCHANGE",
+                self._exchange(destination),
+                destination,
+                method,
+            )
             return Exchange.BindOk() if is_new else Exchange.UnbindOk()
         address = await self._find(name := method.queue)
         if isinstance(method, Queue.Delete):
@@ -227,7 +313,9 @@ class Routing:
         if isinstance(method, Queue.Purge):
             count, until_id = await self._call("PURGE", address, tuple[int, int], name)
             while until_id:
-                more, until_id = await self._call("PURGE", address, tuple[int, int], name, until_id=until_id)
+                more, until_id = await self._call(
+                    "PURGE", address, tuple[int, int], name, until_id=until_id
+                )
                 count += more
             return Queue.PurgeOk(count)
         is_new = isinstance(method, Queue.Bind)
@@ -237,7 +325,8 @@ class Routing:
     def _exchange_options(self, method: Exchange.Declare) -> model.Options:
         if (kind := method.exchange_type) not in model.BUILT_IN.values():
             raise AmqpError(
-                Code.COMMAND_INVALID, f"the exchange type '{kind}' is not supported: use direct, fanout, topic or headers"
+                Code.COMMAND_INVALID,
+                f"the exchange type '{kind}' is not supported: use direct, fanout, topic or headers",
             )
         arguments = method.arguments or {}
         for name, value in arguments.items():
@@ -256,7 +345,15 @@ class Routing:
         if arguments := texts_of_arguments(method.arguments or {}):
             self._require(AMQP_ROUTES, "a binding with arguments")
         try:
-            await self._call(command, address, object, name, exchange=source, keys=[method.routing_key], arguments=arguments)
+            await self._call(
+                command,
+                address,
+                object,
+                name,
+                exchange=source,
+                keys=[method.routing_key],
+                arguments=arguments,
+            )
         except AmqpError as failure:
             if failure.code != Code.NOT_FOUND or not command.startswith("UN"):
                 raise
@@ -273,7 +370,9 @@ class Routing:
             if any(each in options for each in model.SINCE_ROUTES):
                 self._require(AMQP_ROUTES, "this queue")
         address = await self._find(name)
-        reply = Queue.DeclareOk("", *await self._call("DECLARE", address, tuple[int, int], name, options=options))
+        reply = Queue.DeclareOk(
+            "", *await self._call("DECLARE", address, tuple[int, int], name, options=options)
+        )
         reply.queue = name  # the constructor rejects names that RabbitMQ accepts
         if method.exclusive:
             self._owned.add(split_token(address)[0])
@@ -284,10 +383,14 @@ class Routing:
         count = self._consumers.get(public := split_token(address)[0], 0)
         if count and more and min(count, more) < 0:
             raise AmqpError(Code.ACCESS_REFUSED, f"queue '{queue}' in exclusive use")
-        reply = await self._call("OPEN", address, object, queue, consumers=more and count + more, consumer=number)
+        reply = await self._call(
+            "OPEN", address, object, queue, consumers=more and count + more, consumer=number
+        )
         if more:
             self._consumers[public] = count + more
-        return Source(address, Opened(reply) if isinstance(reply, int) else msgspec.convert(reply, Opened))
+        return Source(
+            address, Opened(reply) if isinstance(reply, int) else msgspec.convert(reply, Opened)
+        )
 
     async def _cancel(self, address: bytes, number: int) -> None:
         if count := abs(self._consumers.pop(address, 1)) - 1:
@@ -326,13 +429,19 @@ class Routing:
         burst: list[_Publication] = []
         size_bytes = 0
         for step in islice(self._steps, AMQP_RUN_MAX):
-            if isinstance(step, _Job) or step.exchange != exchange or size_bytes >= PAYLOAD_BYTES_MAX:
+            if (
+                isinstance(step, _Job)
+                or step.exchange != exchange
+                or size_bytes >= PAYLOAD_BYTES_MAX
+            ):
                 break
             burst.append(step)
             size_bytes += len(step.message.header) + len(step.message.payload)
         return burst
 
-    def _take_routed(self, burst: list[_Publication], routes: list[list[Binding]]) -> list[tuple[_Publication, list[Binding]]]:
+    def _take_routed(
+        self, burst: list[_Publication], routes: list[list[Binding]]
+    ) -> list[tuple[_Publication, list[Binding]]]:
         """Take as many publications as one commit can have. Those that the client may not send get their error."""
         routed: list[tuple[_Publication, list[Binding]]] = []
         size_bytes = 0
@@ -357,49 +466,85 @@ class Routing:
             self._require(AMQP, "AMQP")
             address, ask = self._exchange(exchange), Ask(exchange, connection=self._id)
             envelopes = [Envelope(each.key, each.more_keys, each.message.header) for each in burst]
-            routes = await self._extension.without_stale(address, await find_queues(self._port, address, ask, envelopes))
+            routes = await self._extension.without_stale(
+                address, await find_queues(self._port, address, ask, envelopes)
+            )
         else:
             routes = [
-                [Binding(await self._find(key), key=key) for key in dict.fromkeys((each.key, *each.more_keys))] for each in burst
+                [
+                    Binding(await self._find(key), key=key)
+                    for key in dict.fromkeys((each.key, *each.more_keys))
+                ]
+                for each in burst
             ]
         return await self._prepare(burst, routes, has_scales=bool(exchange))
 
-    async def _prepare(self, burst: list[_Publication], routes: list[list[Binding]], *, has_scales: bool) -> list[list[Binding]]:
+    async def _prepare(
+        self, burst: list[_Publication], routes: list[list[Binding]], *, has_scales: bool
+    ) -> list[list[Binding]]:
         """Tell the queues about messages that expire soon, and get the `max_priority` that their bindings lack."""
         asked: dict[bytes, bool] = {}
         for each, bindings in zip(burst, routes, strict=False):
             if _depends_on_queue(header := each.message.header):
-                is_short = self._broker.feature_level >= AMQP_ROUTES and model.expires_soon(header) is not None
+                is_short = (
+                    self._broker.feature_level >= AMQP_ROUTES
+                    and model.expires_soon(header) is not None
+                )
                 if is_short or not has_scales:
-                    asked |= {binding.queue: is_short or asked.get(binding.queue, False) for binding in bindings}
+                    asked |= {
+                        binding.queue: is_short or asked.get(binding.queue, False)
+                        for binding in bindings
+                    }
         if not asked:
             return routes
-        scales = {queue: await self._call("SCALE", queue, int, has_short_life=is_short) for queue, is_short in asked.items()}
+        scales = {
+            queue: await self._call("SCALE", queue, int, has_short_life=is_short)
+            for queue, is_short in asked.items()
+        }
         return [
-            [replace(each, max_priority=scales.get(each.queue, each.max_priority)) for each in bindings] for bindings in routes
+            [
+                replace(each, max_priority=scales.get(each.queue, each.max_priority))
+                for each in bindings
+            ]
+            for bindings in routes
         ]
 
     def _check(self, publication: _Publication, queues: int) -> None:
         access, message = self._port.access, publication.message
         if access is not None and publication.exchange:
             name = self._exchange(publication.exchange).removeprefix(model.EXCHANGES)
-            if not access.is_message_permitted(access.decide("publish", name), len(message.payload)):
+            if not access.is_message_permitted(
+                access.decide("publish", name), len(message.payload)
+            ):
                 if self._broker.audit is not None:
                     self._broker.audit.add_refusal(self._port.actor, "PUB", name, "FORBIDDEN")
                 raise access.forbidden("publish", name)
             if message.reply and not self._broker.publisher.may_name_reply(access, message.reply):
                 raise access.forbidden("ask for a reply to", message.reply)
         if len(message.header) > AMQP_HEADERS_BYTES_MAX:
-            raise refused(f"the properties and headers need more than {AMQP_HEADERS_BYTES_MAX} bytes as lines")
+            raise refused(
+                f"the properties and headers need more than {AMQP_HEADERS_BYTES_MAX} bytes as lines"
+            )
         if len(message.header) > HEADERS_BYTES_MAX:
             self._require(AMQP_ROUTES, "a message with such long headers")
         model.check_copies(queues, len(message.payload))
 
-    def _send(self, exchange: str, binding: Binding, messages: Sequence[tuple[Publish, Routed]]) -> None:
+    def _send(
+        self, exchange: str, binding: Binding, messages: Sequence[tuple[Publish, Routed]]
+    ) -> None:
         if scale := binding.max_priority:
-            messages = [(Publish(b"", m.reply, model.scaled(m.header, scale), m.payload), done) for m, done in messages]
+            messages = [
+                (Publish(b"", m.reply, model.scaled(m.header, scale), m.payload), done)
+                for m, done in messages
+            ]
         self._sends += len(messages)
-        self._port.send(binding.queue, [(message, partial(self._on_sent, exchange, binding, done)) for message, done in messages])
+        self._port.send(
+            binding.queue,
+            [
+                (message, partial(self._on_sent, exchange, binding, done))
+                for message, done in messages
+            ],
+        )
 
     def _send_copies(self, routed: Iterable[tuple[_Publication, list[Binding]]]) -> None:
         """The default exchange has no commit of its own, so each queue gets its own SEND."""
@@ -408,7 +553,9 @@ class Routing:
             for binding in bindings:
                 self._send("", binding, [(each.message, done)])
 
-    def _on_sent(self, exchange: str, binding: Binding, done: Routed, result: Sent | Mq9Error) -> None:
+    def _on_sent(
+        self, exchange: str, binding: Binding, done: Routed, result: Sent | Mq9Error
+    ) -> None:
         if not isinstance(result, Mq9Error):
             done(True)
         elif result.code != "MAILBOX_NOT_FOUND":
@@ -424,13 +571,20 @@ class Routing:
             self._on_sent_all()
 
     async def _store(self, exchange: str, routed: list[tuple[_Publication, list[Binding]]]) -> None:
-        messages = [Copies(bindings, each.message.header, each.message.reply, each.message.payload) for each, bindings in routed]
+        messages = [
+            Copies(bindings, each.message.header, each.message.reply, each.message.payload)
+            for each, bindings in routed
+        ]
         results: Sequence[bool | tuple[str, str] | Failure] = [False] * len(routed)
         try:
             if any(each.bindings for each in messages):
                 await self._sent_all()
                 results = await self._call(
-                    "PUBLISH", self._exchange(exchange), list[bool | tuple[str, str]], exchange, messages=messages
+                    "PUBLISH",
+                    self._exchange(exchange),
+                    list[bool | tuple[str, str]],
+                    exchange,
+                    messages=messages,
                 )
         except (Mq9Error, AmqpError) as failure:
             results = [failure] * len(routed)

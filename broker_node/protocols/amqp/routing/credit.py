@@ -56,7 +56,9 @@ class Credit:
 
     def _expire(self, now_ms: int) -> None:
         """A consumer that has failed must not suspend the limits. A consumer whose FETCH still waits is alive."""
-        fetching = {(poll.params.owner, poll.params.feed) for poll in self._mailbox.waiters.long_polls}
+        fetching = {
+            (poll.params.owner, poll.params.feed) for poll in self._mailbox.waiters.long_polls
+        }
         for consumer, grant in list(self._grants.items()):
             if consumer in fetching:
                 self.grant(consumer, grant.messages)

@@ -80,7 +80,9 @@ class DeadLetters:
         self._mailbox = queue.mailbox
         self._port = port
         self._without_stale = without_stale
-        self._exchange: str | None = model.declared_in(queue.mailbox.definition).get("x-dead-letter-exchange")
+        self._exchange: str | None = model.declared_in(queue.mailbox.definition).get(
+            "x-dead-letter-exchange"
+        )
         self._letters: deque[_Letter] = deque()
 
     def __len__(self) -> int:
@@ -126,7 +128,11 @@ class DeadLetters:
         count = size_bytes = 0
         for letter in list(islice(self._letters, STEP)):
             item = None if self._exchange is None else self._read(letter)
-            copies = [] if item is None else await self._copies(item, letter.reason.value, declared, routes)
+            copies = (
+                []
+                if item is None
+                else await self._copies(item, letter.reason.value, declared, routes)
+            )
             copies_by_letter.append(copies)
             count += len(copies)
             size_bytes += sum(len(each.payload) for each in copies)
@@ -149,10 +155,14 @@ class DeadLetters:
             elif self._queue.is_withheld(group, delivery):
                 self._queue.discard(delivery, reason.value)
 
-    async def _copies(self, item: Fetched, reason: str, declared: Declared, routes: _Routes) -> list[Transfer]:
+    async def _copies(
+        self, item: Fetched, reason: str, declared: Declared, routes: _Routes
+    ) -> list[Transfer]:
         """One for each queue that gets the letter. `routes` has the results for the earlier letters of this step."""
         mailboxes, mailbox, message = self._partition.mailboxes, self._mailbox, item.message
-        death = record_death(message.header, declared, reason, self._partition.clock.real_ms() // 1000)
+        death = record_death(
+            message.header, declared, reason, self._partition.clock.real_ms() // 1000
+        )
         header = without(message.header, *_REPLACED)
         envelope = Envelope(death.keys[0], tuple(death.keys[1:]), with_lines(header, death.lines))
         if envelope not in routes:
@@ -160,15 +170,22 @@ class DeadLetters:
             self._partition.check_open()
         circle = {model.queue_address(declared.names, name) for name in death.passed_queues}
         bindings = [each for each in routes[envelope] if each.queue not in circle]
-        needs = [*letter_needs(mailbox.address, declared), *(need("send", each.queue) for each in bindings)]
+        needs = [
+            *letter_needs(mailbox.address, declared),
+            *(need("send", each.queue) for each in bindings),
+        ]
         if not mailboxes.stops.permits(MOVES, mailbox.address, "amqp", declared.author, needs):
             raise error("FORBIDDEN", reason="a grant for dead letters is missing")
-        header = dead_letter_header(header, mailbox.address, reason, item.deliveries, item.msg_id, death.lines)
+        header = dead_letter_header(
+            header, mailbox.address, reason, item.deliveries, item.msg_id, death.lines
+        )
         link = mailboxes.large_objects.of_message(mailbox, item.msg_id)
 
         def offer(binding: Binding) -> Offer:
             own = model.scaled(header, binding.max_priority)
-            options = SendOptions(item.tier if own is header else stored_options(own).tier, tags=message.tags)
+            options = SendOptions(
+                item.tier if own is header else stored_options(own).tier, tags=message.tags
+            )
             return Offer(
                 DEAD_LETTER,
                 mailbox,
@@ -196,7 +213,10 @@ class DeadLetters:
             queues = [split_token(model.queue_address(declared.names, name))[0] for name in names]
             if not model.priority_in(envelope.header):
                 return [Binding(each) for each in queues]
-            return [Binding(each, max_priority=await model.call(self._port, "SCALE", each, Ask(), int)) for each in queues]
+            return [
+                Binding(each, max_priority=await model.call(self._port, "SCALE", each, Ask(), int))
+                for each in queues
+            ]
         address = model.exchange_address(declared.names, self._exchange)
         try:
             routes = await find_queues(self._port, address, Ask(self._exchange), [envelope])
@@ -207,7 +227,10 @@ class DeadLetters:
 
 def letter_needs(address: bytes, declared: Declared) -> list[Need]:
     """The rights of the author of a queue with dead letters, as far as its arguments tell them."""
-    exchange, key = declared.get("x-dead-letter-exchange"), declared.get("x-dead-letter-routing-key")
+    exchange, key = (
+        declared.get("x-dead-letter-exchange"),
+        declared.get("x-dead-letter-routing-key"),
+    )
     needs = [] if exchange is None else [need("receive", address)]
     if exchange:
         needs.append(need("publish", model.exchange_address(declared.names, exchange)))

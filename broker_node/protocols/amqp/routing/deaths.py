@@ -10,7 +10,13 @@ from urllib.parse import quote, unquote
 
 from broker_node.protocols.amqp.errors import AmqpError
 from broker_node.protocols.amqp.routing.model import Declared
-from broker_node.protocols.amqp.wire.properties import Values, read_table, text_entry, texts_in, write_table
+from broker_node.protocols.amqp.wire.properties import (
+    Values,
+    read_table,
+    text_entry,
+    texts_in,
+    write_table,
+)
 from mq9.protocol.headers import header_dict
 
 _DEATHS_MAX: Final = 16  # entries of x-death
@@ -48,7 +54,11 @@ def record_death(header: bytes, queue: Declared, reason: str, time_s: int) -> De
     if (new_key := queue.get("x-dead-letter-routing-key")) is not None:
         keys = [new_key]
         table.pop(b"CC", None)
-    return Death(keys, _header_lines(queue.get("x-dead-letter-exchange"), keys, table), _passed_queues(deaths))
+    return Death(
+        keys,
+        _header_lines(queue.get("x-dead-letter-exchange"), keys, table),
+        _passed_queues(deaths),
+    )
 
 
 def _read_history(encoded: str) -> tuple[Values, list[str], list[Values]]:
@@ -69,7 +79,11 @@ def _read_history(encoded: str) -> tuple[Values, list[str], list[Values]]:
 
 def _with_latest(deaths: list[Values], new: Values) -> list[Values]:
     """The latest death is the first entry. If its queue and its reason have an entry, only the count of that one grows."""
-    same = (each for each in deaths if each.get(b"queue") == new[b"queue"] and each.get(b"reason") == new[b"reason"])
+    same = (
+        each
+        for each in deaths
+        if each.get(b"queue") == new[b"queue"] and each.get(b"reason") == new[b"reason"]
+    )
     latest = next(same, new)
     digits = latest.get(b"count", b"")[1:]  # without the type
     count = int.from_bytes(digits[-7:])  # so the sum fits, whatever a client has written

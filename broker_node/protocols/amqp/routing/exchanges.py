@@ -31,15 +31,32 @@ from broker_node.core import (
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import Bindings, check_mode
-from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Declared, Texts, need, refused, require
+from broker_node.protocols.amqp.routing.model import (
+    ALTERNATE,
+    Ask,
+    Binding,
+    Copies,
+    Declared,
+    Texts,
+    need,
+    refused,
+    require,
+)
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import AMQP_BINDINGS_MAX, AMQP_COPIES_MAX, AMQP_MATCH_STEPS_MAX, AMQP_QUEUE_USERS_MAX
+from mq9.limits import (
+    AMQP_BINDINGS_MAX,
+    AMQP_COPIES_MAX,
+    AMQP_MATCH_STEPS_MAX,
+    AMQP_QUEUE_USERS_MAX,
+)
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import SendOptions
 from mq9.protocol.priority import NORMAL
 
-COPY: Final = Origin(name="a message for several queues", permits=("delay",), grant="send", policy="request")
+COPY: Final = Origin(
+    name="a message for several queues", permits=("delay",), grant="send", policy="request"
+)
 _REMOVED_MAX: Final = 256  # bindings in one commit, so that other clients wait only milliseconds
 _LOADED_MAX: Final = 500  # bindings in one turn
 _TABLES_MAX: Final = 1024  # of one partition in memory
@@ -50,14 +67,23 @@ _FULL: Final = "MAILBOX_FULL"
 _Result = bool | tuple[str, str]
 
 
-async def check_queues(partition: Partition, source: Mailbox, queues: Iterable[bytes], account: str) -> dict[bytes, Mq9Error]:
+async def check_queues(
+    partition: Partition, source: Mailbox, queues: Iterable[bytes], account: str
+) -> dict[bytes, Mq9Error]:
     """Why some of these queues cannot take a message."""
-    check, addresses = partial(partition.transfers.check, source, account=account), list(dict.fromkeys(queues))
+    check, addresses = (
+        partial(partition.transfers.check, source, account=account),
+        list(dict.fromkeys(queues)),
+    )
     failures = await gather([partial(check, addresses)])
     if failures[0] is not None and len(addresses) > 1:
         failures = await gather([partial(check, [each]) for each in addresses])
     partition.check_open()
-    return {address: failure for address, failure in zip(addresses, failures, strict=False) if failure is not None}
+    return {
+        address: failure
+        for address, failure in zip(addresses, failures, strict=False)
+        if failure is not None
+    }
 
 
 def _key_of(binding: Binding) -> bytes:
@@ -67,11 +93,15 @@ def _key_of(binding: Binding) -> bytes:
 class Exchanges:
     """The handlers of one partition."""
 
-    def __init__(self, partition: Partition, port: Port, forget: Callable[[bytes, Binding], None]) -> None:
+    def __init__(
+        self, partition: Partition, port: Port, forget: Callable[[bytes, Binding], None]
+    ) -> None:
         self._partition, self._port, self._forget = partition, port, forget
         self.tables: dict[int, Bindings] = {}  # by mailbox id; they include staged changes
 
-    async def _find(self, request: Request, ask: Ask, options: model.Options | None = None) -> tuple[Mailbox, Bindings]:
+    async def _find(
+        self, request: Request, ask: Ask, options: model.Options | None = None
+    ) -> tuple[Mailbox, Bindings]:
         """With `options`, a missing exchange is created."""
         partition = self._partition
         while True:
@@ -97,9 +127,15 @@ class Exchanges:
         declared = Declared(options)
         if options.get(ALTERNATE):
             require(request, need("publish", model.exchange_address(ask.names, options[ALTERNATE])))
-            declared = Declared(options, prefix=ask.prefix, author=request.author, is_exact=ask.is_exact)
-        definition = model.with_declared(Definition(0, self._partition.clock.wall_ms(), retention=FOREVER), declared)
-        return self._partition.mailboxes.create(request.argument, definition, ignore_result, request.account)
+            declared = Declared(
+                options, prefix=ask.prefix, author=request.author, is_exact=ask.is_exact
+            )
+        definition = model.with_declared(
+            Definition(0, self._partition.clock.wall_ms(), retention=FOREVER), declared
+        )
+        return self._partition.mailboxes.create(
+            request.argument, definition, ignore_result, request.account
+        )
 
     def _load(self, mailbox: Mailbox) -> Bindings:
         """The table of an exchange, with its next rows if it lacks some."""
@@ -109,7 +145,9 @@ class Exchanges:
                 del self.tables[next(iter(self.tables))]
         self.tables[mailbox.id] = table
         if table.loaded_id is not None:
-            rows = list(islice(self._partition.reader.tier(mailbox, NORMAL, table.loaded_id), _LOADED_MAX))
+            rows = list(
+                islice(self._partition.reader.tier(mailbox, NORMAL, table.loaded_id), _LOADED_MAX)
+            )
             for _, _, message, _ in rows:
                 if isinstance(message, StoredMessage):
                     table.add(msgspec.msgpack.decode(message.payload, type=Binding))
@@ -133,7 +171,9 @@ class Exchanges:
             raise
 
     async def declare(self, request: Request, ask: Ask) -> None:
-        require(request, *(need(each, request.argument) for each in ("manage", "publish", "subscribe")))
+        require(
+            request, *(need(each, request.argument) for each in ("manage", "publish", "subscribe"))
+        )
         mailbox, table = await self._find(request, ask, ask.options)
         if ask.options is not None:
             table.declared.check_same(ask.options, f"exchange '{ask.name}'")
@@ -158,13 +198,23 @@ class Exchanges:
         declared = model.declared_in(mailbox.definition)
         if source not in declared.exchanges:
             if len(declared.exchanges) >= AMQP_QUEUE_USERS_MAX:
-                raise error("LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} exchanges that are bound to one exchange")
+                raise error(
+                    "LIMIT_EXCEEDED",
+                    reason=f"{AMQP_QUEUE_USERS_MAX} exchanges that are bound to one exchange",
+                )
             declared.exchanges.append(source)
             declared.birth = declared.birth or secrets.token_hex(8)
-            self._partition.mailboxes.update(mailbox, model.with_declared(mailbox.definition, declared), ignore_result)
+            self._partition.mailboxes.update(
+                mailbox, model.with_declared(mailbox.definition, declared), ignore_result
+            )
         await self._commit(mailbox)
         binding = Binding(
-            mailbox.address, declared.birth, ask.keys[0], request.author, request.account.name, arguments=ask.arguments
+            mailbox.address,
+            declared.birth,
+            ask.keys[0],
+            request.author,
+            request.account.name,
+            arguments=ask.arguments,
         )
         await model.call(self._port, "ADD", source, Ask(ask.exchange, binding=binding), object)
         if mailbox.is_removed:
@@ -175,7 +225,9 @@ class Exchanges:
         mailbox, _ = await self._find(request, ask)
         binding = Binding(mailbox.address, model.declared_in(mailbox.definition).birth)
         removal = Ask(keys=ask.keys, binding=binding, arguments=ask.arguments)
-        await model.call(self._port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool)
+        await model.call(
+            self._port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool
+        )
 
     async def add(self, request: Request, ask: Ask) -> None:
         """From the leader of the queue, which has checked the grants."""
@@ -186,11 +238,19 @@ class Exchanges:
             check_mode(binding.arguments)
         if (old := table.by_queue.get(binding.queue, {}).get(binding.name)) != binding:
             if old is None and not table.shares.has_room(binding.account):
-                raise error("LIMIT_EXCEEDED", reason=f"{AMQP_BINDINGS_MAX} bindings of one exchange, or a share of them")
+                raise error(
+                    "LIMIT_EXCEEDED",
+                    reason=f"{AMQP_BINDINGS_MAX} bindings of one exchange, or a share of them",
+                )
             row, options = msgspec.msgpack.encode(binding), SendOptions(key=_key_of(binding))
             header = with_lines(b"", b"mq9-key: %b\r\n" % options.key)
-            message = admit(self._partition.mailboxes, Offer(BROKER, mailbox, mailbox.address, header, b"", row, options=options))
-            self._partition.writer.send(mailbox, message, lambda *_: table.changing.discard(binding.queue))
+            message = admit(
+                self._partition.mailboxes,
+                Offer(BROKER, mailbox, mailbox.address, header, b"", row, options=options),
+            )
+            self._partition.writer.send(
+                mailbox, message, lambda *_: table.changing.discard(binding.queue)
+            )
             table.changing.add(binding.queue)
             if old is not None:
                 table.remove(old)
@@ -203,12 +263,24 @@ class Exchanges:
         if self._partition.mailboxes.lookup(request.argument) is None:
             return False
         mailbox, table = await self._settled(request, ask, ask.binding.queue)
-        own = [each for each in table.by_queue.get(ask.binding.queue, {}).values() if each.birth == ask.binding.birth]
-        removed = [each for each in own if not ask.keys or (each.key in ask.keys and each.arguments == ask.arguments)]
+        own = [
+            each
+            for each in table.by_queue.get(ask.binding.queue, {}).values()
+            if each.birth == ask.binding.birth
+        ]
+        removed = [
+            each
+            for each in own
+            if not ask.keys or (each.key in ask.keys and each.arguments == ask.arguments)
+        ]
         with mailbox.backend.commit.atomic():
             for binding in removed[:_REMOVED_MAX]:
-                if (stored := self._partition.writer.stored_for_key(mailbox, _key_of(binding))) is not None:
-                    self._partition.deleter.delete(mailbox, stored.row.msg_id, lambda _: table.changing.discard(own[0].queue))
+                if (
+                    stored := self._partition.writer.stored_for_key(mailbox, _key_of(binding))
+                ) is not None:
+                    self._partition.deleter.delete(
+                        mailbox, stored.row.msg_id, lambda _: table.changing.discard(own[0].queue)
+                    )
                     table.changing.add(binding.queue)
                 table.remove(binding)
             if removed and not table.by_queue and table.declared.get("auto_delete"):
@@ -224,24 +296,37 @@ class Exchanges:
         _, table = await self._find(request, ask)
         declared, refusal = table.declared, request.broker.access.refusal
         if ask.connection and declared.get("internal"):
-            raise AmqpError(Code.ACCESS_REFUSED, f"cannot publish to the internal exchange '{ask.name}'")
+            raise AmqpError(
+                Code.ACCESS_REFUSED, f"cannot publish to the internal exchange '{ask.name}'"
+            )
         if ask.headers is None and declared.get("type") == "headers":
             return []
         needs, others = [need("subscribe", request.argument)], []
         if declared.get(ALTERNATE):
             alternate = model.exchange_address(declared.names, declared.get(ALTERNATE))
-            others = [] if refusal(declared.author, [need("publish", alternate)]) else [Binding(alternate)]
+            others = (
+                []
+                if refusal(declared.author, [need("publish", alternate)])
+                else [Binding(alternate)]
+            )
 
         @cache
         def find(keys: tuple[str, ...], headers: Texts) -> list[Binding]:
             return [
-                *{each.queue: each for each in table.match(keys, headers) if not refusal(each.author, needs)}.values()
+                *{
+                    each.queue: each
+                    for each in table.match(keys, headers)
+                    if not refusal(each.author, needs)
+                }.values()
             ] or others
 
         routes, copies, table.steps = [], 0, 0
         for index, key in enumerate(ask.keys):
             routes.append(
-                find((key, *ask.more_keys[index]) if ask.more_keys else (key,), ask.headers[index] if ask.headers else ())
+                find(
+                    (key, *ask.more_keys[index]) if ask.more_keys else (key,),
+                    ask.headers[index] if ask.headers else (),
+                )
             )
             copies += len(routes[-1])
             if copies >= AMQP_COPIES_MAX or table.steps >= AMQP_MATCH_STEPS_MAX:
@@ -254,7 +339,9 @@ class Exchanges:
         mailbox, _ = await self._find(request, ask)
         bindings = [binding for each in ask.messages for binding in each.bindings]
         account = request.author.name if request.author else ""
-        failures = await check_queues(partition, mailbox, [each.queue for each in bindings], account)
+        failures = await check_queues(
+            partition, mailbox, [each.queue for each in bindings], account
+        )
         admitted: list[NewMessage] = []
         results: list[_Result] = []
         for message in ask.messages:
@@ -282,7 +369,13 @@ class Exchanges:
         await self._commit(mailbox)
         if not transfers.is_closed:
             slots = {transfers.other_slot(mailbox, each.address) for each in copies}
-            await gather([partial(transfers.after_arrival, mailbox, slot) for slot in slots if slot is not None])
+            await gather(
+                [
+                    partial(transfers.after_arrival, mailbox, slot)
+                    for slot in slots
+                    if slot is not None
+                ]
+            )
 
 
 async def _make_copies(

@@ -21,7 +21,11 @@ _ANY_VALUE: Final = "V"
 
 def texts_of_table(table: bytes) -> Texts:
     """Its entries in a form in which equal values are equal texts, also numbers of different widths."""
-    return tuple(sorted((name.decode("latin-1"), _text_of(value)) for name, value in read_table(table).items()))
+    return tuple(
+        sorted(
+            (name.decode("latin-1"), _text_of(value)) for name, value in read_table(table).items()
+        )
+    )
 
 
 def _text_of(value: bytes) -> str:
@@ -49,7 +53,11 @@ def check_mode(arguments: Texts) -> None:
 
 def _has_headers(arguments: Texts, headers: Mapping[str, str]) -> bool:
     mode = dict(arguments).get("x-match", _MODES[0])
-    wanted = (each for each in arguments if each[0] != "x-match" and (mode.endswith("-x") or not each[0].startswith("x-")))
+    wanted = (
+        each
+        for each in arguments
+        if each[0] != "x-match" and (mode.endswith("-x") or not each[0].startswith("x-"))
+    )
     found = (name in headers and value in (headers[name], _ANY_VALUE) for name, value in wanted)
     return any(found) if mode.startswith("Sany") else all(found)
 
@@ -85,7 +93,9 @@ class Bindings:
 
     def _words(self, key: str) -> list[str]:
         kind = self.declared.get("type")
-        return [f"={key}"] if kind == "direct" else key.split(".") if kind == "topic" and key else []
+        return (
+            [f"={key}"] if kind == "direct" else key.split(".") if kind == "topic" and key else []
+        )
 
     def _path(self, key: str) -> list[_Node]:
         path = [self._root]

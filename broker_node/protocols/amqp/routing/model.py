@@ -24,12 +24,16 @@ GROUP: Final = "default"
 # the name of a request and an address follow. No client can send these subjects
 REQUESTS: Final = b"$mq9.AMQP."
 EXCHANGES: Final = INTERNAL_PREFIX + b"amqp."
-BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
+BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {
+    "amq.match": "headers"
+}
 ALTERNATE: Final = "alternate-exchange"
 WITHOUT_PRIORITIES: Final = -1  # in place of the x-max-priority of a queue that keeps its order
 
 _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
-_TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
+_TOKEN: Final = re.compile(
+    rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z"
+)
 priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
 expires_soon: Final = re.compile(rb"\r\namqp-expiration: 0*[0-9]{1,3}\r").search
 _MS_MAX: Final = 3650 * 86_400_000  # same as RabbitMQ; Celery has a queue for delays of four years
@@ -54,8 +58,15 @@ _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {
 }
 # They tell RabbitMQ how to store and replicate a queue.
 _IGNORED: Final = (
-    "x-dead-letter-strategy", "x-ha-policy", "x-ha-policy-params", "x-initial-cluster-size", "x-max-in-memory-bytes",
-    "x-max-in-memory-length", "x-queue-version", "x-quorum-initial-group-size", "x-quorum-target-group-size",
+    "x-dead-letter-strategy",
+    "x-ha-policy",
+    "x-ha-policy-params",
+    "x-initial-cluster-size",
+    "x-max-in-memory-bytes",
+    "x-max-in-memory-length",
+    "x-queue-version",
+    "x-quorum-initial-group-size",
+    "x-quorum-target-group-size",
 )
 # need AMQP_ROUTES
 SINCE_ROUTES: Final = ("x-max-length-bytes", "x-consumer-timeout", "x-single-active-consumer")
@@ -96,8 +107,12 @@ class Declared(msgspec.Struct, array_like=True):
 
     def remove_consumers(self, connections: set[str]) -> None:
         """These connections have no consumers any more."""
-        self.consumers = {each: count for each, count in self.consumers.items() if each not in connections}
-        self.accounts = {each: name for each, name in self.accounts.items() if each not in connections}
+        self.consumers = {
+            each: count for each, count in self.consumers.items() if each not in connections
+        }
+        self.accounts = {
+            each: name for each, name in self.accounts.items() if each not in connections
+        }
         self.turns = [each for each in self.turns if each[0] not in connections]
 
     def get(self, option: str, default: object = None) -> Any:
@@ -105,7 +120,9 @@ class Declared(msgspec.Struct, array_like=True):
 
     def check_same(self, options: Options, what: str) -> None:
         for name in sorted({*options, *(self.options or ())}):
-            if options.get(name) != self.get(name) and not (self.options is None and name in OF_EACH_MAILBOX):
+            if options.get(name) != self.get(name) and not (
+                self.options is None and name in OF_EACH_MAILBOX
+            ):
                 values = f"received {options.get(name, 'none')!r} but current is {self.get(name, 'none')!r}"
                 raise refused(f"inequivalent arg '{name}' for {what}: {values}")
 
@@ -127,7 +144,11 @@ class Binding(msgspec.Struct, array_like=True, frozen=True):
     @property
     def name(self) -> str:
         """What tells it from the other bindings of its queue."""
-        return f"{self.key}\0{sha256(msgspec.msgpack.encode(self.arguments)).hexdigest()}" if self.arguments else self.key
+        return (
+            f"{self.key}\0{sha256(msgspec.msgpack.encode(self.arguments)).hexdigest()}"
+            if self.arguments
+            else self.key
+        )
 
     @property
     def is_to_exchange(self) -> bool:
@@ -193,21 +214,36 @@ def check_arguments(arguments: Options) -> Options:
         if name not in _ARGUMENTS:
             raise refused(f"the argument '{name}' is not supported")
         if (values := _ARGUMENTS[name]) is None:
-            is_valid = isinstance(value, str) and len(value.encode()) <= _NAME_BYTES_MAX and not _TOKEN.search(value)
+            is_valid = (
+                isinstance(value, str)
+                and len(value.encode()) <= _NAME_BYTES_MAX
+                and not _TOKEN.search(value)
+            )
         else:
             is_valid = type(value) is type(values[0]) and value in values
         if not is_valid:
-            wanted = f"an integer from {values[0]} to {values[-1]}" if isinstance(values, range) else f"one of {values}"
-            raise refused(f"invalid arg '{name}': it must be {wanted if values else 'a name without an owner token'}")
+            wanted = (
+                f"an integer from {values[0]} to {values[-1]}"
+                if isinstance(values, range)
+                else f"one of {values}"
+            )
+            raise refused(
+                f"invalid arg '{name}': it must be {wanted if values else 'a name without an owner token'}"
+            )
     if "x-dead-letter-routing-key" in arguments and "x-dead-letter-exchange" not in arguments:
         raise refused("x-dead-letter-routing-key needs x-dead-letter-exchange")
     return {
-        name: value for name, value in arguments.items() if value is not False and (name, value) != ("x-queue-type", "classic")
+        name: value
+        for name, value in arguments.items()
+        if value is not False and (name, value) != ("x-queue-type", "classic")
     }
 
 
 def _address(start: bytes, names: Names, name: str) -> bytes:
-    address = start + names.full(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", name) or "%").encode()
+    address = (
+        start
+        + names.full(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", name) or "%").encode()
+    )
     if len(address) <= limits.ADDRESS_BYTES_MAX_EXTENDED:
         return address
     return f"{address[: limits.ADDRESS_BYTES_MAX].decode(errors='ignore')}%%{sha256(address).hexdigest()}".encode()
@@ -229,7 +265,13 @@ def scaled(header: bytes, max_priority: int) -> bytes:
     if not (max_priority and (found := priority_in(header))):
         return header
     share, header = int(found[1]) / max_priority, without(header, "mq9-priority")
-    return header if share < 0.5 else with_lines(header, b"mq9-priority: %b\r\n" % (b"urgent" if share < 0.9 else b"critical"))
+    return (
+        header
+        if share < 0.5
+        else with_lines(
+            header, b"mq9-priority: %b\r\n" % (b"urgent" if share < 0.9 else b"critical")
+        )
+    )
 
 
 def declared_in(definition: Definition) -> Declared:
@@ -251,14 +293,23 @@ def need(operation: str, address: bytes, *, is_owner: bool = False) -> Need:
 
 def require(request: Request, *needs: Need) -> None:
     """Raise FORBIDDEN unless the client has one of these rights."""
-    refusals = [refusal for each in needs if (refusal := request.broker.access.refusal(request.author, [each]))]
+    refusals = [
+        refusal
+        for each in needs
+        if (refusal := request.broker.access.refusal(request.author, [each]))
+    ]
     if len(refusals) == len(needs):
         raise error("FORBIDDEN", reason=refusals[0].reason)
 
 
 async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
     """Run a request (requests.py) at the leader of a mailbox. Raises its error."""
-    message = Publish(b"%b%b.%b" % (REQUESTS, name.encode(), address), b"_INBOX.amqp", b"", msgspec.msgpack.encode(ask))
+    message = Publish(
+        b"%b%b.%b" % (REQUESTS, name.encode(), address),
+        b"_INBOX.amqp",
+        b"",
+        msgspec.msgpack.encode(ask),
+    )
     reply = await port.reply_for(message)
     if reply.startswith(b"{"):
         raise failure_in(reply) or error("INTERNAL")
@@ -270,10 +321,16 @@ async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -
 
 def is_overflow(failure: object) -> bool:
     """Whether a queue has rejected a message because its declaration says so."""
-    return isinstance(failure, Mq9Error) and failure.code == "MAILBOX_FULL" and "x-max-length" in failure.text
+    return (
+        isinstance(failure, Mq9Error)
+        and failure.code == "MAILBOX_FULL"
+        and "x-max-length" in failure.text
+    )
 
 
 def check_copies(count: int, size: int) -> None:
     """Raise an AmqpError if one commit cannot have so many copies of a message."""
     if count > limits.AMQP_COPIES_MAX or count * size > limits.AMQP_COPIES_BYTES_MAX:
-        raise refused(f"a message may go to {limits.AMQP_COPIES_MAX} queues, with {limits.AMQP_COPIES_BYTES_MAX} bytes together")
+        raise refused(
+            f"a message may go to {limits.AMQP_COPIES_MAX} queues, with {limits.AMQP_COPIES_BYTES_MAX} bytes together"
+        )

@@ -17,7 +17,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from broker_node.core import MAX_DELIVER, NEVER_MS, TIERS, Delivery, Group, GroupQueue, Mailbox, Timer, stored_options
+from broker_node.core import (
+    MAX_DELIVER,
+    NEVER_MS,
+    TIERS,
+    Delivery,
+    Group,
+    GroupQueue,
+    Mailbox,
+    Timer,
+    stored_options,
+)
 from broker_node.protocols.amqp.routing.credit import VALID_MS, Credit
 from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, Reason
 from broker_node.protocols.amqp.routing.model import GROUP, Declared
@@ -30,7 +40,12 @@ from mq9.protocol.message import StoredMessage
 _NO_LIMIT: Final = 1 << 63
 # they count as unacknowledged, and consumers need the other half
 _DEAD_LETTERS_MAX: Final = UNACKED_PER_GROUP_MAX // 2
-_ARGUMENTS: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes", "x-dead-letter-exchange")
+_ARGUMENTS: Final = (
+    "x-message-ttl",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-dead-letter-exchange",
+)
 _has_ttl: Final = lines("mq9-ttl").search
 
 
@@ -55,7 +70,11 @@ class QueueRules:
     """The `MailboxRules` of a queue."""
 
     def __init__(
-        self, queue: GroupQueue, declared: Declared, dead_letters: DeadLetters, set_alarm: Callable[[Mailbox, Declared], None]
+        self,
+        queue: GroupQueue,
+        declared: Declared,
+        dead_letters: DeadLetters,
+        set_alarm: Callable[[Mailbox, Declared], None],
     ) -> None:
         """`set_alarm` stores a timer, so that the next leader also trims a queue that no client uses."""
         self.declared = declared
@@ -79,19 +98,29 @@ class QueueRules:
             return
         name = self._mailbox.name
         if self._has_max_length():
-            raise error("MAILBOX_FULL", name=name, reason=f"{self._length_max} messages, its x-max-length")
+            raise error(
+                "MAILBOX_FULL", name=name, reason=f"{self._length_max} messages, its x-max-length"
+            )
         if self._bytes_max == _NO_LIMIT:
             return
         if self._would_exceed_bytes(payload_bytes):
-            raise error("MAILBOX_FULL", name=name, reason=f"{self._bytes_max} bytes, its x-max-length-bytes")
+            raise error(
+                "MAILBOX_FULL", name=name, reason=f"{self._bytes_max} bytes, its x-max-length-bytes"
+            )
         self._sizes.on_staged(payload_bytes)
 
     def _has_max_length(self) -> bool:
         # The counters of the mailbox are never too low, and cost nothing. So they come first, here and in the next function.
-        return self._mailbox.messages >= self._length_max and self._credit.queue_length() >= self._length_max
+        return (
+            self._mailbox.messages >= self._length_max
+            and self._credit.queue_length() >= self._length_max
+        )
 
     def _would_exceed_bytes(self, payload_bytes: int) -> bool:
-        if self._mailbox.size_bytes + payload_bytes < self._bytes_max or self._credit.queue_length() < 0:
+        if (
+            self._mailbox.size_bytes + payload_bytes < self._bytes_max
+            or self._credit.queue_length() < 0
+        ):
             return False
         size_bytes = self._sizes.waiting_bytes() + self._sizes.staged_bytes()
         added_bytes = max(payload_bytes, 1)  # 0 can mean that the size is not known yet
@@ -123,7 +152,9 @@ class QueueRules:
     def takes_dead_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
         if self.declared.get("x-dead-letter-exchange") is None:
             return False
-        self._dead_letters.add(group, delivery, Reason.DELIVERY_LIMIT if reason == MAX_DELIVER else Reason.REJECTED)
+        self._dead_letters.add(
+            group, delivery, Reason.DELIVERY_LIMIT if reason == MAX_DELIVER else Reason.REJECTED
+        )
         return True
 
     def _expires_ms(self, delivery: Delivery, message: StoredMessage) -> int:
@@ -185,7 +216,9 @@ class QueueRules:
             if not has_expired and not is_excess:
                 trimming.next_ms = min(trimming.next_ms, expires_ms)
                 return
-            self._dead_letters.add(group, delivery, Reason.EXPIRED if has_expired else Reason.MAX_LENGTH)
+            self._dead_letters.add(
+                group, delivery, Reason.EXPIRED if has_expired else Reason.MAX_LENGTH
+            )
             trimming.dropped += 1
             trimming.excess_messages -= 1
             if message is not None:

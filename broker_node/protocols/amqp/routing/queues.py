@@ -31,7 +31,17 @@ from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, letter_needs
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
-from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, Opened, declared_in, need, refused, require
+from broker_node.protocols.amqp.routing.model import (
+    GROUP,
+    Ask,
+    Binding,
+    Declared,
+    Opened,
+    declared_in,
+    need,
+    refused,
+    require,
+)
 from broker_node.protocols.amqp.routing.queue_rules import QueueRules, needs_rules
 from mq9.errors import error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
@@ -57,7 +67,9 @@ class Queues(PartitionPart):
 
     def state_of(self, tenant: Owner) -> State:
         """Its exchanges. Queues are ordinary mailboxes."""
-        return owned_mailboxes(self.partition, model.EXCHANGES + tenant.prefix.encode(), "exchanges")
+        return owned_mailboxes(
+            self.partition, model.EXCHANGES + tenant.prefix.encode(), "exchanges"
+        )
 
     # --- Events ---------------------------------------------------------------------------------------------------
 
@@ -81,7 +93,9 @@ class Queues(PartitionPart):
             self._clear_alarm(mailbox)
             self._used_ms.pop(mailbox.id, None)
             self.exchanges.tables.pop(mailbox.id, None)
-            mailbox.backend.commit.then(lambda failure: None if failure else spawn(self._unbind_all(mailbox), ignore_result))
+            mailbox.backend.commit.then(
+                lambda failure: None if failure else spawn(self._unbind_all(mailbox), ignore_result)
+            )
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         options = declared_in(mailbox.definition).options
@@ -91,7 +105,9 @@ class Queues(PartitionPart):
         """With the open batch, if the queue can need work without a request."""
         now_ms = self.partition.clock.wall_ms()
         due_ms = self._expires_ms(mailbox, declared)
-        if declared.owner or (declared.consumers and (declared.get("auto_delete") or declared.get("x-expires"))):
+        if declared.owner or (
+            declared.consumers and (declared.get("auto_delete") or declared.get("x-expires"))
+        ):
             due_ms = min(due_ms, now_ms + 1000 * AMQP_OWNER_WAIT_S)
         if isinstance(mailbox.rules, QueueRules) and mailbox.messages:
             due_ms = min(due_ms, max(now_ms + _MESSAGES_ALARM_MS, mailbox.rules.idle_until_ms))
@@ -108,16 +124,22 @@ class Queues(PartitionPart):
     def on_alarm(self, mailbox: Mailbox) -> None:
         self._clear_alarm(mailbox)
         self.set_alarm(mailbox, declared_in(mailbox.definition))
-        self.partition.timers.at(0, lambda: spawn(self._visit(mailbox.address, Ask()), ignore_result))
+        self.partition.timers.at(
+            0, lambda: spawn(self._visit(mailbox.address, Ask()), ignore_result)
+        )
 
     def _expires_ms(self, mailbox: Mailbox, declared: Declared) -> int:
         used_ms = self._used_ms.get(mailbox.id, self._opened_ms)
-        return NEVER_MS if declared.consumers else used_ms + int(declared.get("x-expires", NEVER_MS))
+        return (
+            NEVER_MS if declared.consumers else used_ms + int(declared.get("x-expires", NEVER_MS))
+        )
 
     def _save(self, mailbox: Mailbox, declared: Declared) -> None:
         """The queue is used now. Stage its changes, or its removal if it has lost what keeps it."""
         old, mailboxes = declared_in(mailbox.definition), self.partition.mailboxes
-        if old.owner != declared.owner or (declared.get("auto_delete") and old.consumers and not declared.consumers):
+        if old.owner != declared.owner or (
+            declared.get("auto_delete") and old.consumers and not declared.consumers
+        ):
             mailboxes.retire(mailbox)
             return
         if declared.get("x-expires"):
@@ -129,7 +151,9 @@ class Queues(PartitionPart):
             self._queue(mailbox).ask_for_room()
         self.set_alarm(mailbox, declared)
         if declared != old:
-            mailboxes.update(mailbox, model.with_declared(mailbox.definition, declared), ignore_result)
+            mailboxes.update(
+                mailbox, model.with_declared(mailbox.definition, declared), ignore_result
+            )
 
     async def _commit(self, mailbox: Mailbox) -> None:
         if mailbox.staged_ops or mailbox.is_removed:
@@ -140,7 +164,9 @@ class Queues(PartitionPart):
     async def _unbind_all(self, mailbox: Mailbox) -> None:
         declared = declared_in(mailbox.definition)
         binding = Binding(mailbox.address, declared.birth)
-        await gather([partial(self.extension.forget, exchange, binding) for exchange in declared.exchanges])
+        await gather(
+            [partial(self.extension.forget, exchange, binding) for exchange in declared.exchanges]
+        )
 
     async def _visit(self, address: bytes, ask: Ask) -> Mailbox | None:
         """The mailbox, after the end of its closed connections and of its time."""
@@ -172,14 +198,21 @@ class Queues(PartitionPart):
 
     async def _find(self, request: Request, ask: Ask, *operations: str) -> tuple[Mailbox, Declared]:
         """The client needs one of these rights. As in the gate, a grant replaces the owner token."""
-        require(request, *(need(each, request.argument, is_owner=bool(ask.owner_hash)) for each in operations))
+        require(
+            request,
+            *(need(each, request.argument, is_owner=bool(ask.owner_hash)) for each in operations),
+        )
         await self._visit(request.argument, ask)
         needs_token = ask.owner_hash or not (request.author or "send" in operations)
-        mailbox = self.partition.mailboxes.find(request.argument, ask.owner_hash if needs_token else None)
+        mailbox = self.partition.mailboxes.find(
+            request.argument, ask.owner_hash if needs_token else None
+        )
         declared = declared_in(mailbox.definition)
         if declared.owner not in ("", ask.connection):
             self.extension.check_reachable(declared.owner)
-            raise AmqpError(Code.RESOURCE_LOCKED, f"cannot obtain exclusive access to locked queue '{ask.name}'")
+            raise AmqpError(
+                Code.RESOURCE_LOCKED, f"cannot obtain exclusive access to locked queue '{ask.name}'"
+            )
         return mailbox, declared
 
     def _count(self, mailbox: Mailbox) -> int:
@@ -202,24 +235,43 @@ class Queues(PartitionPart):
         may_read = may_manage or access.refusal(request.author, [need("receive", address)]) is None
         if ask.options is not None:
             if ask.options.get("exclusive") != declared.get("exclusive"):
-                raise AmqpError(Code.RESOURCE_LOCKED, f"inequivalent arg 'exclusive' for queue '{ask.name}'")
+                raise AmqpError(
+                    Code.RESOURCE_LOCKED, f"inequivalent arg 'exclusive' for queue '{ask.name}'"
+                )
             declared.check_same(ask.options, f"queue '{ask.name}'")
             needs = letter_needs(address, declared)
-            if needs and may_manage and (declared.author is None or access.refusal(declared.author, needs)):
+            if (
+                needs
+                and may_manage
+                and (declared.author is None or access.refusal(declared.author, needs))
+            ):
                 declared.author = request.author
         self._save(mailbox, declared)
         counts = self._count(mailbox), sum(map(abs, declared.consumers.values()))
         await self._commit(mailbox)
-        return counts if ask.owner_hash or (may_read if request.author else mailbox.is_owner(b"")) else (0, 0)
+        return (
+            counts
+            if ask.owner_hash or (may_read if request.author else mailbox.is_owner(b""))
+            else (0, 0)
+        )
 
     def _create(self, request: Request, ask: Ask, done: Done) -> None:
         name = ask.name.rpartition("~")[0] if ask.owner_hash else ask.name
-        declared = Declared(ask.options, name, ask.prefix, request.author, secrets.token_hex(8), is_exact=ask.is_exact)
+        declared = Declared(
+            ask.options,
+            name,
+            ask.prefix,
+            request.author,
+            secrets.token_hex(8),
+            is_exact=ask.is_exact,
+        )
         declared.owner = ask.connection if declared.get("exclusive") else ""
         for each in (need("manage", request.argument), *letter_needs(request.argument, declared)):
             require(request, each)
         now_ms, attempts = self.partition.clock.wall_ms(), declared.get("x-delivery-limit", -1) + 1
-        plain = Definition(0, now_ms, max_deliver=attempts, owner_hash=ask.owner_hash, retention=UNTIL_ACKED)
+        plain = Definition(
+            0, now_ms, max_deliver=attempts, owner_hash=ask.owner_hash, retention=UNTIL_ACKED
+        )
         with self.partition.durable.commit.atomic():
             mailbox = self.partition.mailboxes.create(
                 request.argument, model.with_declared(plain, declared), done, request.account
@@ -232,25 +284,38 @@ class Queues(PartitionPart):
         mailbox, declared = await self._find(request, ask, "receive")
         if ask.consumers:
             self._add_consumer(declared, ask, request.account.name if request.author else "")
-        turn, is_single = (ask.connection, ask.consumer), ask.consumer > 0 and declared.get("x-single-active-consumer")
+        turn, is_single = (
+            (ask.connection, ask.consumer),
+            ask.consumer > 0 and declared.get("x-single-active-consumer"),
+        )
         if is_single and turn not in declared.turns:
             declared.turns.append(turn)
         self._save(mailbox, declared)
         opened = Opened(self._count(mailbox), mailbox.id, declared.get("x-consumer-timeout", 0))
-        opened.counts_deliveries = declared.get("x-queue-type") == "quorum" or declared.get("x-delivery-limit") is not None
+        opened.counts_deliveries = (
+            declared.get("x-queue-type") == "quorum" or declared.get("x-delivery-limit") is not None
+        )
         opened.is_active = not is_single or declared.turns[0] == turn
         opened.has_limits = mailbox.rules is not None
         await self._commit(mailbox)
         return opened if ask.consumer else opened.messages
 
     def _add_consumer(self, declared: Declared, ask: Ask, account: str) -> None:
-        others = {each: count for each, count in declared.consumers.items() if each != ask.connection}
+        others = {
+            each: count for each, count in declared.consumers.items() if each != ask.connection
+        }
         if others and min(ask.consumers, *others.values()) < 0:
             self.extension.check_reachable(next(iter(others)))
             raise AmqpError(Code.ACCESS_REFUSED, f"queue '{ask.name}' in exclusive use")
         accounts = (declared.accounts.get(each, "") for each in others)
-        if not has_room(account, AMQP_QUEUE_USERS_MAX, len(others), accounts) or len(declared.turns) >= AMQP_QUEUE_USERS_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} consumers of one queue, or a share of them")
+        if (
+            not has_room(account, AMQP_QUEUE_USERS_MAX, len(others), accounts)
+            or len(declared.turns) >= AMQP_QUEUE_USERS_MAX
+        ):
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason=f"{AMQP_QUEUE_USERS_MAX} consumers of one queue, or a share of them",
+            )
         declared.consumers[ask.connection] = ask.consumers
         if account:
             declared.accounts[ask.connection] = account
@@ -259,7 +324,9 @@ class Queues(PartitionPart):
         """A consumer has ended; without `ask.connection`, a connection."""
         if (mailbox := await self._visit(request.argument, ask)) is not None:
             declared = declared_in(mailbox.definition)
-            declared.turns = [each for each in declared.turns if each != (ask.connection, ask.consumer)]
+            declared.turns = [
+                each for each in declared.turns if each != (ask.connection, ask.consumer)
+            ]
             if ask.connection in declared.consumers and ask.consumers:
                 declared.consumers[ask.connection] = ask.consumers
             else:
@@ -319,9 +386,15 @@ class Queues(PartitionPart):
             raise refused("a mailbox in memory cannot have bindings")
         if exchange not in declared.exchanges and len(declared.exchanges) >= AMQP_QUEUE_USERS_MAX:
             probe = Ask(keys=[_NO_KEY], binding=Binding(mailbox.address, declared.birth))
-            unused = {each for each in declared.exchanges if not await model.call(self.port, "REMOVE", each, probe, bool)}
+            unused = {
+                each
+                for each in declared.exchanges
+                if not await model.call(self.port, "REMOVE", each, probe, bool)
+            }
             if not unused:
-                raise error("LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} exchanges of one queue")
+                raise error(
+                    "LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} exchanges of one queue"
+                )
             mailbox, declared = await self._find(request, ask, "manage")
             declared.exchanges = [each for each in declared.exchanges if each not in unused]
         declared.exchanges = list(dict.fromkeys([*declared.exchanges, exchange]))
@@ -344,5 +417,9 @@ class Queues(PartitionPart):
 
     async def unbind(self, request: Request, ask: Ask) -> None:
         mailbox, declared = await self._find(request, ask, "manage")
-        removal = Ask(keys=ask.keys, binding=Binding(mailbox.address, declared.birth), arguments=ask.arguments)
-        await model.call(self.port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool)
+        removal = Ask(
+            keys=ask.keys, binding=Binding(mailbox.address, declared.birth), arguments=ask.arguments
+        )
+        await model.call(
+            self.port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool
+        )

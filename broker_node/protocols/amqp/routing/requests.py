@@ -36,7 +36,14 @@ if TYPE_CHECKING:
 _CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
 _SEEN_QUEUES_MAX: Final = 100_000
 # only steps
-_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE", "AMQP.SCALE")
+_UNAUDITED: Final = (
+    "AMQP.ROUTE",
+    "AMQP.OPEN",
+    "AMQP.CANCEL",
+    "AMQP.ADD",
+    "AMQP.REMOVE",
+    "AMQP.SCALE",
+)
 
 
 def _handle(handler: Callable[..., Coroutine[Any, None, object]], request: Request) -> None:
@@ -47,21 +54,42 @@ def _handle(handler: Callable[..., Coroutine[Any, None, object]], request: Reque
         if isinstance(result, AmqpError) and request.broker.audit is not None:
             request.event = request.event or request.new_event()
             request.event.result = Code(result.code).name
-        request.respond(msgspec.msgpack.encode((result.code, result.text) if isinstance(result, AmqpError) else (0, result)))
+        request.respond(
+            msgspec.msgpack.encode(
+                (result.code, result.text) if isinstance(result, AmqpError) else (0, result)
+            )
+        )
 
     queues, ask = request.partition.parts[Queues], msgspec.msgpack.decode(request.payload, type=Ask)
     if request.command.name in _UNAUDITED:
         request.event = None
     elif request.event is not None:
         request.event.detail = ask.exchange
-    spawn(handler(queues.exchanges if request.argument.startswith(EXCHANGES) else queues, request, ask), reply)
+    spawn(
+        handler(
+            queues.exchanges if request.argument.startswith(EXCHANGES) else queues, request, ask
+        ),
+        reply,
+    )
 
 
 _HANDLERS: Final[dict[str, Callable[..., Coroutine[Any, None, object]]]] = {
-    "DECLARE": Queues.declare, "OPEN": Queues.open, "CANCEL": Queues.cancel, "PURGE": Queues.purge, "DELETE": Queues.delete,
-    "BIND": Queues.bind, "UNBIND": Queues.unbind, "DECLARE_EXCHANGE": Exchanges.declare, "DELETE_EXCHANGE": Exchanges.delete,
-    "ADD": Exchanges.add, "REMOVE": Exchanges.remove, "ROUTE": Exchanges.route, "PUBLISH": Exchanges.store,
-    "BIND_EXCHANGE": Exchanges.bind, "UNBIND_EXCHANGE": Exchanges.unbind, "SCALE": Queues.prepare,
+    "DECLARE": Queues.declare,
+    "OPEN": Queues.open,
+    "CANCEL": Queues.cancel,
+    "PURGE": Queues.purge,
+    "DELETE": Queues.delete,
+    "BIND": Queues.bind,
+    "UNBIND": Queues.unbind,
+    "DECLARE_EXCHANGE": Exchanges.declare,
+    "DELETE_EXCHANGE": Exchanges.delete,
+    "ADD": Exchanges.add,
+    "REMOVE": Exchanges.remove,
+    "ROUTE": Exchanges.route,
+    "PUBLISH": Exchanges.store,
+    "BIND_EXCHANGE": Exchanges.bind,
+    "UNBIND_EXCHANGE": Exchanges.unbind,
+    "SCALE": Queues.prepare,
 }
 
 
@@ -91,8 +119,15 @@ class RoutingExtension(ClusterExtension):
         if not subject.startswith(REQUESTS):
             return None
         name, _, address = subject.removeprefix(REQUESTS).partition(b".")
-        handler, repeat = partial(_handle, _HANDLERS[name.decode()]), Repeat.NEVER if name == b"PUBLISH" else Repeat.ALWAYS
-        return Route(subject, Command(handler, Scope.ADDRESS, None, repeat=repeat, name=f"AMQP.{name.decode()}"), address)
+        handler, repeat = (
+            partial(_handle, _HANDLERS[name.decode()]),
+            Repeat.NEVER if name == b"PUBLISH" else Repeat.ALWAYS,
+        )
+        return Route(
+            subject,
+            Command(handler, Scope.ADDRESS, None, repeat=repeat, name=f"AMQP.{name.decode()}"),
+            address,
+        )
 
     def join(self, router: MailboxRouter, view: ClusterView) -> None:
         self._router, self.node = router, view.node
@@ -110,7 +145,9 @@ class RoutingExtension(ClusterExtension):
         by_node: dict[str, set[str]] = {}
         for each in connections:
             by_node.setdefault(each.rpartition(" ")[0], set()).add(each)
-        return set().union(*await gather([partial(self._ask, node, own) for node, own in by_node.items()]))
+        return set().union(
+            *await gather([partial(self._ask, node, own) for node, own in by_node.items()])
+        )
 
     def _ask(self, node: str, connections: set[str], done: Callable[[object], None]) -> None:
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
@@ -119,17 +156,30 @@ class RoutingExtension(ClusterExtension):
         if self._router is None or node == self.node:
             done(connections - self.open_connections)
         elif node in self._router.linked_nodes:
-            self._router.request_node(node, InternalRequest(_CLOSED, msgspec.msgpack.encode(connections), on_reply))
+            self._router.request_node(
+                node, InternalRequest(_CLOSED, msgspec.msgpack.encode(connections), on_reply)
+            )
         else:
-            is_lost = node not in self._awaited and self.broker.clock.monotonic_s() >= self._started_s + AMQP_OWNER_WAIT_S
+            is_lost = (
+                node not in self._awaited
+                and self.broker.clock.monotonic_s() >= self._started_s + AMQP_OWNER_WAIT_S
+            )
             done(connections if is_lost else ())
 
     def check_reachable(self, connection: str) -> None:
         """The client that waits for a queue may be the one that has lost this connection, and must try again."""
-        if self._router is not None and connection.rpartition(" ")[0] not in (self.node, *self._router.linked_nodes):
-            raise error("UNAVAILABLE", reason="the queue belongs to a connection whose broker is out of reach, retry")
+        if self._router is not None and connection.rpartition(" ")[0] not in (
+            self.node,
+            *self._router.linked_nodes,
+        ):
+            raise error(
+                "UNAVAILABLE",
+                reason="the queue belongs to a connection whose broker is out of reach, retry",
+            )
 
-    async def without_stale(self, exchange: bytes, routes: list[list[Binding]]) -> list[list[Binding]]:
+    async def without_stale(
+        self, exchange: bytes, routes: list[list[Binding]]
+    ) -> list[list[Binding]]:
         """After a crash, a binding can outlive its queue. A new queue with the same name must not get its messages."""
         new = {(each.queue, each.birth): each for bindings in routes for each in bindings}
         new = {queue: binding for queue, binding in new.items() if queue not in self.seen_queues}
@@ -137,15 +187,27 @@ class RoutingExtension(ClusterExtension):
             return routes
         if len(self.seen_queues) > _SEEN_QUEUES_MAX:
             self.seen_queues.clear()
-        checks = [call(self.own_port, "SCALE", each.queue, Ask(binding=each), int) for each in new.values()]
-        results = dict(zip(new, await gather([partial(spawn, each) for each in checks]), strict=True))
-        self.seen_queues.update(queue for queue, result in results.items() if isinstance(result, int))
+        checks = [
+            call(self.own_port, "SCALE", each.queue, Ask(binding=each), int)
+            for each in new.values()
+        ]
+        results = dict(
+            zip(new, await gather([partial(spawn, each) for each in checks]), strict=True)
+        )
+        self.seen_queues.update(
+            queue for queue, result in results.items() if isinstance(result, int)
+        )
         stale = {queue for queue, result in results.items() if isinstance(result, NotFound)}
         for queue in stale:
             self.forget(new[queue].source or exchange, new[queue])
-        return [[each for each in bindings if (each.queue, each.birth) not in stale] for bindings in routes]
+        return [
+            [each for each in bindings if (each.queue, each.birth) not in stale]
+            for bindings in routes
+        ]
 
-    def forget(self, exchange: bytes, binding: Binding, done: Callable[[], None] = ignore_result) -> None:
+    def forget(
+        self, exchange: bytes, binding: Binding, done: Callable[[], None] = ignore_result
+    ) -> None:
         """Remove the bindings of a queue that is gone. `done` follows the first attempt."""
 
         def on_result(result: object) -> None:

@@ -25,7 +25,9 @@ class Envelope(NamedTuple):
     header: bytes
 
 
-async def find_queues(port: Port, exchange: bytes, ask: Ask, envelopes: Sequence[Envelope]) -> list[list[Binding]]:
+async def find_queues(
+    port: Port, exchange: bytes, ask: Ask, envelopes: Sequence[Envelope]
+) -> list[list[Binding]]:
     """One binding for each queue, for as many of the first messages as one step permits."""
     routes = await _ask(port, exchange, ask, envelopes)
     if not any(binding.is_to_exchange for bindings in routes for binding in bindings):
@@ -41,10 +43,16 @@ async def find_queues(port: Port, exchange: bytes, ask: Ask, envelopes: Sequence
                     next_ones.setdefault(binding.queue, []).append(index)
                 found[index].setdefault(binding.queue, binding)
             if len(found[index]) > 2 * AMQP_COPIES_MAX:
-                raise refused(f"a message may go to {AMQP_COPIES_MAX} queues, through as many exchanges")
+                raise refused(
+                    f"a message may go to {AMQP_COPIES_MAX} queues, through as many exchanges"
+                )
         reached = []
         for address, indexes in next_ones.items():
-            reached += zip(indexes, await _ask_next(port, address, [envelopes[each] for each in indexes]), strict=False)
+            reached += zip(
+                indexes,
+                await _ask_next(port, address, [envelopes[each] for each in indexes]),
+                strict=False,
+            )
     return [[binding for binding in each.values() if not binding.is_to_exchange] for each in found]
 
 
@@ -60,11 +68,18 @@ async def _ask_next(port: Port, exchange: bytes, envelopes: list[Envelope]) -> l
     return [[replace(binding, source=exchange) for binding in bindings] for bindings in routes]
 
 
-async def _ask(port: Port, exchange: bytes, ask: Ask, envelopes: Sequence[Envelope]) -> list[list[Binding]]:
+async def _ask(
+    port: Port, exchange: bytes, ask: Ask, envelopes: Sequence[Envelope]
+) -> list[list[Binding]]:
     more_keys = [each.more_keys for each in envelopes]
-    ask = replace(ask, keys=[each.key for each in envelopes], more_keys=more_keys if any(more_keys) else [])
+    ask = replace(
+        ask, keys=[each.key for each in envelopes], more_keys=more_keys if any(more_keys) else []
+    )
     routes = await model.call(port, "ROUTE", exchange, ask, list[list[Binding]])
     if not routes:  # the exchange needs the headers
-        ask.headers = [texts_of_table(delivery_of(each.header, NORMAL, "")[1].get(b"headers", b"")) for each in envelopes]
+        ask.headers = [
+            texts_of_table(delivery_of(each.header, NORMAL, "")[1].get(b"headers", b""))
+            for each in envelopes
+        ]
         routes = await model.call(port, "ROUTE", exchange, ask, list[list[Binding]])
     return routes

@@ -35,7 +35,11 @@ class BodySizes:
 
     def staged_bytes(self) -> int:
         mailbox = self._mailbox
-        self._staged = {each: size for each, size in self._staged.items() if mailbox.visible_id < each <= mailbox.last_id}
+        self._staged = {
+            each: size
+            for each, size in self._staged.items()
+            if mailbox.visible_id < each <= mailbox.last_id
+        }
         return sum(self._staged.values())
 
     def waiting_bytes(self) -> int:

@@ -83,7 +83,9 @@ class Parser:
 
     @property
     def buffered(self) -> int:
-        contents = sum(map(len, self._bodies.values())) + sum(len(each.properties) for each in self._open.values())
+        contents = sum(map(len, self._bodies.values())) + sum(
+            len(each.properties) for each in self._open.values()
+        )
         return len(self._data) - self._position + len(self._more) + contents
 
     def feed(self, data: bytes) -> Iterator[Input]:
@@ -100,7 +102,10 @@ class Parser:
         while start <= last:
             kind, channel, size = _START.unpack_from(data, start)
             if size > AMQP_FRAME_BYTES_MAX:
-                raise AmqpError(Code.FRAME_ERROR, f"a frame has {size} bytes, and may have {AMQP_FRAME_BYTES_MAX}")
+                raise AmqpError(
+                    Code.FRAME_ERROR,
+                    f"a frame has {size} bytes, and may have {AMQP_FRAME_BYTES_MAX}",
+                )
             if start + size > last:
                 self._needed += size
                 break
@@ -132,7 +137,9 @@ class Parser:
                 return None if content.size else self._open.pop(channel)
         if kind == FRAME_BODY and not payload:  # some clients send it for an empty message
             return None
-        raise AmqpError(Code.UNEXPECTED_FRAME, f"channel {channel} does not expect this frame of type {kind}")
+        raise AmqpError(
+            Code.UNEXPECTED_FRAME, f"channel {channel} does not expect this frame of type {kind}"
+        )
 
     def _read_part(self, content: Content, part: bytes) -> Content | None:
         channel = content.channel
@@ -163,12 +170,19 @@ class Parser:
             if index == _ACK:
                 return Ack(channel, *_TAG.unpack_from(payload, 4))
             # Only a token may be long. The time to decode a table grows faster than its size.
-            if (int.from_bytes(payload[4:8]) if index == _START_OK else len(payload)) > AMQP_METHOD_BYTES_MAX:
-                raise AmqpError(Code.FRAME_ERROR, f"the arguments of a method may have {AMQP_METHOD_BYTES_MAX} bytes")
+            if (
+                int.from_bytes(payload[4:8]) if index == _START_OK else len(payload)
+            ) > AMQP_METHOD_BYTES_MAX:
+                raise AmqpError(
+                    Code.FRAME_ERROR,
+                    f"the arguments of a method may have {AMQP_METHOD_BYTES_MAX} bytes",
+                )
             fields: base.Frame = object.__new__(commands.INDEX_MAPPING[int.from_bytes(index)])
             fields.unmarshal(payload[4:])
         except (ValueError, LookupError, ArithmeticError, OSError, RecursionError, struct.error):
-            raise AmqpError(Code.SYNTAX_ERROR, f"the method {index.hex()} is unknown or malformed") from None
+            raise AmqpError(
+                Code.SYNTAX_ERROR, f"the method {index.hex()} is unknown or malformed"
+            ) from None
         return Method(channel, fields)
 
 
@@ -177,7 +191,9 @@ def _read_target(payload: bytes) -> Target:
     end = middle + 1 + payload[middle]
     if payload[end] & 2:
         raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
-    return Target(payload[7:middle].decode(), payload[middle + 1 : end].decode(), bool(payload[end] & 1))
+    return Target(
+        payload[7:middle].decode(), payload[middle + 1 : end].decode(), bool(payload[end] & 1)
+    )
 
 
 def _frame(kind: int, channel: int, payload: bytes) -> bytes:
@@ -187,7 +203,9 @@ def _frame(kind: int, channel: int, payload: bytes) -> bytes:
 def method_frame(channel: int, kind: type[base.Frame], *values: Any) -> bytes:
     """Consecutive bits are one value. Unlike `marshal` of pamqp, it accepts all names that RabbitMQ accepts."""
     types = (kind.amqp_type(name).replace("bit", "octet") for name in kind.attributes())
-    return _frame(FRAME_METHOD, channel, kind.index.to_bytes(4) + b"".join(map(encode.by_type, values, types)))
+    return _frame(
+        FRAME_METHOD, channel, kind.index.to_bytes(4) + b"".join(map(encode.by_type, values, types))
+    )
 
 
 def close_frame(channel: int, failure: AmqpError, index: int) -> bytes:
@@ -202,16 +220,35 @@ def ack_frame(channel: int, tag: int, is_multiple: bool) -> bytes:
     return _frame(FRAME_METHOD, channel, _ACK + _TAG.pack(tag, is_multiple))
 
 
-def deliver_frame(channel: int, consumer: str, tag: int, is_repeated: bool, target: Target) -> bytes:
+def deliver_frame(
+    channel: int, consumer: str, tag: int, is_repeated: bool, target: Target
+) -> bytes:
     """basic.deliver."""
     name, exchange, key = consumer.encode(), target.exchange.encode(), target.key.encode()
-    fields = (_DELIVER, len(name), name, _TAG.pack(tag, is_repeated), len(exchange), exchange, len(key), key)
+    fields = (
+        _DELIVER,
+        len(name),
+        name,
+        _TAG.pack(tag, is_repeated),
+        len(exchange),
+        exchange,
+        len(key),
+        key,
+    )
     return _frame(FRAME_METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)
 
 
 def content_frames(channel: int, properties: bytes, body: bytes, frame_bytes_max: int) -> bytes:
     """What follows a method with a message."""
-    header, step = _frame(FRAME_HEADER, channel, _CONTENT.pack(_BASIC, len(body)) + properties), frame_bytes_max - _FRAMING_BYTES
+    header, step = (
+        _frame(FRAME_HEADER, channel, _CONTENT.pack(_BASIC, len(body)) + properties),
+        frame_bytes_max - _FRAMING_BYTES,
+    )
     if 0 < len(body) <= step:
         return header + _frame(FRAME_BODY, channel, body)
-    return header + b"".join([_frame(FRAME_BODY, channel, body[start : start + step]) for start in range(0, len(body), step)])
+    return header + b"".join(
+        [
+            _frame(FRAME_BODY, channel, body[start : start + step])
+            for start in range(0, len(body), step)
+        ]
+    )

@@ -20,7 +20,15 @@ from pamqp.decode import embedded_value
 
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import Target
-from broker_node.protocols.amqp.wire.properties import NAMES, NUMBERS, Values, read_table, text_entry, texts_in, write_table
+from broker_node.protocols.amqp.wire.properties import (
+    NAMES,
+    NUMBERS,
+    Values,
+    read_table,
+    text_entry,
+    texts_in,
+    write_table,
+)
 from mq9.limits import TTL_S_MAX
 from mq9.protocol.broker_headers import looks_like_own_bytes
 from mq9.protocol.headers import with_lines
@@ -54,13 +62,26 @@ def header_of(target: Target, properties: Values) -> bytes:
     if target.exchange or more_keys_in(properties):
         values[b"routing-key"] = target.key.encode()
     for name, value in values.items():
-        text = b"%d" % int.from_bytes(value) if name in NUMBERS else quote_from_bytes(value, _KEPT).encode()
-        lines.append(b"amqp-%b: %b\r\n" % (name, text if text == text.strip() else text.replace(b" ", b"%20")))
+        text = (
+            b"%d" % int.from_bytes(value)
+            if name in NUMBERS
+            else quote_from_bytes(value, _KEPT).encode()
+        )
+        lines.append(
+            b"amqp-%b: %b\r\n"
+            % (name, text if text == text.strip() else text.replace(b" ", b"%20"))
+        )
     if (priority := values.get(b"priority", b"")) >= _PRIORITIES[URGENT]:
-        lines.append(b"mq9-priority: %b\r\n" % (b"critical" if priority >= _PRIORITIES[CRITICAL] else b"urgent"))
+        lines.append(
+            b"mq9-priority: %b\r\n"
+            % (b"critical" if priority >= _PRIORITIES[CRITICAL] else b"urgent")
+        )
     if (expiration := values.get(b"expiration")) is not None:
         if not expiration.isdigit() or int(expiration) > 1000 * TTL_S_MAX:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"invalid expiration: it must be 0 to {1000 * TTL_S_MAX} milliseconds")
+            raise AmqpError(
+                Code.PRECONDITION_FAILED,
+                f"invalid expiration: it must be 0 to {1000 * TTL_S_MAX} milliseconds",
+            )
         lines.append(b"mq9-ttl: %d.%03d\r\n" % divmod(max(int(expiration), 1), 1000))
     return with_lines(b"", b"".join(lines)) if lines else b""
 
@@ -76,7 +97,10 @@ def _table_lines(table: bytes) -> list[bytes]:
         # it can contain an owner token, which the broker removes only from the line
         if looks_like_own_bytes(name):
             if text is None:
-                raise AmqpError(Code.PRECONDITION_FAILED, "a header that begins with mq9- needs one line of text, or a number")
+                raise AmqpError(
+                    Code.PRECONDITION_FAILED,
+                    "a header that begins with mq9- needs one line of text, or a number",
+                )
         elif text is None or value != text_entry(text.strip()):
             exact[name] = value
     if exact or not lines:
@@ -86,7 +110,11 @@ def _table_lines(table: bytes) -> list[bytes]:
 
 def _text_of(value: bytes) -> bytes | None:
     if value[0] in b"Sx":
-        return None if _has_control(text := value[5:]) or text.decode(errors="ignore").encode() != text else text
+        return (
+            None
+            if _has_control(text := value[5:]) or text.decode(errors="ignore").encode() != text
+            else text
+        )
     return str(embedded_value(value)[1]).lower().encode() if value[0] in b"tbBsuIilLfd" else None
 
 
@@ -99,11 +127,17 @@ def delivery_of(header: bytes, tier: int, queue: str) -> tuple[Target, Values]:
             own.setdefault(name[5:], unquote_to_bytes(value.strip()))
         elif name not in _HIDDEN:
             entries.setdefault(name, text_entry(value.strip()))
-    values = {b"delivery-mode": _PERSISTENT} | ({b"priority": _PRIORITIES[tier]} if tier in _PRIORITIES else {})
+    values = {b"delivery-mode": _PERSISTENT} | (
+        {b"priority": _PRIORITIES[tier]} if tier in _PRIORITIES else {}
+    )
     exact = own.pop(b"headers", None)
     for name, value in own.items():
         if name in NUMBERS:
-            if len(value) <= _SHORT_BYTES_MAX and value.isdigit() and int(value) < 256 ** NUMBERS[name]:
+            if (
+                len(value) <= _SHORT_BYTES_MAX
+                and value.isdigit()
+                and int(value) < 256 ** NUMBERS[name]
+            ):
                 values[name] = int(value).to_bytes(NUMBERS[name])
         elif name in NAMES:
             values[name] = value[:_SHORT_BYTES_MAX]
@@ -113,12 +147,18 @@ def delivery_of(header: bytes, tier: int, queue: str) -> tuple[Target, Values]:
         entries.pop(b"mq9-priority", None)
     if entries or exact is not None:
         values[b"headers"] = write_table(entries | _exact_entries(exact or b""))
-    return Target(_short(own.get(b"exchange", b"")), _short(own.get(b"routing-key", queue.encode()))), values
+    return Target(
+        _short(own.get(b"exchange", b"")), _short(own.get(b"routing-key", queue.encode()))
+    ), values
 
 
 def _exact_entries(text: bytes) -> Values:
     try:
-        return {name: value for name, value in read_table(b64decode(text)).items() if not looks_like_own_bytes(name)}
+        return {
+            name: value
+            for name, value in read_table(b64decode(text)).items()
+            if not looks_like_own_bytes(name)
+        }
     except (ValueError, AmqpError):
         return {}
 

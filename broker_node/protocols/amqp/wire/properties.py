@@ -15,13 +15,29 @@ Values = dict[bytes, bytes]
 
 # In the order of their flags.
 NAMES: Final = (
-    b"content-type", b"content-encoding", b"headers", b"delivery-mode", b"priority", b"correlation-id", b"reply-to",
-    b"expiration", b"message-id", b"timestamp", b"type", b"user-id", b"app-id", b"cluster-id",
+    b"content-type",
+    b"content-encoding",
+    b"headers",
+    b"delivery-mode",
+    b"priority",
+    b"correlation-id",
+    b"reply-to",
+    b"expiration",
+    b"message-id",
+    b"timestamp",
+    b"type",
+    b"user-id",
+    b"app-id",
+    b"cluster-id",
 )
 NUMBERS: Final = {b"delivery-mode": 1, b"priority": 1, b"timestamp": 8}  # with their sizes
-_FLAGS: Final = tuple((name, 0x8000 >> index, 4 if name == b"headers" else 1) for index, name in enumerate(NAMES))
+_FLAGS: Final = tuple(
+    (name, 0x8000 >> index, 4 if name == b"headers" else 1) for index, name in enumerate(NAMES)
+)
 _SIZES: Final = {
-    kind: size for size, kinds in {0: b"V", 1: b"tbB", 2: b"suU", 4: b"Iif", 5: b"D", 8: b"lLdT"}.items() for kind in kinds
+    kind: size
+    for size, kinds in {0: b"V", 1: b"tbB", 2: b"suU", 4: b"Iif", 5: b"D", 8: b"lLdT"}.items()
+    for kind in kinds
 }
 
 
@@ -55,7 +71,9 @@ def read_table(data: bytes) -> Values:
 
 def _entries(data: bytes, depth: int, *, is_array: bool) -> list[tuple[bytes, bytes]]:
     if depth > AMQP_TABLE_DEPTH_MAX:
-        raise AmqpError(Code.PRECONDITION_FAILED, f"the headers may have {AMQP_TABLE_DEPTH_MAX} levels")
+        raise AmqpError(
+            Code.PRECONDITION_FAILED, f"the headers may have {AMQP_TABLE_DEPTH_MAX} levels"
+        )
     end, entries = 0, []
     while end < len(data):
         start = end if is_array else end + 1 + data[end]

@@ -16,7 +16,12 @@ from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import (
+    STREAM_LIST_PAGE_MAX,
+    STREAM_NAMES_PAGE_MAX,
+    STREAM_STEP_ROWS,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 
 # earlier releases send three
 _USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")
@@ -29,7 +34,9 @@ class _Query(msgspec.Struct, forbid_unknown_fields=True):
 
 def _query(request: Request) -> _Query:
     query = typed(fields_in(request.payload), _Query)
-    if query.subject and (len(query.subject) > STREAM_SUBJECT_BYTES_MAX or not is_valid(query.subject.encode())):
+    if query.subject and (
+        len(query.subject) > STREAM_SUBJECT_BYTES_MAX or not is_valid(query.subject.encode())
+    ):
         raise bad_request("`subject` is not a valid subject")
     return query
 
@@ -43,7 +50,11 @@ def _with_names(request: Request, subject: str | None, then: Callable[[list[str]
         for start in range(0, len(found), STREAM_STEP_ROWS):
             if start:
                 yield STREAM_STEP_ROWS
-            visible += [name for name in found[start : start + STREAM_STEP_ROWS] if may_see(request.client.access, name)]
+            visible += [
+                name
+                for name in found[start : start + STREAM_STEP_ROWS]
+                if may_see(request.client.access, name)
+            ]
         then(sorted(visible))
 
     def on_complete(failure: Mq9Error | None) -> None:
@@ -61,7 +72,15 @@ def _names(request: Request, _: Call) -> None:
     def reply(names: list[str]) -> None:
         offset = min(query.offset or 0, len(names))
         page = names[offset : offset + STREAM_NAMES_PAGE_MAX]
-        respond(request, {"total": len(names), "offset": offset, "limit": STREAM_NAMES_PAGE_MAX, "streams": page or None})
+        respond(
+            request,
+            {
+                "total": len(names),
+                "offset": offset,
+                "limit": STREAM_NAMES_PAGE_MAX,
+                "streams": page or None,
+            },
+        )
 
     _with_names(request, query.subject, reply)
 
@@ -91,14 +110,33 @@ def _info(request: Request, _: Call) -> None:
     directory = request.broker.parts[Directory]
 
     def reply(usages: dict[str, Any], missing: list[str]) -> None:
-        limits = dict.fromkeys(("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1)
-        limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
-        used = {name: sum(sum(usage[at : at + 1]) for usage in usages.values()) for at, name in enumerate(_USAGE)}
+        limits = dict.fromkeys(
+            ("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1
+        )
+        limits |= {
+            "memory_max_stream_bytes": -1,
+            "storage_max_stream_bytes": -1,
+            "max_bytes_required": False,
+        }
+        used = {
+            name: sum(sum(usage[at : at + 1]) for usage in usages.values())
+            for at, name in enumerate(_USAGE)
+        }
         # without this request
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}
-        respond(request, {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api})
+        respond(
+            request, {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api}
+        )
 
-    _with_names(request, None, lambda names: directory.describe(names, request.account.name, reply, is_brief=True))
+    _with_names(
+        request,
+        None,
+        lambda names: directory.describe(names, request.account.name, reply, is_brief=True),
+    )
 
 
-HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"INFO": _info, "STREAM.NAMES": _names, "STREAM.LIST": _list}
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {
+    "INFO": _info,
+    "STREAM.NAMES": _names,
+    "STREAM.LIST": _list,
+}

@@ -54,7 +54,9 @@ def on_ack(request: Request, call: Call) -> None:
     elif payload.startswith(b"+TERM"):
         reason = payload[5:_REASON_BYTES_MAX].strip().decode("utf-8", "replace")
         if consumer.acknowledge(seq) is not None:
-            consumer.advise(*TERMINATED, **_delivery(numbers), **{"reason": reason} if reason else {})
+            consumer.advise(
+                *TERMINATED, **_delivery(numbers), **{"reason": reason} if reason else {}
+            )
     else:
         raise bad_request("an acknowledgement is +ACK, -NAK, +WPI, +TERM or +NXT")
     if not request.reply_to:
@@ -78,10 +80,16 @@ def pull_from(consumer: Consumer, request: Request, body: bytes) -> None:
 def plain_seqs(consumer: Consumer, start: bytes, burst: list[Publish]) -> list[int]:
     """The sequences in the first messages that are valid, only say +ACK, and whose subjects begin with `start`."""
     config = consumer.config
-    if config.sample_freq or config.ack_policy == "none" or (config.ack_policy == "all" and consumer.owner.removes_acked):
+    if (
+        config.sample_freq
+        or config.ack_policy == "none"
+        or (config.ack_policy == "all" and consumer.owner.removes_acked)
+    ):
         return []
     seqs = read_acks(burst, start, consumer.unacked.after)
-    for count, seq in enumerate(seqs) if consumer.stream.mailbox.definition.restore is not None else ():
+    for count, seq in (
+        enumerate(seqs) if consumer.stream.mailbox.definition.restore is not None else ()
+    ):
         if is_undone(consumer.stream, seq, burst[count].subject.split(b".")[7]):
             return seqs[:count]
     return seqs
@@ -89,14 +97,22 @@ def plain_seqs(consumer: Consumer, start: bytes, burst: list[Publish]) -> list[i
 
 def _acknowledge(consumer: Consumer, seq: int, numbers: list[bytes]) -> None:
     message, config = consumer.acknowledge(seq), consumer.config
-    if config.sample_freq and message is not None and 100 * random.random() < int(config.sample_freq.removesuffix("%")):
+    if (
+        config.sample_freq
+        and message is not None
+        and 100 * random.random() < int(config.sample_freq.removesuffix("%"))
+    ):
         time_ns = round(max(consumer.now_s() - message.sent_s, 0) * SECOND_NS)
-        consumer.advise("METRIC.CONSUMER.ACK", "metric.v1.consumer_ack", ack_time=time_ns, **_delivery(numbers))
+        consumer.advise(
+            "METRIC.CONSUMER.ACK", "metric.v1.consumer_ack", ack_time=time_ns, **_delivery(numbers)
+        )
 
 
 def _delivery(numbers: list[bytes]) -> dict[str, int]:
     """The fields with which an advisory names the delivery that has this reply subject."""
-    return dict(zip(("deliveries", "stream_seq", "consumer_seq"), map(number_in, numbers), strict=False))
+    return dict(
+        zip(("deliveries", "stream_seq", "consumer_seq"), map(number_in, numbers), strict=False)
+    )
 
 
 def _delay_s(text: bytes) -> float:

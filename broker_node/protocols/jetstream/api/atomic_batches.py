@@ -15,7 +15,12 @@ from broker_node.core import Done, Need
 from broker_node.protocols.jetstream.api.wide_conditions import after_search
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, pattern_in
-from broker_node.protocols.jetstream.streams.drafts import Draft, Publication, check_draft, is_duplicate
+from broker_node.protocols.jetstream.streams.drafts import (
+    Draft,
+    Publication,
+    check_draft,
+    is_duplicate,
+)
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.open_batches import Batch, BatchKey
 from broker_node.protocols.jetstream.streams.schedule_times import next_ms
@@ -24,7 +29,12 @@ from broker_node.protocols.jetstream.streams.stream_headers import number_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from mq9.errors import error
-from mq9.limits import STREAM_ATOMIC_BATCHES_MAX, STREAM_BATCH_BYTES_MAX, STREAM_BATCH_ID_BYTES_MAX, STREAM_BATCH_MESSAGES_MAX
+from mq9.limits import (
+    STREAM_ATOMIC_BATCHES_MAX,
+    STREAM_BATCH_BYTES_MAX,
+    STREAM_BATCH_ID_BYTES_MAX,
+    STREAM_BATCH_MESSAGES_MAX,
+)
 from mq9.protocol.headers import with_lines
 
 if TYPE_CHECKING:
@@ -41,7 +51,10 @@ _TOO_MANY: Final = "atomic publish too many inflight"
 def add(request: Request, stream: Stream, publication: Publication) -> None:
     """A message of a batch has arrived. An error ends the batch."""
     options = publication.options
-    number, end = number_in(options.get(b"Nats-Batch-Sequence", b"")), options.get(b"Nats-Batch-Commit")
+    number, end = (
+        number_in(options.get(b"Nats-Batch-Sequence", b"")),
+        options.get(b"Nats-Batch-Commit"),
+    )
     batch = _batch_of(request, stream, options[b"Nats-Batch-Id"], number)
     try:
         if end not in (None, b"1", b"eob"):
@@ -52,7 +65,9 @@ def add(request: Request, stream: Stream, publication: Publication) -> None:
         if end != b"eob":
             _append(stream, batch, publication)
     except JetStreamError as refusal:
-        stream.batches.end(batch, {10185: "unsupported", 10199: "large"}.get(refusal.err_code, "incomplete"))
+        stream.batches.end(
+            batch, {10185: "unsupported", 10199: "large"}.get(refusal.err_code, "incomplete")
+        )
         raise
     if end is None:
         request.respond(b"")
@@ -62,15 +77,26 @@ def add(request: Request, stream: Stream, publication: Publication) -> None:
         last = batch.publications[-1]
         header = with_lines(last.message.header, b"Nats-Batch-Commit: 1\r\n")
         batch.publications[-1] = replace(last, message=replace(last.message, header=header))
-    patterns = {pattern_in(each.options) for each in batch.publications if OTHER_SUBJECT in each.options} - {b""}
-    after_search(request, stream, patterns, partial(_commit, request, stream, batch), batch.size_bytes)
+    patterns = {
+        pattern_in(each.options) for each in batch.publications if OTHER_SUBJECT in each.options
+    } - {b""}
+    after_search(
+        request, stream, patterns, partial(_commit, request, stream, batch), batch.size_bytes
+    )
 
 
 def _commit(request: Request, stream: Stream, batch: Batch) -> None:
     check_message(stream, b"", b"", b"", {})  # the stream can be sealed during a search
     drafts = _check(stream, batch.publications)
-    body = {"stream": stream.name, "seq": stream.mailbox.last_id + len(drafts), "batch": batch.name, "count": len(drafts)}
-    reply = msgspec.json.encode(body if drafts[-1].total is None else body | {"val": str(drafts[-1].total)})
+    body = {
+        "stream": stream.name,
+        "seq": stream.mailbox.last_id + len(drafts),
+        "batch": batch.name,
+        "count": len(drafts),
+    }
+    reply = msgspec.json.encode(
+        body if drafts[-1].total is None else body | {"val": str(drafts[-1].total)}
+    )
     _store(stream, drafts, lambda failure: request.finish(failure, reply))
 
 
@@ -84,10 +110,17 @@ def _batch_of(request: Request, stream: Stream, batch_id: bytes, number: int) ->
         raise JetStreamError(400, 10179, "atomic publish batch ID is invalid")
     if number < 0:
         raise JetStreamError(400, 10175, "atomic publish sequence is missing")
-    key, account = BatchKey(True, request.author.name if request.author is not None else "", batch_id), request.account.name
+    key, account = (
+        BatchKey(True, request.author.name if request.author is not None else "", batch_id),
+        request.account.name,
+    )
     batch = stream.batches.find(key)
     if batch is None and number != 1:
-        raise _too_large(STREAM_BATCH_MESSAGES_MAX) if number > STREAM_BATCH_MESSAGES_MAX else _incomplete()
+        raise (
+            _too_large(STREAM_BATCH_MESSAGES_MAX)
+            if number > STREAM_BATCH_MESSAGES_MAX
+            else _incomplete()
+        )
     if batch is None and stream.batches.atomic.get(account, 0) < STREAM_ATOMIC_BATCHES_MAX:
         batch = stream.batches.begin(key, account)
     if batch is None:
@@ -97,7 +130,13 @@ def _batch_of(request: Request, stream: Stream, batch_id: bytes, number: int) ->
 
 def _append(stream: Stream, batch: Batch, publication: Publication) -> None:
     subject, message, options = publication.subject, publication.message, publication.options
-    size = _MESSAGE_BYTES + len(subject) + 2 * len(message.header) + len(message.payload) + _OPTION_BYTES * len(options)
+    size = (
+        _MESSAGE_BYTES
+        + len(subject)
+        + 2 * len(message.header)
+        + len(message.payload)
+        + _OPTION_BYTES * len(options)
+    )
     if len(batch.publications) >= STREAM_BATCH_MESSAGES_MAX:
         raise _too_large(STREAM_BATCH_MESSAGES_MAX)
     if batch.size_bytes + size > STREAM_BATCH_BYTES_MAX:
@@ -139,7 +178,9 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
         subject, options = publication.subject, publication.options
         if (msg_id := options.get(b"Nats-Msg-Id")) is not None:
             if msg_id in ids or is_duplicate(stream, options):
-                raise JetStreamError(400, 10201, "atomic publish batch contains duplicate message id")
+                raise JetStreamError(
+                    400, 10201, "atomic publish batch contains duplicate message id"
+                )
             ids.add(msg_id)
         _check_place(publication, totals)
         drafts.append(check_draft(stream, publication, totals.get(subject)))
@@ -153,7 +194,9 @@ def _check_place(publication: Publication, earlier: dict[bytes, int | None]) -> 
     """A condition or a rollup must not concern an earlier message of the batch."""
     subject, options = publication.subject, publication.options
     if b"Nats-Expected-Last-Msg-Id" in options:
-        raise JetStreamError(400, 10177, "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id")
+        raise JetStreamError(
+            400, 10177, "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id"
+        )
     is_changed = options.get(b"Nats-Expected-Last-Subject-Sequence-Subject", subject) in earlier
     if (earlier and b"Nats-Expected-Last-Sequence" in options) or (
         is_changed and b"Nats-Expected-Last-Subject-Sequence" in options
@@ -174,7 +217,11 @@ def _check_room(stream: Stream, drafts: list[Draft]) -> None:
         return
     added, is_any_full = 0, False
     for subject, count in Counter(draft.message.reply for draft in drafts).items():
-        room = max(config.max_msgs_per_subject - writer.head(subject)[1], 0) if config.max_msgs_per_subject > 0 else count
+        room = (
+            max(config.max_msgs_per_subject - writer.head(subject)[1], 0)
+            if config.max_msgs_per_subject > 0
+            else count
+        )
         added, is_any_full = added + min(count, room), is_any_full or count > room
     if is_any_full and config.discard_new_per_subject:
         raise JetStreamError(503, 10077, "maximum messages per subject exceeded")
@@ -207,7 +254,10 @@ def _finish(stream: Stream, drafts: list[Draft], first: int) -> Job:
     trimmer, steps = stream.trimmer, 1
     for remove in (
         partial(trimmer.remove_some, _rolled_up(stream, drafts, first)),
-        partial(trimmer.limit_subjects, [*dict.fromkeys([draft.message.reply for draft in reversed(drafts)])]),
+        partial(
+            trimmer.limit_subjects,
+            [*dict.fromkeys([draft.message.reply for draft in reversed(drafts)])],
+        ),
         partial(trimmer.remove_some, trimmer.excess()),
     ):
         while not remove():
@@ -221,7 +271,11 @@ def _rolled_up(stream: Stream, drafts: list[Draft], first: int) -> Iterator[Entr
     writer = stream.writer
     for seq, draft in enumerate(drafts, first):
         while rollup := draft.options.get(b"Nats-Rollup"):
-            entry = writer.after(0) if rollup.lower() == b"all" else next(writer.oldest(draft.message.reply, 1), None)
+            entry = (
+                writer.after(0)
+                if rollup.lower() == b"all"
+                else next(writer.oldest(draft.message.reply, 1), None)
+            )
             if entry is None or entry.seq >= seq:
                 break
             yield entry

@@ -54,7 +54,9 @@ class Host(CommandHost, Protocol):
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         """The slot of a mailbox, and its partition if it is on this broker."""
 
-    def on_request(self, client: Client, route: Route, message: Publish, gate: Callable[[object], None]) -> None:
+    def on_request(
+        self, client: Client, route: Route, message: Publish, gate: Callable[[object], None]
+    ) -> None:
         """The client gets the error that `gate` raises."""
 
 
@@ -69,7 +71,11 @@ def process(broker: Host, client: Client, reply: ReplyToBurst, burst: list[Publi
     if subject.startswith(PULL_PREFIX):
         return bursts.guarded(bursts.pull, burst[:1], subject.split(b".", 6)[5])
     name = b"" if subject.startswith(JS_PREFIX) else broker.parts[Directory].stream_of(subject)
-    return bursts.guarded(bursts.publish if len(burst) > 1 else bursts.publish_one, burst, name) if name else 0
+    return (
+        bursts.guarded(bursts.publish if len(burst) > 1 else bursts.publish_one, burst, name)
+        if name
+        else 0
+    )
 
 
 def store_published(broker: Host, client: Client, burst: list[Publish], name: bytes) -> int:
@@ -86,9 +92,18 @@ def store_published(broker: Host, client: Client, burst: list[Publish], name: by
 
 def _count_plain(subjects: list[bytes]) -> int:
     """How many of the first subjects a stream can have, and have no character of a wildcard."""
-    if max(map(len, subjects), default=0) <= STREAM_SUBJECT_BYTES_MAX and not _is_odd(b".".join(subjects)):
+    if max(map(len, subjects), default=0) <= STREAM_SUBJECT_BYTES_MAX and not _is_odd(
+        b".".join(subjects)
+    ):
         return len(subjects)
-    return next((at for at, each in enumerate(subjects) if len(each) > STREAM_SUBJECT_BYTES_MAX or _is_odd(each)), 0)
+    return next(
+        (
+            at
+            for at, each in enumerate(subjects)
+            if len(each) > STREAM_SUBJECT_BYTES_MAX or _is_odd(each)
+        ),
+        0,
+    )
 
 
 def _is_odd(subject: bytes) -> bool:
@@ -103,11 +118,17 @@ class _Burst:
     def __init__(self, broker: Host, client: Client, reply: ReplyToBurst) -> None:
         self._broker, self._client, self._reply = broker, client, reply
 
-    def guarded(self, kind: Callable[[Stream, list[Publish]], int], burst: list[Publish], name: bytes) -> int:
+    def guarded(
+        self, kind: Callable[[Stream, list[Publish]], int], burst: list[Publish], name: bytes
+    ) -> int:
         """Find the stream, and process the burst. Never raises."""
         broker, burst = self._broker, burst[:_BURST_MAX]
         partition = broker.find_partition(STREAM_PREFIX + name)[1]
-        stream = partition.parts[Streams].streams.get(name.decode("utf-8", "surrogateescape")) if partition is not None else None
+        stream = (
+            partition.parts[Streams].streams.get(name.decode("utf-8", "surrogateescape"))
+            if partition is not None
+            else None
+        )
         try:
             count = kind(stream, burst) if stream is not None else 0
         except Mq9Error:
@@ -127,18 +148,34 @@ class _Burst:
 
         for each in burst:
             is_request = each.subject.startswith(JS_PREFIX)
-            route = routes.resolve(each.subject) if is_request else routes.publication_route(name, each.subject, each.header)
+            route = (
+                routes.resolve(each.subject)
+                if is_request
+                else routes.publication_route(name, each.subject, each.header)
+            )
             self._broker.on_request(self._client, route, each, refuse)
 
     def _may_receive(self, stream: Stream) -> bool:
         access = self._client.access
-        return access is None or access.decide(Permission.RECEIVE, stream.mailbox.address).is_permitted
+        return (
+            access is None or access.decide(Permission.RECEIVE, stream.mailbox.address).is_permitted
+        )
 
-    def _add_events(self, stream: Stream, command: str, burst: list[Publish], *, is_change: bool) -> None:
+    def _add_events(
+        self, stream: Stream, command: str, burst: list[Publish], *, is_change: bool
+    ) -> None:
         if (audit := stream.partition.audit) is not None:
             add, actor = audit.add_change if is_change else audit.add, self._client.actor
             for each in burst:
-                add(AuditEvent(actor, command, stream.mailbox.address, len(each.payload), trace_id=trace_id_in(each.header)))
+                add(
+                    AuditEvent(
+                        actor,
+                        command,
+                        stream.mailbox.address,
+                        len(each.payload),
+                        trace_id=trace_id_in(each.header),
+                    )
+                )
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
@@ -159,15 +196,27 @@ class _Burst:
     def publish_one(self, stream: Stream, burst: list[Publish]) -> int:
         """`publish` for a client that waits for each reply, without access control and audit log."""
         subject, broker = burst[0].subject, self._broker
-        if self._client.access is not None or broker.access.checks is not None or stream.partition.audit is not None:
+        if (
+            self._client.access is not None
+            or broker.access.checks is not None
+            or stream.partition.audit is not None
+        ):
             return 0
-        if len(subject) > STREAM_SUBJECT_BYTES_MAX or _is_odd(subject) or broker.core.has_subscribers(subject):
+        if (
+            len(subject) > STREAM_SUBJECT_BYTES_MAX
+            or _is_odd(subject)
+            or broker.core.has_subscribers(subject)
+        ):
             return 0
         if not (stream.accepted.matches(subject) and stream.storing.check()):
             return 0
-        return int(publish_bursts.store_one(stream, burst[0], partial(self._on_one_stored, stream, burst)))
+        return int(
+            publish_bursts.store_one(stream, burst[0], partial(self._on_one_stored, stream, burst))
+        )
 
-    def _on_one_stored(self, stream: Stream, burst: list[Publish], failure: Mq9Error | None, seq: int) -> None:
+    def _on_one_stored(
+        self, stream: Stream, burst: list[Publish], failure: Mq9Error | None, seq: int
+    ) -> None:
         if failure is not None:
             self._fail(stream.name.encode(), burst, failure)
         elif burst[0].reply:
@@ -190,12 +239,18 @@ class _Burst:
             self._add_events(stream, "JS.PUBLISH", burst[:count], is_change=not backend.is_memory)
         return count
 
-    def _on_stored(self, stream: Stream, burst: list[Publish], first: int, failure: Mq9Error | None) -> None:
+    def _on_stored(
+        self, stream: Stream, burst: list[Publish], first: int, failure: Mq9Error | None
+    ) -> None:
         if failure is not None:
             self._fail(stream.name.encode(), burst, failure)
             return
         form = stream.ack_form
-        self._reply([each.reply for each in burst], [b""] * len(burst), [form % seq for seq in range(first, first + len(burst))])
+        self._reply(
+            [each.reply for each in burst],
+            [b""] * len(burst),
+            [form % seq for seq in range(first, first + len(burst))],
+        )
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -204,7 +259,12 @@ class _Burst:
         start, subjects = b"%b%b." % (_GET_PREFIX, stream.name.encode()), []
         size, has_subscribers = len(start), self._broker.core.has_subscribers
         for each in burst:
-            if each.payload or each.header or not each.subject.startswith(start) or has_subscribers(each.subject):
+            if (
+                each.payload
+                or each.header
+                or not each.subject.startswith(start)
+                or has_subscribers(each.subject)
+            ):
                 break
             subjects.append(each.subject[size:])
         del subjects[_count_plain(subjects) :]
@@ -220,8 +280,15 @@ class _Burst:
     def pull(self, stream: Stream, burst: list[Publish]) -> int:
         """One pull request for an inbox, without access control, which no subscriber follows."""
         [first], client = burst, self._client
-        consumer = stream.consumers.by_name.get(b"".join(first.subject.split(b".", 6)[6:]).decode("utf-8", "surrogateescape"))
-        if consumer is None or not isinstance(consumer.sender, Pull) or first.header or not first.reply.startswith(INBOX_PREFIX):
+        consumer = stream.consumers.by_name.get(
+            b"".join(first.subject.split(b".", 6)[6:]).decode("utf-8", "surrogateescape")
+        )
+        if (
+            consumer is None
+            or not isinstance(consumer.sender, Pull)
+            or first.header
+            or not first.reply.startswith(INBOX_PREFIX)
+        ):
             return 0
         if client.access is not None or self._broker.core.has_subscribers(first.subject):
             return 0
@@ -233,7 +300,11 @@ class _Burst:
     def acknowledge(self, stream: Stream, burst: list[Publish]) -> int:
         """ACKs for one consumer. Those with a reply subject are confirmed after one commit."""
         tokens = burst[0].subject.split(b".", 4)
-        consumer = stream.consumers.by_name.get(tokens[3].decode("utf-8", "surrogateescape")) if len(tokens) > 4 else None
+        consumer = (
+            stream.consumers.by_name.get(tokens[3].decode("utf-8", "surrogateescape"))
+            if len(tokens) > 4
+            else None
+        )
         if consumer is None or not self._may_receive(stream):
             return 0
         seqs = acks.plain_seqs(consumer, b".".join([*tokens[:4], b""]), burst)

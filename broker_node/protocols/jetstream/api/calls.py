@@ -35,7 +35,12 @@ class Kind(NamedTuple):
     has_rest: bool = False  # more tokens can follow
 
 
-_MANAGE, _RECEIVE, _ALWAYS, _NEVER = Permission.MANAGE, Permission.RECEIVE, Repeat.ALWAYS, Repeat.NEVER
+_MANAGE, _RECEIVE, _ALWAYS, _NEVER = (
+    Permission.MANAGE,
+    Permission.RECEIVE,
+    Repeat.ALWAYS,
+    Repeat.NEVER,
+)
 
 # This is the only list of JetStream requests.
 KINDS: Final = {
@@ -82,8 +87,15 @@ COMMAND_NAME_PREFIX: Final = "JS."  # in the audit log, it precedes the name of 
 ACK_AND_PULL: Final = b"+NXT"  # begins an ACK that also asks for more messages
 UNKNOWN: Final = Call("")
 
-_OUTSIDE_API: Final = {JS_ACK_PREFIX: "ACK", JS_FLOW_PREFIX: "FC", RETAIN_PREFIX: "MQTT.RETAIN", READ_PREFIX: "MQTT.READ"}
-_API_NAMES: Final = {name.encode(): name for name in KINDS if name not in {"PUBLISH", *_OUTSIDE_API.values()}}
+_OUTSIDE_API: Final = {
+    JS_ACK_PREFIX: "ACK",
+    JS_FLOW_PREFIX: "FC",
+    RETAIN_PREFIX: "MQTT.RETAIN",
+    READ_PREFIX: "MQTT.READ",
+}
+_API_NAMES: Final = {
+    name.encode(): name for name in KINDS if name not in {"PUBLISH", *_OUTSIDE_API.values()}
+}
 _NAME_TOKENS_MAX: Final = 3
 
 

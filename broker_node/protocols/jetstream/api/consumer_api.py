@@ -119,13 +119,22 @@ def _info(consumer: Consumer) -> dict[str, Any]:
     if consumer.partition.mailboxes.access.has_grants():
         consumer.sender.check_rights()
         to = consumer.config.deliver_subject.encode()
-        refusal = consumer.stream.host.outlet.streams.refusal(to) if to and "push_bound" not in info else ""
-        fields = {"created_by": consumer.head.account, "stopped": next(iter(consumer.stopped.values()), refusal)}
+        refusal = (
+            consumer.stream.host.outlet.streams.refusal(to)
+            if to and "push_bound" not in info
+            else ""
+        )
+        fields = {
+            "created_by": consumer.head.account,
+            "stopped": next(iter(consumer.stopped.values()), refusal),
+        }
         info |= {name: value for name, value in fields.items() if value}
     return info
 
 
-def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int) -> None:
+def _respond_with_info(
+    request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int
+) -> None:
     """Reply when the number of pending messages is known."""
 
     def on_filled(failure: Mq9Error | None) -> None:
@@ -154,45 +163,94 @@ def on_create(request: Request, call: Call) -> None:
     limits = consumers.stream.config.consumer_limits
     config = parse_config(body.config, limits, is_pedantic=bool(body.pedantic))
     known = consumers.get(call.consumer)
-    if known is not None and known.config.durable_name and not config.durable_name and body.action != "create":
+    if (
+        known is not None
+        and known.config.durable_name
+        and not config.durable_name
+        and body.action != "create"
+    ):
         # it stays durable
         config = parse_config(body.config | {"durable_name": known.name}, limits)
-    enforce(_subject_rules(call, config.durable_name, config.filter_subject, has_filters=bool(config.filter_subjects)))
+    enforce(
+        _subject_rules(
+            call,
+            config.durable_name,
+            config.filter_subject,
+            has_filters=bool(config.filter_subjects),
+        )
+    )
     config.name = call.consumer or config.name or secrets.token_hex(6)
     check_config(config, limits)
-    _run(request, consumers, consumers.check(config), partial(_create_or_update, request, consumers, config, body))
+    _run(
+        request,
+        consumers,
+        consumers.check(config),
+        partial(_create_or_update, request, consumers, config, body),
+    )
 
 
-def _create_or_update(request: Request, consumers: Consumers, config: ConsumerConfig, body: _Create) -> None:
+def _create_or_update(
+    request: Request, consumers: Consumers, config: ConsumerConfig, body: _Create
+) -> None:
     existing, account = consumers.get(config.name), request.account.name
     if existing is None:
         if body.action == "update":
             raise JetStreamError(400, 10149, "consumer does not exist")
         created: Consumer = consumers.create(
-            config, account, request.author, lambda failure: _respond_with_info(request, created, failure), request.reply_to
+            config,
+            account,
+            request.author,
+            lambda failure: _respond_with_info(request, created, failure),
+            request.reply_to,
         )
         return
     config.pause_until = existing.config.pause_until  # only CONSUMER.PAUSE changes it
     if body.action == "create" and config != existing.config:
         raise JetStreamError(400, 10148, "consumer already exists")
     author = consumers.next_author(existing, config, request.author)
-    consumers.update(existing, config, author, lambda failure: _respond_with_info(request, existing, failure))
+    consumers.update(
+        existing, config, author, lambda failure: _respond_with_info(request, existing, failure)
+    )
 
 
-def _subject_rules(call: Call, durable: str, filter_subject: str, *, has_filters: bool) -> Iterator[Rule]:
+def _subject_rules(
+    call: Call, durable: str, filter_subject: str, *, has_filters: bool
+) -> Iterator[Rule]:
     """The subject and the body must agree, because grants of NATS name subjects."""
-    yield call.name == "CONSUMER.DURABLE.CREATE" and not durable, 10018, "consumer expected to be durable but has no durable name"
-    yield durable and not call.consumer, 10020, "consumer expected to be ephemeral but a durable name was set in request"
-    yield durable not in ("", call.consumer), 10017, "consumer name in subject does not match durable name in request"
-    yield call.rest and has_filters, 10137, "consumer with multiple subject filters cannot use subject based API"
-    yield call.rest not in (b"", filter_subject.encode()), 10131, "consumer filter in subject does not match request"
+    yield (
+        call.name == "CONSUMER.DURABLE.CREATE" and not durable,
+        10018,
+        "consumer expected to be durable but has no durable name",
+    )
+    yield (
+        durable and not call.consumer,
+        10020,
+        "consumer expected to be ephemeral but a durable name was set in request",
+    )
+    yield (
+        durable not in ("", call.consumer),
+        10017,
+        "consumer name in subject does not match durable name in request",
+    )
+    yield (
+        call.rest and has_filters,
+        10137,
+        "consumer with multiple subject filters cannot use subject based API",
+    )
+    yield (
+        call.rest not in (b"", filter_subject.encode()),
+        10131,
+        "consumer filter in subject does not match request",
+    )
 
 
 def on_info(request: Request, call: Call) -> None:
     """The configuration and the state."""
     _check_empty(request)
     consumers = _consumers(request, call)
-    _when_current(request, consumers, partial(_respond_with_info, request, consumers.find(call.consumer)))
+    _when_current(
+        request, consumers, partial(_respond_with_info, request, consumers.find(call.consumer))
+    )
 
 
 def on_delete(request: Request, call: Call) -> None:
@@ -200,7 +258,8 @@ def on_delete(request: Request, call: Call) -> None:
     _check_empty(request)
     consumers = _consumers(request, call)
     consumers.remove(
-        consumers.find(call.consumer), lambda failure: request.fail(failure) if failure else respond(request, {"success": True})
+        consumers.find(call.consumer),
+        lambda failure: request.fail(failure) if failure else respond(request, {"success": True}),
     )
 
 
@@ -217,7 +276,9 @@ def on_pause(request: Request, call: Call) -> None:
         else:
             respond(request, consumer.pause_state() | consumer.pause_info())
 
-    config = msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else "")
+    config = msgspec.structs.replace(
+        consumer.config, pause_until=until if parse_time_ms(until) else ""
+    )
     consumers.update(consumer, config, consumer.head.author, done)
 
 
@@ -228,9 +289,15 @@ def on_reset(request: Request, call: Call) -> None:
     consumers.check_control(old, request.author)
     config = old.config
     if seq:
-        is_early = config.opt_start_time and consumers.stream.first_seq() <= consumers.start_after(config) >= seq
+        is_early = (
+            config.opt_start_time
+            and consumers.stream.first_seq() <= consumers.start_after(config) >= seq
+        )
         for is_broken, reason in (
-            (config.deliver_policy not in ("all", "by_start_sequence", "by_start_time"), "not allowed"),
+            (
+                config.deliver_policy not in ("all", "by_start_sequence", "by_start_time"),
+                "not allowed",
+            ),
             (seq < config.opt_start_seq, "below start seq"),
             (is_early, "below start time"),
         ):
@@ -244,7 +311,10 @@ def on_reset(request: Request, call: Call) -> None:
 
 def on_unpin(request: Request, call: Call) -> None:
     """Let the consumer choose its pinned client again."""
-    group, consumer = read_body(request.payload, _Unpin).group, _consumers(request, call).find(call.consumer)
+    group, consumer = (
+        read_body(request.payload, _Unpin).group,
+        _consumers(request, call).find(call.consumer),
+    )
     if group not in consumer.config.priority_groups or not isinstance(consumer.sender, Pull):
         raise JetStreamError(400, 10160, "Provided priority group does not exist for this consumer")
     consumer.sender.priorities.unpin("admin")
@@ -255,7 +325,15 @@ def on_names(request: Request, call: Call) -> None:
     """One page of names."""
     offset, names = read_body(request.payload, _Page).offset or 0, _consumers(request, call).names()
     page = names[offset : offset + _NAMES_PAGE]
-    respond(request, {"total": len(names), "offset": min(offset, len(names)), "limit": _NAMES_PAGE, "consumers": page})
+    respond(
+        request,
+        {
+            "total": len(names),
+            "offset": min(offset, len(names)),
+            "limit": _NAMES_PAGE,
+            "consumers": page,
+        },
+    )
 
 
 def on_list(request: Request, call: Call) -> None:
@@ -263,15 +341,23 @@ def on_list(request: Request, call: Call) -> None:
     offset, consumers = read_body(request.payload, _Page).offset or 0, _consumers(request, call)
     body: dict[str, Any] = {}
     _when_current(
-        request, consumers, lambda: _run(request, consumers, _list(consumers, offset, body), partial(respond, request, body))
+        request,
+        consumers,
+        lambda: _run(
+            request, consumers, _list(consumers, offset, body), partial(respond, request, body)
+        ),
     )
 
 
 def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
     page: list[dict[str, Any]] = []
-    body.update(total=len(consumers), offset=min(offset, len(consumers)), limit=_LIST_PAGE, consumers=page)
+    body.update(
+        total=len(consumers), offset=min(offset, len(consumers)), limit=_LIST_PAGE, consumers=page
+    )
     size = 0
-    for consumer in filter(None, map(consumers.get, consumers.names()[offset : offset + _LIST_PAGE])):
+    for consumer in filter(
+        None, map(consumers.get, consumers.names()[offset : offset + _LIST_PAGE])
+    ):
         size += len(consumer.head.config)
         if size > _PAGE_BYTES:
             body["limit"] = len(page)

@@ -5,7 +5,19 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker_node.core import Broker, Client, Done, Port, Replied, ReplyToBurst, Request, Route, Steps, Terms, store_publication
+from broker_node.core import (
+    Broker,
+    Client,
+    Done,
+    Port,
+    Replied,
+    ReplyToBurst,
+    Request,
+    Route,
+    Steps,
+    Terms,
+    store_publication,
+)
 from broker_node.core.streams import JS_API_PREFIX, JS_REQUESTS
 from broker_node.protocols.jetstream.api import bursts, grants, routes
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED
@@ -34,11 +46,18 @@ class StreamEntrance:
     def on_message(self, client: Client, message: Publish, stream: bytes = b"") -> None:
         """A request, or a permitted message that `stream` stores."""
         if stream:
-            self._broker.on_request(client, routes.publication_route(stream, message.subject, message.header), message, None)
+            self._broker.on_request(
+                client,
+                routes.publication_route(stream, message.subject, message.header),
+                message,
+                None,
+            )
             if self._republishing.held_bytes.used > _BACKLOG_BYTES:
                 self._slow_down(client.id, self._directory.account_of(stream.decode()))
         else:
-            self._broker.on_request(client, routes.resolve(message.subject, message.payload), message, self._authorize)
+            self._broker.on_request(
+                client, routes.resolve(message.subject, message.payload), message, self._authorize
+            )
 
     def _slow_down(self, client_id: int, account: str) -> None:
         """Read nothing from a publisher while much republishing of this account waits. At the limit, all clients would wait."""
@@ -69,16 +88,22 @@ class StreamEntrance:
     def is_wanted(self, subject: bytes) -> bool:
         """Whether `publish_own` may have a receiver."""
         broker = self._broker
-        return broker.core.has_subscribers(subject) or any(sink.wants(subject) for sink in broker.publisher.sinks)
+        return broker.core.has_subscribers(subject) or any(
+            sink.wants(subject) for sink in broker.publisher.sinks
+        )
 
     def store_copy(self, message: Publish, stream: bytes, done: Replied | None = None) -> None:
         """Store a message of another stream, under the subject in `reply` if there is one.
 
         This happens later, because that stream can be in the middle of a commit.
         """
-        copy = Publish(message.subject, REPUBLISHED + message.reply, message.header, message.payload)
+        copy = Publish(
+            message.subject, REPUBLISHED + message.reply, message.header, message.payload
+        )
         account = self._directory.account_of(stream.decode())
-        self._republishing.run_later(account, partial(self._store_copy, copy, stream, done), memory_of(copy))
+        self._republishing.run_later(
+            account, partial(self._store_copy, copy, stream, done), memory_of(copy)
+        )
 
     def _store_copy(self, message: Publish, stream: bytes, done: Replied | None) -> None:
         if not self._broker.is_closed:
@@ -125,10 +150,16 @@ class StreamEntrance:
         stream = self._directory.stream_of(message.subject)
         if stream and not terms.path:
             header = terms.header_with_id(message, b"Nats-Msg-Id")
-            request = Publish(message.subject, b"" if done is None else ALWAYS_ANSWERED, header, message.payload)
+            request = Publish(
+                message.subject, b"" if done is None else ALWAYS_ANSWERED, header, message.payload
+            )
             route = routes.publication_route(stream, message.subject, header)
             store_publication(
-                self._broker, client, route, request, None if done is None else lambda _, reply: done(failure_in(reply))
+                self._broker,
+                client,
+                route,
+                request,
+                None if done is None else lambda _, reply: done(failure_in(reply)),
             )
             return
         if stream and (header := for_next_stream(message.header, terms.path)):

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
-from broker_node.protocols.jetstream.streams.drafts import Draft, Publication, check_draft, is_duplicate, store_draft
+from broker_node.protocols.jetstream.streams.drafts import (
+    Draft,
+    Publication,
+    check_draft,
+    is_duplicate,
+    store_draft,
+)
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.open_batches import Batch, BatchKey
 from broker_node.protocols.jetstream.streams.stream_headers import number_in
@@ -81,7 +87,13 @@ def _parse(reply: bytes) -> _Order:
         lowest = 2 if operation in (_Operation.APPEND, _Operation.END) else 1
         is_number_valid = number == 1 if operation == _Operation.START else number >= lowest
         if gaps in (b"ok", b"fail") and 0 <= operation <= _Operation.PING and is_number_valid:
-            return _Order(batch_id, max(number_in(flow), 0) or _DEFAULT_FLOW, gaps == b"ok", number, _Operation(operation))
+            return _Order(
+                batch_id,
+                max(number_in(flow), 0) or _DEFAULT_FLOW,
+                gaps == b"ok",
+                number,
+                _Operation(operation),
+            )
     raise JetStreamError(400, 10206, "batch publish pattern is invalid")
 
 
@@ -105,7 +117,9 @@ def _flow(stream: Stream, batch: Batch, order: _Order) -> int:
     return min(order.flow_max, max(STREAM_FLOW_MESSAGES_MAX // len(fast) // fast[batch.account], 1))
 
 
-def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publication, replies: Replies) -> Draft | None:
+def _advance(
+    stream: Stream, batch: Batch, order: _Order, publication: Publication, replies: Replies
+) -> Draft | None:
     """Count the message in its batch, and add its replies. Returns what the stream must store."""
     operation, is_ping = order.operation, order.operation is _Operation.PING
     before = max(order.number, batch.last) if is_ping else order.number - 1
@@ -119,7 +133,11 @@ def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publicati
             replies.append({"type": "ack", "seq": 0, "msgs": batch.flow})
         try:
             if not is_ping and operation is not _Operation.END:
-                draft = None if is_duplicate(stream, publication.options) else check_draft(stream, publication)
+                draft = (
+                    None
+                    if is_duplicate(stream, publication.options)
+                    else check_draft(stream, publication)
+                )
                 batch.last = order.number
         except JetStreamError as refusal:
             # the reply is that of an ordinary publication
@@ -134,7 +152,9 @@ def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publicati
         batch.seq = stream.mailbox.last_id + 1
     if is_last:
         stream.batches.end(batch)
-        replies.append({"stream": stream.name, "seq": batch.seq, "batch": batch.name, "count": batch.last})
+        replies.append(
+            {"stream": stream.name, "seq": batch.seq, "batch": batch.name, "count": batch.last}
+        )
     elif is_ping or batch.last >= batch.confirmed + batch.flow:
         batch.confirmed = batch.last - (batch.last - batch.confirmed) % batch.flow
         batch.flow = _flow(stream, batch, order)
@@ -142,7 +162,14 @@ def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publicati
     return draft
 
 
-def _reply(request: Request, stream: Stream, batch: Batch, replies: Replies, failure: Mq9Error | None, _: int) -> None:
+def _reply(
+    request: Request,
+    stream: Stream,
+    batch: Batch,
+    replies: Replies,
+    failure: Mq9Error | None,
+    _: int,
+) -> None:
     if failure is not None:
         stream.batches.end(batch)
         request.fail(failure)

@@ -10,14 +10,25 @@ from broker_node.core import COMMAND_PREFIX, STREAM_PREFIX, ClientAccess, Need, 
 from broker_node.core.streams import HIDDEN_STREAM
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of, parse
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config, restored_config
+from broker_node.protocols.jetstream.streams.config import (
+    StreamConfig,
+    decoded,
+    read_config,
+    restored_config,
+)
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.rights import needs_of
 from broker_node.protocols.jetstream.streams.subjects import JS_PREFIX
 from mq9.errors import error
 from mq9.nats.subjects import is_valid_publication
 
-_ALSO_FOR_MANAGERS: Final = ("STREAM.INFO", "CONSUMER.NAMES", "CONSUMER.LIST", "CONSUMER.INFO", "CONSUMER.DELETE")
+_ALSO_FOR_MANAGERS: Final = (
+    "STREAM.INFO",
+    "CONSUMER.NAMES",
+    "CONSUMER.LIST",
+    "CONSUMER.INFO",
+    "CONSUMER.DELETE",
+)
 
 
 class _Target(msgspec.Struct):
@@ -41,7 +52,10 @@ def authorize(request: Request) -> None:
     if access is not None and permission is not None:
         is_visible = name in _ALSO_FOR_MANAGERS and _may_see(access, request.argument)
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
-            raise error("FORBIDDEN", reason=f"{access.author.name} may not {permission} {request.argument.decode()}")
+            raise error(
+                "FORBIDDEN",
+                reason=f"{access.author.name} may not {permission} {request.argument.decode()}",
+            )
     _check_subjects(request, name)
 
 
@@ -55,16 +69,25 @@ def _check_subjects(request: Request, name: str) -> None:
         if config is not None and config.deliver_subject:
             check_target(request, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
-        _check_stream(access, read_config(request.argument.removeprefix(STREAM_PREFIX).decode(), request.payload))
+        _check_stream(
+            access,
+            read_config(request.argument.removeprefix(STREAM_PREFIX).decode(), request.payload),
+        )
     elif name == "STREAM.SNAPSHOT":
         check_target(request, (decoded(request.payload, _Target).deliver_subject or "").encode())
-    elif name == "STREAM.RESTORE" and access is not None and not (call := parse(request.subject)).rest:
+    elif (
+        name == "STREAM.RESTORE"
+        and access is not None
+        and not (call := parse(request.subject)).rest
+    ):
         _check_stream(access, read_config(call.stream, restored_config(request.payload)))
 
 
 def may_see(access: ClientAccess | None, stream: str) -> bool:
     """Whether lists show the stream to a client."""
-    return stream != RETAINED_STREAM and (access is None or _may_see(access, STREAM_PREFIX + stream.encode()))
+    return stream != RETAINED_STREAM and (
+        access is None or _may_see(access, STREAM_PREFIX + stream.encode())
+    )
 
 
 def _may_clear_topics(request: Request) -> bool:
@@ -73,16 +96,25 @@ def _may_clear_topics(request: Request) -> bool:
     if access is None or request.argument != HIDDEN_STREAM:
         return False
     topics = decoded(request.payload, _Purge).filter or ""
-    return bool(topics) and access.refusal([Need("publish", topics.encode(), is_unconditional=True)]) is None
+    return (
+        bool(topics)
+        and access.refusal([Need("publish", topics.encode(), is_unconditional=True)]) is None
+    )
 
 
 def _check_name(stream: str) -> None:
     if stream == RETAINED_STREAM:
-        raise error("FORBIDDEN", reason=f"the stream {stream} is reserved for the retained messages of MQTT clients")
+        raise error(
+            "FORBIDDEN",
+            reason=f"the stream {stream} is reserved for the retained messages of MQTT clients",
+        )
 
 
 def _may_see(access: ClientAccess, address: bytes) -> bool:
-    return any(access.decide(each, address).is_permitted for each in (Permission.RECEIVE, Permission.MANAGE))
+    return any(
+        access.decide(each, address).is_permitted
+        for each in (Permission.RECEIVE, Permission.MANAGE)
+    )
 
 
 def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
@@ -90,13 +122,17 @@ def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
     for source in config.origins:
         _check_name(source.name)
     if (refusal := access.refusal(needs_of(config))) is not None:
-        raise error("FORBIDDEN", reason=f"{refusal.reason}, which the stream would do for this user")
+        raise error(
+            "FORBIDDEN", reason=f"{refusal.reason}, which the stream would do for this user"
+        )
 
 
 def check_target(request: Request, to: bytes) -> None:
     """A consumer or a snapshot sends messages in the name of the client."""
     if to.startswith((COMMAND_PREFIX, JS_PREFIX)):
-        raise bad_request(f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker")
+        raise bad_request(
+            f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker"
+        )
     # nothing is sent to an invalid subject
     if (access := request.client.access) is None or not is_valid_publication(to):
         return

@@ -14,7 +14,11 @@ from broker_node.protocols.jetstream.streams.drafts import Publication, check_dr
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.storing import ID_START, Options, check_message
-from broker_node.protocols.jetstream.streams.stream_headers import options_in, without_status, without_wide_rollup
+from broker_node.protocols.jetstream.streams.stream_headers import (
+    options_in,
+    without_status,
+    without_wide_rollup,
+)
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 
@@ -25,14 +29,22 @@ if TYPE_CHECKING:
 _NO_OPTIONS: Final[Options] = {}
 
 # The connection has checked the grant `publish`.
-PUBLICATION: Final = Origin(name="a stream", permits=None, grant=None, policy="request", can_review=False)
+PUBLICATION: Final = Origin(
+    name="a stream", permits=None, grant=None, policy="request", can_review=False
+)
 # The first stream has cleaned the headers, and has checked the grants of its author.
-_REPUBLISHED: Final = Origin(name="a stream", permits=None, grant=None, policy="request", can_review=False, is_clean=True)
+_REPUBLISHED: Final = Origin(
+    name="a stream", permits=None, grant=None, policy="request", can_review=False, is_clean=True
+)
 
 
 def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
-    stream, subject, reply = request.partition.parts[Streams].find(call.stream), call.rest, request.reply_to
+    stream, subject, reply = (
+        request.partition.parts[Streams].find(call.stream),
+        call.rest,
+        request.reply_to,
+    )
     original = b""
     # the delivery of a consumer appends the subject under which it is stored
     if reply.startswith(REPUBLISHED):
@@ -41,7 +53,10 @@ def publish(request: Request, call: Call) -> None:
     subject = original or subject
     if stream.transform is not None:
         subject = stream.transform.apply(subject) or subject
-    origin, header = _REPUBLISHED if reply == REPUBLISHED else PUBLICATION, request.header and without_status(request.header)
+    origin, header = (
+        _REPUBLISHED if reply == REPUBLISHED else PUBLICATION,
+        request.header and without_status(request.header),
+    )
     if origin is _REPUBLISHED and request.broker.access.has_grants():
         header = without_wide_rollup(subject, header)
     offer = Offer(
@@ -81,7 +96,9 @@ def _check_subject(request: Request, stream: Stream, subject: bytes, reply: byte
     if not stream.accepted.matches(subject):
         raise stream_not_found()
     if not stream.may_store(subject):  # the publisher gets what it would get without the stream
-        if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[StreamHost].has_subscribers(subject):
+        if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[
+            StreamHost
+        ].has_subscribers(subject):
             request.reply_to = b""
         raise stream_not_found()
 
@@ -94,13 +111,21 @@ def _reply_if_duplicate(request: Request, stream: Stream, options: Options) -> b
     return stream.partition.writer.reply_if_duplicate(stream.mailbox, ID_START + msg_id, done)
 
 
-def _acknowledge(request: Request, stream: Stream, total: int | None, failure: Mq9Error | None, seq: int) -> None:
+def _acknowledge(
+    request: Request, stream: Stream, total: int | None, failure: Mq9Error | None, seq: int
+) -> None:
     body = {"stream": stream.name, "seq": seq}
-    request.finish(failure, msgspec.json.encode(body if total is None else body | {"val": str(total)}))
+    request.finish(
+        failure, msgspec.json.encode(body if total is None else body | {"val": str(total)})
+    )
 
 
-def _on_duplicate(request: Request, stream: Stream, failure: Mq9Error | None, seq: int, _: bool) -> None:
-    request.finish(failure, msgspec.json.encode({"stream": stream.name, "seq": seq, "duplicate": True}))
+def _on_duplicate(
+    request: Request, stream: Stream, failure: Mq9Error | None, seq: int, _: bool
+) -> None:
+    request.finish(
+        failure, msgspec.json.encode({"stream": stream.name, "seq": seq, "duplicate": True})
+    )
 
 
 def _refuse(failure: Mq9Error | None, request: Request, refusal: JetStreamError) -> None:

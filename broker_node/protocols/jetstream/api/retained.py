@@ -14,10 +14,20 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.core import Done, Offer, Origin, Port, Request, Result, Scan, admit
-from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, READ_PREFIX, RETAIN_PREFIX, RETAINED_STREAM, Call
+from broker_node.protocols.jetstream.api.calls import (
+    ALWAYS_ANSWERED,
+    READ_PREFIX,
+    RETAIN_PREFIX,
+    RETAINED_STREAM,
+    Call,
+)
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.streams.config import StreamConfig
-from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace, with_account, without_account
+from broker_node.protocols.jetstream.streams.retained_space import (
+    RetainedSpace,
+    with_account,
+    without_account,
+)
 from broker_node.protocols.jetstream.streams.storing import check_room, store
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_reader import Head
@@ -44,12 +54,19 @@ class Page(msgspec.Struct, array_like=True):
     position: bytes | None = None  # of the next page
 
 
-_RETAINED: Final = Origin(name="a stream", permits=None, grant=None, policy="request", is_clean=True)
+_RETAINED: Final = Origin(
+    name="a stream", permits=None, grant=None, policy="request", is_clean=True
+)
 _RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
 _READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
 _PAGE: Final = msgspec.msgpack.Decoder(Page)
 _AFTER_ALL: Final = b"\xff"  # topics are UTF-8
-_CODES_OF_NUMBERS: Final = {10002: "LIMIT_EXCEEDED", 10008: "UNAVAILABLE", 10023: "STORAGE_FULL", 10077: "LIMIT_EXCEEDED"}
+_CODES_OF_NUMBERS: Final = {
+    10002: "LIMIT_EXCEEDED",
+    10008: "UNAVAILABLE",
+    10023: "STORAGE_FULL",
+    10077: "LIMIT_EXCEEDED",
+}
 
 
 # --- The broker of the client -------------------------------------------------------------------------------------------
@@ -57,22 +74,36 @@ _CODES_OF_NUMBERS: Final = {10002: "LIMIT_EXCEEDED", 10008: "UNAVAILABLE", 10023
 
 def retain(port: Port, message: Publish, ttl_s: int, done: Done) -> None:
     """Replace the retained message of a subject, or remove it if the payload is empty. The grant `publish` is checked."""
-    request = Publish(_RETAIN % (ttl_s, message.subject), ALWAYS_ANSWERED, message.header, message.payload)
+    request = Publish(
+        _RETAIN % (ttl_s, message.subject), ALWAYS_ANSWERED, message.header, message.payload
+    )
     port.submit(request, lambda _, reply: done(failure_in(reply)))
 
 
 def read_page(port: Port, asked: Read, done: Result[Page]) -> None:
     """The caller checks the grant for each message."""
     request = Publish(_READ, ALWAYS_ANSWERED, b"", msgspec.msgpack.encode(asked))
-    port.submit(request, lambda _, reply: done(failure_in(reply) or _PAGE.decode(reply)), ends_with_client=True)
+    port.submit(
+        request,
+        lambda _, reply: done(failure_in(reply) or _PAGE.decode(reply)),
+        ends_with_client=True,
+    )
 
 
 def failure_in(reply: bytes) -> Mq9Error | None:
     """The error in a reply of JetStream. An empty reply means that the stream does not exist any more, which is no error."""
-    found = msgspec.json.decode(reply).get("error") if reply.startswith(b"{") and b'"error":{' in reply else None
+    found = (
+        msgspec.json.decode(reply).get("error")
+        if reply.startswith(b"{") and b'"error":{' in reply
+        else None
+    )
     if not found:
         return None
-    code = "FORBIDDEN" if found["code"] == HTTPStatus.FORBIDDEN else _CODES_OF_NUMBERS.get(found["err_code"], "INVALID_REQUEST")
+    code = (
+        "FORBIDDEN"
+        if found["code"] == HTTPStatus.FORBIDDEN
+        else _CODES_OF_NUMBERS.get(found["err_code"], "INVALID_REQUEST")
+    )
     return from_reply(code, found["description"])
 
 
@@ -84,7 +115,9 @@ def _stream(request: Request) -> Stream:
     streams = request.partition.parts[Streams]
     if streams.get(RETAINED_STREAM) is None:
         request.partition.check_level(MQTT, "retained messages")
-        config = StreamConfig(RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True)
+        config = StreamConfig(
+            RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True
+        )
         failures: list[Mq9Error | None] = []
         streams.create(config, NO_ACCOUNT, None, failures.append)
         for failure in filter(None, failures):
@@ -114,8 +147,12 @@ def _retain(request: Request, call: Call) -> None:
         request=request,
     )
     new = admit(request.partition.mailboxes, offer)
-    message = stream.record_of(subject, replace(new, header=with_account(new.header, request.account.name)), int(ttl_s))
-    RetainedSpace.of(stream).check(message, request.partition.mailboxes.quotas.room(request.account, "bytes"))
+    message = stream.record_of(
+        subject, replace(new, header=with_account(new.header, request.account.name)), int(ttl_s)
+    )
+    RetainedSpace.of(stream).check(
+        message, request.partition.mailboxes.quotas.room(request.account, "bytes")
+    )
     check_room(stream, message, b"")
     store(stream, message, {}, lambda failure, _: request.finish(failure))
 
@@ -150,10 +187,16 @@ def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[H
     for start in (each for each in wanted.starts() if position < each + _AFTER_ALL):
         if len(found) >= STREAM_STEP_ROWS:
             return found, start
-        heads, following = stream.heads_from(Filter([start[:-1] if start.endswith(b"\0") else start + b">"]), position)
+        heads, following = stream.heads_from(
+            Filter([start[:-1] if start.endswith(b"\0") else start + b">"]), position
+        )
         found += heads
         if following is not None:
-            skipped = min(_next_possible(pattern, heads[-1].subject) for pattern in wanted.patterns) if heads else b""
+            skipped = (
+                min(_next_possible(pattern, heads[-1].subject) for pattern in wanted.patterns)
+                if heads
+                else b""
+            )
             return found, max(following, skipped)
     return found, None
 
@@ -165,9 +208,16 @@ def _next_possible(pattern: bytes, subject: bytes) -> bytes:
         if wanted == b">":
             break
         if wanted not in (b"*", token):
-            return next(each for each in (branch + wanted, branch + wanted + b".", branch + _AFTER_ALL) if each > subject)
+            return next(
+                each
+                for each in (branch + wanted, branch + wanted + b".", branch + _AFTER_ALL)
+                if each > subject
+            )
         branch += token + b"."
     return subject
 
 
-HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"MQTT.RETAIN": _retain, "MQTT.READ": _read}
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {
+    "MQTT.RETAIN": _retain,
+    "MQTT.READ": _read,
+}

@@ -14,7 +14,15 @@ import msgspec
 from broker_node.core import STREAM_PREFIX, Command, Repeat, Request, Route, Scope
 from broker_node.core.streams import JS_API_PREFIX
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
-from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
+from broker_node.protocols.jetstream.api.calls import (
+    ACK_AND_PULL,
+    COMMAND_NAME_PREFIX,
+    KINDS,
+    Call,
+    encode,
+    name_of,
+    parse,
+)
 from broker_node.protocols.jetstream.snapshots import restore, snapshot
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
@@ -79,7 +87,9 @@ def _reject(request: Request, failure: Mq9Error) -> None:
     name, error = name_of(request), converted(failure)
     request.broker.parts[Directory].errors += request.subject.startswith(JS_API_PREFIX)
     is_missing = error.err_code in _NOT_FOUND
-    if name in {"ACK", "FC"} or (is_missing and name in {"PUBLISH", "DIRECT.GET", "CONSUMER.MSG.NEXT"}):
+    if name in {"ACK", "FC"} or (
+        is_missing and name in {"PUBLISH", "DIRECT.GET", "CONSUMER.MSG.NEXT"}
+    ):
         request.respond(b"", NO_RESPONDERS)  # clients take any other reply to an ACK for a success
     elif name == "PUBLISH":
         stream = request.argument.removeprefix(STREAM_PREFIX).decode()
@@ -109,6 +119,10 @@ _COMMANDS: Final = {
         reject=_reject,
     )
     for name, kind in KINDS.items()
-} | {"": Command(partial(_run, ""), Scope.BROKER, None, name=COMMAND_NAME_PREFIX + "UNKNOWN", reject=_reject)}
+} | {
+    "": Command(
+        partial(_run, ""), Scope.BROKER, None, name=COMMAND_NAME_PREFIX + "UNKNOWN", reject=_reject
+    )
+}
 _PUBLISH: Final = _COMMANDS["PUBLISH"]
 _REPEATABLE_PUBLISH: Final = _PUBLISH._replace(repeat=Repeat.ALWAYS)

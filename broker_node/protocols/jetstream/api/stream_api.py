@@ -12,13 +12,29 @@ from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.fast_batches import REPLY_END
 from broker_node.protocols.jetstream.api.publish import publish
-from broker_node.protocols.jetstream.api.stream_gets import filter_of, get_directly, get_message, run_scan
+from broker_node.protocols.jetstream.api.stream_gets import (
+    filter_of,
+    get_directly,
+    get_message,
+    run_scan,
+)
 from broker_node.protocols.jetstream.api.wide_conditions import after_search
 from broker_node.protocols.jetstream.streams.conditions import pattern_in
-from broker_node.protocols.jetstream.streams.config import Sequence, StreamConfig, fields_in, parse_config, typed
+from broker_node.protocols.jetstream.streams.config import (
+    Sequence,
+    StreamConfig,
+    fields_in,
+    parse_config,
+    typed,
+)
 from broker_node.protocols.jetstream.streams.copy_config import OriginCheck, check_copies
 from broker_node.protocols.jetstream.streams.directory import Directory
-from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, invalid_json, stream_not_found
+from broker_node.protocols.jetstream.streams.errors import (
+    JetStreamError,
+    bad_request,
+    invalid_json,
+    stream_not_found,
+)
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import options_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
@@ -49,7 +65,9 @@ class _Delete(msgspec.Struct, forbid_unknown_fields=True):
     no_erase: bool = False  # the store never overwrites a message
 
 
-def with_config(request: Request, call: Call, payload: bytes, then: Callable[[StreamConfig], None]) -> None:
+def with_config(
+    request: Request, call: Call, payload: bytes, then: Callable[[StreamConfig], None]
+) -> None:
     """Call `then` with the configuration in `payload`, when its origins are checked."""
     if not payload.strip():
         raise invalid_json("the request has no body")
@@ -91,13 +109,20 @@ def _create(request: Request, call: Call) -> None:
         return info | {"did_create": True}
 
     done = partial(finish, request, body)
-    with_config(request, call, request.payload, lambda config: streams.create(config, request.account, request.author, done))
+    with_config(
+        request,
+        call,
+        request.payload,
+        lambda config: streams.create(config, request.account, request.author, done),
+    )
 
 
 def _update(request: Request, call: Call) -> None:
     streams = request.partition.parts[Streams]
     done = partial(finish, request, lambda: streams.info(streams.find(call.stream)))
-    with_config(request, call, request.payload, lambda config: streams.update(config, request.author, done))
+    with_config(
+        request, call, request.payload, lambda config: streams.update(config, request.author, done)
+    )
 
 
 def _delete(request: Request, call: Call) -> None:
@@ -111,16 +136,27 @@ def _delete(request: Request, call: Call) -> None:
 
 
 def _info(request: Request, call: Call) -> None:
-    stream, asked = request.partition.parts[Streams].find(call.stream), typed(fields_in(request.payload), _Info)
+    stream, asked = (
+        request.partition.parts[Streams].find(call.stream),
+        typed(fields_in(request.payload), _Info),
+    )
 
     def scan() -> Scan:
-        subjects, total = (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
+        subjects, total = (
+            (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
+        )
         deleted = (yield from _deleted(stream)) if asked.deleted_details else []
         body = stream.owner.info(stream)
         if stops := stream.find_stops():
             body["stopped"] = stops
-        body["state"] |= {name: value for name, value in (("subjects", subjects), ("deleted", deleted)) if value}
-        page = {"total": total, "offset": min(asked.offset, total), "limit": STREAM_INFO_ENTRIES_MAX if total else 0}
+        body["state"] |= {
+            name: value for name, value in (("subjects", subjects), ("deleted", deleted)) if value
+        }
+        page = {
+            "total": total,
+            "offset": min(asked.offset, total),
+            "limit": STREAM_INFO_ENTRIES_MAX if total else 0,
+        }
         respond(request, page | body)
 
     run_scan(request, stream, scan())
@@ -170,9 +206,12 @@ def _purge(request: Request, call: Call) -> None:
     if len(stream.trimmer.waiting) >= STREAM_PURGES_MAX:
         raise JetStreamError(429, 10167, "too many requests")
     last = stream.mailbox.last_id
-    purge = Purge(filter_of(asked.filter), min(asked.seq - 1, last) if asked.seq else last, asked.keep)
+    purge = Purge(
+        filter_of(asked.filter), min(asked.seq - 1, last) if asked.seq else last, asked.keep
+    )
     stream.trimmer.run_in_turn(
-        stream.trimmer.purge(purge), partial(finish, request, lambda: {"success": True, "purged": purge.purged})
+        stream.trimmer.purge(purge),
+        partial(finish, request, lambda: {"success": True, "purged": purge.purged}),
     )
 
 
@@ -193,7 +232,11 @@ def _delete_message(request: Request, call: Call) -> None:
 def publish_after_search(request: Request, call: Call) -> None:
     """`publish` for a message whose condition names a subject. The messages of a batch must keep their order."""
     options = options_in(request.header)
-    if not (pattern := pattern_in(options)) or b"Nats-Batch-Id" in options or request.reply_to.endswith(REPLY_END):
+    if (
+        not (pattern := pattern_in(options))
+        or b"Nats-Batch-Id" in options
+        or request.reply_to.endswith(REPLY_END)
+    ):
         publish(request, call)
     else:
         stream = request.partition.parts[Streams].find(call.stream)

@@ -12,8 +12,18 @@ import msgspec
 
 from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.calls import Call, respond
-from broker_node.protocols.jetstream.streams.config import Sequence, fields_in, milliseconds, timestamp, typed
-from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, stream_not_found
+from broker_node.protocols.jetstream.streams.config import (
+    Sequence,
+    fields_in,
+    milliseconds,
+    timestamp,
+    typed,
+)
+from broker_node.protocols.jetstream.streams.errors import (
+    JetStreamError,
+    bad_request,
+    stream_not_found,
+)
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
@@ -33,7 +43,8 @@ Time = Annotated[datetime, msgspec.Meta(tz=True)]
 _BATCH_LINES: Final = b"Nats-Num-Pending: %d\r\nNats-Last-Sequence: %d\r\n"
 _END_OF_BATCH: Final = b"NATS/1.0 204 EOB\r\n%b%b\r\n"
 _ONLY_PLACE: Final = (
-    b"NATS/1.0\r\nNats-Stream: %b\r\nNats-Subject: %%b\r\nNats-Sequence: %%d\r\nNats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
+    b"NATS/1.0\r\nNats-Stream: %b\r\nNats-Subject: %%b\r\nNats-Sequence: %%d\r\n"
+    b"Nats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
 )
 # of the replies to a burst; then the session checks whether its client reads them
 _BURST_BYTES: Final = 256 * 1024
@@ -57,21 +68,32 @@ class Get(msgspec.Struct, forbid_unknown_fields=True):
     @property
     def is_empty(self) -> bool:
         """Whether it names no message."""
-        return not (self.seq or self.last_by_subj or self.next_by_subj or self.multi_last or self.start_time)
+        return not (
+            self.seq or self.last_by_subj or self.next_by_subj or self.multi_last or self.start_time
+        )
 
     @property
     def is_contradictory(self) -> bool:
         """Whether it has fields that exclude each other."""
         others = self.seq or self.start_time or self.next_by_subj or self.batch or self.multi_last
-        pairs = (self.seq, self.start_time), (self.next_by_subj, self.multi_last), (self.up_to_seq, self.up_to_time)
+        pairs = (
+            (self.seq, self.start_time),
+            (self.next_by_subj, self.multi_last),
+            (self.up_to_seq, self.up_to_time),
+        )
         has_end = self.up_to_seq or self.up_to_time
-        return any(all(pair) for pair in (*pairs, (self.last_by_subj, others), (has_end, not self.multi_last)))
+        return any(
+            all(pair)
+            for pair in (*pairs, (self.last_by_subj, others), (has_end, not self.multi_last))
+        )
 
 
 def filter_of(*patterns: str) -> Filter:
     """The filter of a request. Empty patterns are left out. Raises 10003."""
     encoded = [pattern.encode() for pattern in patterns if pattern]
-    if not all(len(pattern) <= STREAM_SUBJECT_BYTES_MAX and is_valid(pattern) for pattern in encoded):
+    if not all(
+        len(pattern) <= STREAM_SUBJECT_BYTES_MAX and is_valid(pattern) for pattern in encoded
+    ):
         raise bad_request("invalid subject")
     if sum(not is_literal(pattern) for pattern in encoded) > DIRECT_WILDCARDS_MAX:
         raise bad_request(f"more than {DIRECT_WILDCARDS_MAX} subjects with wildcards")
@@ -111,7 +133,11 @@ def _find(stream: Stream, get: Get) -> Generator[int, None, Entry | None]:
         return None
     if get.last_by_subj and not is_valid(get.last_by_subj.encode()):
         return None  # clients ask so for an object with an empty name
-    seq = (yield from stream.last_match(filter_of(get.last_by_subj))) if get.last_by_subj else _first_seq(stream, get)
+    seq = (
+        (yield from stream.last_match(filter_of(get.last_by_subj)))
+        if get.last_by_subj
+        else _first_seq(stream, get)
+    )
     message = stream.read(seq)
     return None if message is None else Entry(seq, message)
 
@@ -131,9 +157,15 @@ def get_message(request: Request, call: Call) -> None:
         if entry is None:
             raise JetStreamError(404, 10037, "no message found")
         message = entry.message
-        body = {"subject": message.reply.decode("utf-8", "replace"), "seq": entry.seq, "time": stream.time_of(message.create_ms)}
+        body = {
+            "subject": message.reply.decode("utf-8", "replace"),
+            "seq": entry.seq,
+            "time": stream.time_of(message.create_ms),
+        }
         content = {"hdrs": b"" if get.no_hdr else message.header, "data": message.payload}
-        respond(request, {"message": body | {name: value for name, value in content.items() if value}})
+        respond(
+            request, {"message": body | {name: value for name, value in content.items() if value}}
+        )
 
     run_scan(request, stream, scan())
 
@@ -150,13 +182,22 @@ def get_directly(request: Request, call: Call) -> None:
     stream, subject = request.partition.parts[Streams].find(call.stream), call.rest
     if not stream.config.allow_direct:
         raise stream_not_found()
-    is_key = subject and len(subject) <= STREAM_SUBJECT_BYTES_MAX and not request.payload and is_literal(subject)
+    is_key = (
+        subject
+        and len(subject) <= STREAM_SUBJECT_BYTES_MAX
+        and not request.payload
+        and is_literal(subject)
+    )
     if is_key and not stream.mailbox.staged_ops:  # the usual request of a bucket needs no scan
         seq = stream.last_of(subject)
         message = stream.read(seq)
         _send_one(request, stream, Get(), None if message is None else Entry(seq, message))
     else:
-        run_scan(request, stream, _get_directly(request, stream, _direct_request(request.payload, subject)))
+        run_scan(
+            request,
+            stream,
+            _get_directly(request, stream, _direct_request(request.payload, subject)),
+        )
 
 
 def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], list[bytes]]:
@@ -169,7 +210,13 @@ def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], lis
     headers = [
         _header(stream, Entry(seq, message))
         if message.header or not message.create_ms
-        else form % (message.reply, seq, _second((time_ms := message.create_ms + shift_ms) // 1000), time_ms % 1000)
+        else form
+        % (
+            message.reply,
+            seq,
+            _second((time_ms := message.create_ms + shift_ms) // 1000),
+            time_ms % 1000,
+        )
         for seq, message in zip(seqs, messages, strict=False)
     ]
     return headers, [message.payload for message in messages]
@@ -212,7 +259,9 @@ def _send_one(request: Request, stream: Stream, get: Get, entry: Entry | None) -
 
 
 def _header(stream: Stream, entry: Entry, more: bytes = b"") -> bytes:
-    return with_place(entry.message, stream.name, entry.seq, stream.time_of(entry.message.create_ms), more)
+    return with_place(
+        entry.message, stream.name, entry.seq, stream.time_of(entry.message.create_ms), more
+    )
 
 
 class _Batch:
@@ -230,18 +279,28 @@ class _Batch:
         """Send a message. Then `room` says how many can follow."""
         message = entry.message
         self._pending = max(self._pending - 1, 0)
-        header = b"" if self._get.no_hdr else _header(self._stream, entry, _BATCH_LINES % (self._pending, self._last))
+        header = (
+            b""
+            if self._get.no_hdr
+            else _header(self._stream, entry, _BATCH_LINES % (self._pending, self._last))
+        )
         self._request.respond(message.payload, header)
         self._last = entry.seq
         self._room_bytes -= len(message.reply) + len(message.header) + len(message.payload)
         self._sent_bytes += _LINES_BYTES + len(message.header) + len(message.payload)
-        self.room = self.room - 1 if self._room_bytes > 0 and self._sent_bytes < DIRECT_BATCH_BYTES_MAX else 0
+        self.room = (
+            self.room - 1
+            if self._room_bytes > 0 and self._sent_bytes < DIRECT_BATCH_BYTES_MAX
+            else 0
+        )
 
     def end(self, lines: bytes = b"") -> None:
         """Send the last reply."""
         if not self._last:
             raise _status(404, "No Results" if self._get.multi_last else "Message Not Found")
-        self._request.respond(b"", _END_OF_BATCH % (_BATCH_LINES % (self._pending, self._last), lines))
+        self._request.respond(
+            b"", _END_OF_BATCH % (_BATCH_LINES % (self._pending, self._last), lines)
+        )
 
 
 def _send_batch(request: Request, stream: Stream, get: Get) -> Scan:
@@ -257,10 +316,20 @@ def _send_batch(request: Request, stream: Stream, get: Get) -> Scan:
 
 
 def _send_last_ones(request: Request, stream: Stream, get: Get) -> Scan:
-    until = _seq_at(stream, get.up_to_time) - 1 if get.up_to_time is not None else get.up_to_seq or stream.last_seq
+    until = (
+        _seq_at(stream, get.up_to_time) - 1
+        if get.up_to_time is not None
+        else get.up_to_seq or stream.last_seq
+    )
     seqs: list[int] = []
     for heads in stream.heads(filter_of(*get.multi_last)):
-        seqs += filter(None, (head.last if head.last <= until else stream.last_until(head.subject, until) for head in heads))
+        seqs += filter(
+            None,
+            (
+                head.last if head.last <= until else stream.last_until(head.subject, until)
+                for head in heads
+            ),
+        )
         if len(seqs) > DIRECT_SUBJECTS_MAX:
             raise _status(413, "Too Many Results")
         yield len(heads) + 1

@@ -12,7 +12,11 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 
 
 def after_search(
-    request: Request, stream: Stream, patterns: Collection[bytes], then: Callable[[], None], size_bytes: int
+    request: Request,
+    stream: Stream,
+    patterns: Collection[bytes],
+    then: Callable[[], None],
+    size_bytes: int,
 ) -> None:
     """Call `then`, at once if the patterns have few subjects. `conditions.last_staged` knows them during this call."""
 

@@ -18,7 +18,14 @@ from typing import Final, cast
 import msgspec
 
 from broker_node.core import NO_MATCH, LoopHooks, holds
-from broker_node.core.cluster import CONGESTED_RETRY_S, ROW_BYTES, Interest, PeerLink, RemoteSub, Reply
+from broker_node.core.cluster import (
+    CONGESTED_RETRY_S,
+    ROW_BYTES,
+    Interest,
+    PeerLink,
+    RemoteSub,
+    Reply,
+)
 from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet, awaited
 from mq9.limits import REMOTE_DELIVERY_BYTES_MAX
 
@@ -40,7 +47,11 @@ class RemoteDeliveries:
     """The `OtherBrokers` of the outlet. `notices` contains the functions for their messages."""
 
     def __init__(
-        self, outlet: Outlet, interest: Interest, hooks: LoopHooks, random_unit: Callable[[], float] = random.random
+        self,
+        outlet: Outlet,
+        interest: Interest,
+        hooks: LoopHooks,
+        random_unit: Callable[[], float] = random.random,
     ) -> None:
         self._outlet = outlet
         self._interest = interest
@@ -51,7 +62,11 @@ class RemoteDeliveries:
         self._congested: set[bytes] = set()  # subjects that wait for room on a link
         # of other brokers: how many, and the watcher
         self._questions: dict[Way, tuple[int, Callable[[], None]]] = {}
-        self.notices = {DELIVERY: self._on_delivery, QUESTION: self._on_question, CONFIRMATION: self._on_confirmation}
+        self.notices = {
+            DELIVERY: self._on_delivery,
+            QUESTION: self._on_question,
+            CONFIRMATION: self._on_confirmation,
+        }
         outlet.others = self
         interest.watch(outlet.on_interest_changed)
 
@@ -61,7 +76,8 @@ class RemoteDeliveries:
         if match is NO_MATCH:
             return [], []
         plain, *queues = [
-            [sub for sub in cast("tuple[RemoteSub, ...]", each) if sub.count] for each in (match.plain, *match.queues)
+            [sub for sub in cast("tuple[RemoteSub, ...]", each) if sub.count]
+            for each in (match.plain, *match.queues)
         ]
         return plain, [members for members in queues if members]
 
@@ -72,10 +88,19 @@ class RemoteDeliveries:
 
     def has_subscriber(self, to: bytes, queue: bytes) -> bool:
         plain, queues = self._match(to)
-        return any(sub.subject == to and queue in (b"", sub.queue) for subs in (plain, *queues) for sub in subs)
+        return any(
+            sub.subject == to and queue in (b"", sub.queue)
+            for subs in (plain, *queues)
+            for sub in subs
+        )
 
     def count_members(self, to: bytes, queue: bytes) -> int:
-        return sum(sub.count for members in self._match(to)[1] if members[0].queue == queue for sub in members)
+        return sum(
+            sub.count
+            for members in self._match(to)[1]
+            if members[0].queue == queue
+            for sub in members
+        )
 
     def is_ready(self, to: bytes) -> bool:
         groups = awaited(to, *self._match(to))
@@ -101,10 +126,16 @@ class RemoteDeliveries:
         groups: dict[PeerLink, list[bytes]] = {link: [] for link in with_plain}
         for members in queues:
             if members[0].queue not in served:
-                chosen = self._choose([sub for sub in members if self._has_room(sub, message.to)] or members)
+                chosen = self._choose(
+                    [sub for sub in members if self._has_room(sub, message.to)] or members
+                )
                 groups.setdefault(_link_of(chosen), []).append(chosen.queue)
         for link, names in groups.items():
-            row = Reply(0, subject=DELIVERY, payload=msgspec.msgpack.encode((message, names, link in with_plain)))
+            row = Reply(
+                0,
+                subject=DELIVERY,
+                payload=msgspec.msgpack.encode((message, names, link in with_plain)),
+            )
             link.send_row("replies", row, row.size)
             self._count((link, message.to), row.size)
         return bool(groups)

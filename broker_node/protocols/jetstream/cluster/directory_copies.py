@@ -49,7 +49,9 @@ class _Reading:
 class DirectoryCopies:
     """The `OtherBrokers` of the directory. `handlers` contains the functions for their requests."""
 
-    def __init__(self, directory: Directory, view: ClusterView, requests: Requests, clock: Clock) -> None:
+    def __init__(
+        self, directory: Directory, view: ClusterView, requests: Requests, clock: Clock
+    ) -> None:
         self._directory = directory
         self._hooks = directory.hooks
         self._view = view
@@ -71,7 +73,10 @@ class DirectoryCopies:
         return self._view.epoch(slot), self._clock.wall_ms() * 1000
 
     def replicas(self, slot: int) -> list[dict[str, object]]:
-        states = sorted(self._view.replicas(slot), key=lambda each: (not each.is_reachable, not each.is_in_sync, each.node))
+        states = sorted(
+            self._view.replicas(slot),
+            key=lambda each: (not each.is_reachable, not each.is_in_sync, each.node),
+        )
         return [
             {
                 "name": each.node,
@@ -115,7 +120,9 @@ class DirectoryCopies:
 
         timer = self._hooks.call_later(STREAM_DIRECTORY_WAIT_S, give_up)
         for node in waiting - {""}:
-            self._requests.request_node(node, InternalRequest(TELL, body, partial(on_replied, node)))
+            self._requests.request_node(
+                node, InternalRequest(TELL, body, partial(on_replied, node))
+            )
         on_replied("")
 
     def on_link_up(self, node: str) -> None:
@@ -134,7 +141,9 @@ class DirectoryCopies:
         directory = self._directory
         for copy in copies:
             known = directory.slots.get(copy.slot)
-            if known is None or (copy.version > known.version and copy.slot not in directory.served):
+            if known is None or (
+                copy.version > known.version and copy.slot not in directory.served
+            ):
                 directory.replace(copy)
                 if copy.streams:
                     self._used.add(copy.slot)
@@ -152,37 +161,64 @@ class DirectoryCopies:
         self.refresh(ignore_result)
 
     def refresh(self, done: Done) -> None:
-        self._read(_Reading(self._view.slots, self._clock.monotonic_s() + STREAM_DIRECTORY_WAIT_S, done))
+        self._read(
+            _Reading(self._view.slots, self._clock.monotonic_s() + STREAM_DIRECTORY_WAIT_S, done)
+        )
 
     def _read(self, reading: _Reading) -> None:
         if reading.done is None:
             return
         if self._clock.monotonic_s() >= reading.deadline_s:
-            reading.end(error("UNAVAILABLE", reason=f"{len(reading.missing)} slots have no broker at the moment, retry"))
+            reading.end(
+                error(
+                    "UNAVAILABLE",
+                    reason=f"{len(reading.missing)} slots have no broker at the moment, retry",
+                )
+            )
             return
         leaderless = (slot for slot in reading.missing if not self._view.leader(slot))
         if cause := next(filter(None, map(self._view.shortage, leaderless)), ""):
             reading.end(error("UNAVAILABLE", reason=cause))
             return
         slots = self._directory.slots
-        for node in {self._view.leader(slot) for slot in reading.missing} - reading.asked - {"", self._view.node}:
+        for node in (
+            {self._view.leader(slot) for slot in reading.missing}
+            - reading.asked
+            - {"", self._view.node}
+        ):
             reading.asked.add(node)
             known = {slot: slots[slot].version for slot in reading.missing if slot in slots}
-            self._requests.request_node(node, InternalRequest(READ, _encode(known), partial(self._on_slots, reading, node)))
+            self._requests.request_node(
+                node, InternalRequest(READ, _encode(known), partial(self._on_slots, reading, node))
+            )
         self._count(reading, self._served())
         if reading.done is not None:
             self._hooks.call_later(FORWARD_RETRY_S, partial(self._read, reading))
 
     def _served(self) -> list[int]:
         """The slots that no other broker can change at this moment."""
-        return [slot for slot in self._directory.served if self._requests.partitions_here.get(slot) is not None]
+        return [
+            slot
+            for slot in self._directory.served
+            if self._requests.partitions_here.get(slot) is not None
+        ]
 
     def _on_read(self, _slot: int, body: bytes, done: _Replied) -> None:
-        known, served = msgspec.msgpack.decode(body, type=dict[int, tuple[int, int]]), self._served()
+        known, served = (
+            msgspec.msgpack.decode(body, type=dict[int, tuple[int, int]]),
+            self._served(),
+        )
         slots = self._directory.slots
-        done(None, _encode((served, [slots[slot] for slot in served if slots[slot].version != known.get(slot)])))
+        done(
+            None,
+            _encode(
+                (served, [slots[slot] for slot in served if slots[slot].version != known.get(slot)])
+            ),
+        )
 
-    def _on_slots(self, reading: _Reading, node: str, failure: Mq9Error | None, body: bytes) -> None:
+    def _on_slots(
+        self, reading: _Reading, node: str, failure: Mq9Error | None, body: bytes
+    ) -> None:
         reading.asked.discard(node)
         if failure is None:
             served, copies = msgspec.msgpack.decode(body, type=tuple[list[int], list[SlotStreams]])
@@ -200,7 +236,11 @@ class DirectoryCopies:
 
     def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None:
         wanted, slots = set(names), self._directory.slots
-        by_slot = {slot: list(own) for slot, known in slots.items() if (own := known.streams.keys() & wanted)}
+        by_slot = {
+            slot: list(own)
+            for slot, known in slots.items()
+            if (own := known.streams.keys() & wanted)
+        }
         found: dict[str, Any] = {}
         missing: list[str] = []
 
@@ -209,7 +249,11 @@ class DirectoryCopies:
                 return
             asked = by_slot.pop(slot)
             if failure is None:
-                found.update(msgspec.json.decode(body, type=dict[str, Any] if is_brief else dict[str, msgspec.Raw]))
+                found.update(
+                    msgspec.json.decode(
+                        body, type=dict[str, Any] if is_brief else dict[str, msgspec.Raw]
+                    )
+                )
             else:
                 missing.extend(asked)
             if not by_slot:
@@ -225,10 +269,16 @@ class DirectoryCopies:
             return
         timer = self._hooks.call_later(STREAM_DIRECTORY_WAIT_S, give_up)
         for slot, asked in list(by_slot.items()):
-            self._requests.request_slot(slot, DESCRIBE, _encode((asked, is_brief)), partial(on_replied, slot))
+            self._requests.request_slot(
+                slot, DESCRIBE, _encode((asked, is_brief)), partial(on_replied, slot)
+            )
 
     def _on_describe(self, slot: int, body: bytes, done: _Replied) -> None:
         names, is_brief = msgspec.msgpack.decode(body)
         self._directory.served[slot].describe(
-            names, "", lambda found: done(None, msgspec.json.encode(found)), lambda failure: done(failure, b""), is_brief=is_brief
+            names,
+            "",
+            lambda found: done(None, msgspec.json.encode(found)),
+            lambda failure: done(failure, b""),
+            is_brief=is_brief,
         )

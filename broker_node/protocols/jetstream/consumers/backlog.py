@@ -30,10 +30,14 @@ def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> 
     if wanted.is_all and stream.messages == last - stream.first_seq() + 1:
         backlog.add_range(after + 1, last)
     elif wanted.is_all:
-        for keys in _keys(stream, Table.MESSAGE, *tier_range(stream.mailbox.id, NORMAL, after, last)):
+        for keys in _keys(
+            stream, Table.MESSAGE, *tier_range(stream.mailbox.id, NORMAL, after, last)
+        ):
             backlog.add_all(map(_seq_in, keys))
             yield len(keys)
-    elif last - after <= _FEW_MESSAGES or not (yield from _fill_from_index(backlog, stream, wanted, after, last)):
+    elif last - after <= _FEW_MESSAGES or not (
+        yield from _fill_from_index(backlog, stream, wanted, after, last)
+    ):
         while after < last:
             found, position = stream.read_after(after, wanted, _FEW_MESSAGES)
             backlog.add_all(seq for seq, _ in found)
@@ -41,18 +45,31 @@ def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> 
             after = position
 
 
-def _fill_from_index(backlog: Sequences, stream: Stream, wanted: Filter, after: int, last: int) -> Generator[int, None, bool]:
+def _fill_from_index(
+    backlog: Sequences, stream: Stream, wanted: Filter, after: int, last: int
+) -> Generator[int, None, bool]:
     """The index also has all earlier messages. The result is False as soon as reading the messages would have been faster."""
     rows_left = _KEYS_PER_MESSAGE * (last - after)
     for keys in _index_keys(stream, wanted):
-        backlog.add_all(seq for key in keys if after < (seq := _seq_in(key)) <= last and wanted.matches(_subject_in(key)))
+        backlog.add_all(
+            seq
+            for key in keys
+            if after < (seq := _seq_in(key)) <= last and wanted.matches(_subject_in(key))
+        )
         yield len(keys)
         if (rows_left := rows_left - len(keys)) < 0:
             return False
     return True
 
 
-def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple[int, int], *, per_subject: bool) -> Work:
+def fill_last(
+    backlog: Sequences,
+    stream: Stream,
+    wanted: Filter,
+    between: tuple[int, int],
+    *,
+    per_subject: bool,
+) -> Work:
     """Add the last matching message in the range (after, last], or that of each subject."""
     after, last = between
     if not per_subject and wanted.is_all and stream.read(last) is not None:

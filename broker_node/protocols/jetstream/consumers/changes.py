@@ -196,12 +196,19 @@ class Changes:
         """A consumer continues at the first message of the stream, or of the purged subjects if it has no others."""
         if self._stream.is_closed:
             return
-        before_first, purged = min(self._stream.first_seq() - 1, last_seq), Filter([pattern or b">"])
+        before_first, purged = (
+            min(self._stream.first_seq() - 1, last_seq),
+            Filter([pattern or b">"]),
+        )
         for node in self._owner.tree.overlapping(pattern or b">"):
             yield 1
             for consumer in list(node.consumers):
                 filters = consumer.config.filters
-                consumer.skip_purged(last_seq if pattern and filters and all(map(purged.matches, filters)) else before_first)
+                consumer.skip_purged(
+                    last_seq
+                    if pattern and filters and all(map(purged.matches, filters))
+                    else before_first
+                )
                 yield 2 + len(filters)
 
     def _refill(self) -> Work:

@@ -43,7 +43,11 @@ class Cleaner:
 
     def release(self, seqs: list[int]) -> None:
         """A consumer has finished these messages. Stage the removal of those that no other consumer needs, if that is quick."""
-        if len(seqs) > STREAM_REMOVED_ROWS or not self._can_decide(max(seqs)) or advance(self._remove_unneeded(seqs)):
+        if (
+            len(seqs) > STREAM_REMOVED_ROWS
+            or not self._can_decide(max(seqs))
+            or advance(self._remove_unneeded(seqs))
+        ):
             self.release_soon(seqs)
 
     def release_soon(self, seqs: Iterable[int]) -> None:
@@ -59,7 +63,11 @@ class Cleaner:
 
     def search_for(self, consumer: Consumer) -> Callable[[], None]:
         """A `search` among the messages that a consumer needs now. Call it when the change of the consumer is durable."""
-        if self._stream.config.retention != "interest" or not consumer.is_filled or consumer.config.opt_start_seq:
+        if (
+            self._stream.config.retention != "interest"
+            or not consumer.is_filled
+            or consumer.config.opt_start_seq
+        ):
             return self.search  # messages before a later start can have stayed for the consumer
         backlog, delivered = consumer.backlog, [*consumer.unacked.open, *consumer.unacked.exhausted]
         not_passed = self._owner.changes.last_seq + 1, self._stream.last_seq
@@ -76,7 +84,9 @@ class Cleaner:
 
     def _can_decide(self, seq: int) -> bool:
         """Whether it is known which consumers need the messages up to this one. `run_soon` follows when that changes."""
-        return self._stream.config.retention != "interest" or (self._owner.knows_needs and seq <= self._owner.changes.last_seq)
+        return self._stream.config.retention != "interest" or (
+            self._owner.knows_needs and seq <= self._owner.changes.last_seq
+        )
 
     def _remove_unneeded(self, seqs: list[int]) -> Work:
         owner, left = self._owner, set(seqs)
@@ -122,7 +132,9 @@ class Cleaner:
         has_work = self.numbers or self.unneeded.count or self._search or self._step
         if has_work and self._timer is None and not self._stream.is_closed:
             partition = self._stream.partition
-            self._timer = partition.timers.at(partition.clock.monotonic_s() + delay_s, self._on_timer)
+            self._timer = partition.timers.at(
+                partition.clock.monotonic_s() + delay_s, self._on_timer
+            )
 
     def _on_timer(self) -> int:
         self._timer = None

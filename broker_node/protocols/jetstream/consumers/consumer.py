@@ -12,7 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker_node.core import Done, Scan, Timer, holds
 from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
-from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
+from broker_node.protocols.jetstream.consumers.consumer_config import (
+    SECOND_NS,
+    ConsumerConfig,
+    parse_time_ms,
+)
 from broker_node.protocols.jetstream.consumers.consumer_store import Head
 from broker_node.protocols.jetstream.consumers.delivery_bursts import deliver_burst
 from broker_node.protocols.jetstream.consumers.pull import Pull
@@ -55,7 +59,13 @@ class Consumer:
     """`backlog` contains the messages that wait for their first delivery; it is complete when `is_filled`."""
 
     def __init__(
-        self, owner: Consumers, config: ConsumerConfig, head: Head, unacked: Unacked, *, is_loaded: bool = False
+        self,
+        owner: Consumers,
+        config: ConsumerConfig,
+        head: Head,
+        unacked: Unacked,
+        *,
+        is_loaded: bool = False,
     ) -> None:
         self.is_loaded = is_loaded  # from its rows
         self.owner, self.stream, self.name = owner, owner.stream, config.name
@@ -124,7 +134,11 @@ class Consumer:
                 if are_lost:
                     unacked.postpone(seq, start_s)
                 else:
-                    unacked.postpone(seq, message.sent_s + self.config.ack_wait_s(message.deliveries), message.sent_s)
+                    unacked.postpone(
+                        seq,
+                        message.sent_s + self.config.ack_wait_s(message.deliveries),
+                        message.sent_s,
+                    )
                 self._save_soon()
                 self.wake()
             yield 2
@@ -162,11 +176,17 @@ class Consumer:
             if isinstance(failure, StorageError):
                 finish(self.stream, self._end_waiting(failure))
 
-        self.partition.mailboxes.scans.run(-1 - self.head.number, self._fill(backlog), on_failed, self.head.account)
+        self.partition.mailboxes.scans.run(
+            -1 - self.head.number, self._fill(backlog), on_failed, self.head.account
+        )
 
     def _fill(self, backlog: Sequences) -> Scan:
         steps = self._fill_steps()
-        while not self.is_closed and backlog is self.backlog and (rows := next(steps, None)) is not None:
+        while (
+            not self.is_closed
+            and backlog is self.backlog
+            and (rows := next(steps, None)) is not None
+        ):
             yield rows
         mailbox = self.stream.mailbox
         # the index may lack a message whose successor is not reported yet
@@ -178,7 +198,9 @@ class Consumer:
     def _fill_steps(self) -> Work:
         after, last, policy = self.unacked.after, self.head.last_seq, self.config.deliver_policy
         if policy in ("last", "last_per_subject") and after < last:
-            yield from fill_last(self.backlog, self.stream, self.filter, (after, last), per_subject=policy != "last")
+            yield from fill_last(
+                self.backlog, self.stream, self.filter, (after, last), per_subject=policy != "last"
+            )
             after = last
         yield from fill_all(self.backlog, self.stream, self.filter, after)
 
@@ -193,8 +215,13 @@ class Consumer:
         finish(self.stream, self.drop_until(self.owner.changes.purged, is_reported=False))
         self.owner.unfilled.discard(self)
         self.active_s = self.now_s()
-        if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
-            self.unacked.after = backlog.first() - 1 if backlog.count else self.owner.changes.last_seq
+        if (
+            self.config.deliver_policy in ("last", "last_per_subject")
+            and not self.unacked.consumer_seq
+        ):
+            self.unacked.after = (
+                backlog.first() - 1 if backlog.count else self.owner.changes.last_seq
+            )
         finish(self.stream, self._end_waiting(None))
         self.owner.cleaner.run_soon()
         self.wake()
@@ -224,7 +251,9 @@ class Consumer:
             return
         self.backlog.subtract(removed)
         yield 1 + added.blocks + removed.blocks
-        for seq in removed if removed.count <= len(unacked) else [*unacked.open, *unacked.exhausted]:
+        for seq in (
+            removed if removed.count <= len(unacked) else [*unacked.open, *unacked.exhausted]
+        ):
             if seq in removed and unacked.get(seq) is not None:
                 self.on_removed(seq)
                 yield _REMOVAL_ROWS
@@ -243,7 +272,11 @@ class Consumer:
             self.backlog.discard(seq)
         elif (message := self.unacked.get(seq)) is not None:
             if is_reported and seq in self.unacked.open:
-                fields = {"consumer_seq": seq + message.offset, "stream_seq": seq, "deliveries": message.deliveries}
+                fields = {
+                    "consumer_seq": seq + message.offset,
+                    "stream_seq": seq,
+                    "deliveries": message.deliveries,
+                }
                 self.advise(*TERMINATED, **fields, reason="Unacknowledged message was deleted")
             self.unacked.finish([seq])
             self._save_soon()
@@ -356,7 +389,12 @@ class Consumer:
             return False
         deliveries = self.unacked.exhaust(seq)
         self._save_soon()
-        self.advise("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver", stream_seq=seq, deliveries=deliveries)
+        self.advise(
+            "ADVISORY.CONSUMER.MAX_DELIVERIES",
+            "advisory.v1.max_deliver",
+            stream_seq=seq,
+            deliveries=deliveries,
+        )
         return True
 
     def _remove_if_inactive(self, now_s: float, pause_s: float) -> float:
@@ -367,7 +405,10 @@ class Consumer:
         elif pause_s:
             self.active_s = now_s + pause_s
         elif self.active_s + threshold_s <= now_s:
-            if isinstance(self.sender, Pull) and (end_s := self.unacked.last_deadline_s() + threshold_s) > now_s:
+            if (
+                isinstance(self.sender, Pull)
+                and (end_s := self.unacked.last_deadline_s() + threshold_s) > now_s
+            ):
                 # the worker can finish earlier
                 return min(end_s, now_s + max(threshold_s, _RETRY_S))
             self.owner.remove(self)
@@ -381,7 +422,11 @@ class Consumer:
 
     def pause_s(self) -> float:
         """How much longer the consumer is paused."""
-        return max(0, self._pause_ms - self.partition.clock.real_ms()) / 1000 if self._pause_ms else 0.0
+        return (
+            max(0, self._pause_ms - self.partition.clock.real_ms()) / 1000
+            if self._pause_ms
+            else 0.0
+        )
 
     # --- Delivering -----------------------------------------------------------------------------------------------
 
@@ -390,7 +435,9 @@ class Consumer:
         unacked, sender = self.unacked, self.sender
         limit = self.config.max_ack_pending
         limit = min(limit, CONSUMER_UNACKED_MAX) if limit > 0 else CONSUMER_UNACKED_MAX
-        is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
+        is_crowded = self._has_acks and not self.owner.items.has_room(
+            self.head.account, _STEP_MESSAGES
+        )
         room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
         count, size = deliver_burst(self, room, _STEP_BYTES, now_s)
         for step in range(_STEP_MESSAGES - count):
@@ -460,7 +507,9 @@ class Consumer:
     @property
     def is_blocked(self) -> bool:
         """Whether `max_ack_pending` permits no delivery."""
-        return 0 < self.config.max_ack_pending <= len(self.unacked.open) and not self.unacked.due.count
+        return (
+            0 < self.config.max_ack_pending <= len(self.unacked.open) and not self.unacked.due.count
+        )
 
     @property
     def available(self) -> int:
@@ -520,7 +569,9 @@ class Consumer:
         message = self.unacked.open.get(seq)
         if message is not None:
             now_s = self.now_s()
-            due_s = now_s + (self.config.ack_wait_s(message.deliveries) if delay_s is None else delay_s)
+            due_s = now_s + (
+                self.config.ack_wait_s(message.deliveries) if delay_s is None else delay_s
+            )
             self.unacked.postpone(seq, due_s, now_s if delay_s is None else inf)
             self._save_soon()
             self._run_at(due_s)
@@ -528,7 +579,12 @@ class Consumer:
     def advise(self, event: str, kind: str, /, **fields: object) -> None:
         """Report an event to the subscribers of `$JS.EVENT.`, if there are any."""
         advise(
-            self.partition, f"{event}.{self.stream.name}.{self.name}", kind, stream=self.stream.name, consumer=self.name, **fields
+            self.partition,
+            f"{event}.{self.stream.name}.{self.name}",
+            kind,
+            stream=self.stream.name,
+            consumer=self.name,
+            **fields,
         )
 
     def advise_pause(self) -> None:
@@ -556,7 +612,9 @@ class Consumer:
         store, unacked = self.owner.store, self.unacked
         is_complete |= unacked.unsaved <= _FEW_ROWS
         is_due = self._save_s <= self.now_s()
-        changed = unacked.take_changes(unacked.after if is_complete else self._timed_seq if is_due else 0)
+        changed = unacked.take_changes(
+            unacked.after if is_complete else self._timed_seq if is_due else 0
+        )
         if self.has_rows:
             store.stage_state(self.head.number, unacked, changed)
         if is_due or unacked.saved == unacked.after:
@@ -602,7 +660,11 @@ class Consumer:
             info["cluster"] = {"leader": self.partition.settings.node_id}
         if has_client and self.config.deliver_subject:
             info["push_bound"] = True
-        return info | self.pause_info() | (self.sender.priorities.info() if isinstance(self.sender, Pull) else {})
+        return (
+            info
+            | self.pause_info()
+            | (self.sender.priorities.info() if isinstance(self.sender, Pull) else {})
+        )
 
     def pause_state(self) -> dict[str, Any]:
         return {"paused": self.pause_s() > 0, "pause_until": self.config.pause_until or _NO_TIME}
@@ -610,4 +672,8 @@ class Consumer:
     def pause_info(self) -> dict[str, Any]:
         """The fields of a consumer that is paused."""
         pause_s = self.pause_s()
-        return {"paused": True, "pause_remaining": min(round(pause_s * SECOND_NS), (1 << 63) - 1)} if pause_s else {}
+        return (
+            {"paused": True, "pause_remaining": min(round(pause_s * SECOND_NS), (1 << 63) - 1)}
+            if pause_s
+            else {}
+        )

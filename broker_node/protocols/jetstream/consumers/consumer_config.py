@@ -26,7 +26,14 @@ _DESCRIPTION_MAX: Final = 4096
 _GROUP_MAX: Final = 16
 _IN_GROUPS: Final = frozenset(ascii_letters + digits + "-_/=")
 _NOT_IN_NAMES: Final = frozenset(".*> \t\r\n\f\0")
-_NOT_NEGATIVE: Final = ("max_waiting", "max_batch", "max_expires", "max_bytes", "idle_heartbeat", "inactive_threshold")
+_NOT_NEGATIVE: Final = (
+    "max_waiting",
+    "max_batch",
+    "max_expires",
+    "max_bytes",
+    "idle_heartbeat",
+    "inactive_threshold",
+)
 # with their error codes
 STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}
 _FIXED: Final = {
@@ -48,7 +55,9 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
     durable_name: str = ""
     name: str = ""
     description: str = ""
-    deliver_policy: Literal["all", "last", "new", "by_start_sequence", "by_start_time", "last_per_subject", "undefined"] = "all"
+    deliver_policy: Literal[
+        "all", "last", "new", "by_start_sequence", "by_start_time", "last_per_subject", "undefined"
+    ] = "all"
     opt_start_seq: Count = 0
     opt_start_time: str = ""
     ack_policy: Literal["none", "all", "explicit", "flow_control"] = "none"
@@ -82,7 +91,10 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
     @property
     def filters(self) -> list[bytes]:
         """Empty: all subjects."""
-        return [each.encode() for each in ((self.filter_subject,) if self.filter_subject else self.filter_subjects)]
+        return [
+            each.encode()
+            for each in ((self.filter_subject,) if self.filter_subject else self.filter_subjects)
+        ]
 
     @property
     def filter_tokens(self) -> int:
@@ -100,12 +112,22 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
 
     def ack_wait_s(self, deliveries: int) -> float:
         """How long a client has for the acknowledgement of this delivery of a message."""
-        return (self.backoff[min(deliveries, len(self.backoff)) - 1] if self.backoff else self.ack_wait) / SECOND_NS
+        return (
+            self.backoff[min(deliveries, len(self.backoff)) - 1] if self.backoff else self.ack_wait
+        ) / SECOND_NS
 
     def shown(self) -> dict[str, Any]:
         """As in a reply: with the fields that clients require."""
-        always = {"deliver_policy": "all", "ack_policy": "none", "replay_policy": "instant", "num_replicas": 0}
-        levels = {"_nats.req.level": "1" if self.pause_until or self.priority_groups else "0", "_nats.level": str(API_LEVEL)}
+        always = {
+            "deliver_policy": "all",
+            "ack_policy": "none",
+            "replay_policy": "instant",
+            "num_replicas": 0,
+        }
+        levels = {
+            "_nats.req.level": "1" if self.pause_until or self.priority_groups else "0",
+            "_nats.level": str(API_LEVEL),
+        }
         return always | dict(msgspec.to_builtins(self)) | {"metadata": self.metadata | levels}
 
 
@@ -139,11 +161,16 @@ def parse_time_ms(text: str) -> int:
     return max(0, round(time.timestamp() * 1_000_000) // 1000)
 
 
-def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pedantic: bool = False) -> ConsumerConfig:
+def parse_config(
+    fields: dict[str, Any], stream_limits: dict[str, int], *, is_pedantic: bool = False
+) -> ConsumerConfig:
     """The configuration with its defaults. `stream_limits`: the field `consumer_limits` of the stream."""
     config = _strictly_typed(fields, ConsumerConfig)
     if is_pedantic:
-        enforce((is_broken, 10157, f"pedantic mode: {reason}") for is_broken, reason in _corrections(config, stream_limits))
+        enforce(
+            (is_broken, 10157, f"pedantic mode: {reason}")
+            for is_broken, reason in _corrections(config, stream_limits)
+        )
     for name in _NOT_NEGATIVE:
         setattr(config, name, max(getattr(config, name), 0))
     if config.deliver_policy == "undefined":
@@ -154,10 +181,14 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pe
     if config.priority_policy == "pinned_client" and config.priority_timeout <= 0:
         config.priority_timeout = 120 * SECOND_NS
     _set_ack_defaults(config, stream_limits)
-    config.inactive_threshold = config.inactive_threshold or stream_limits.get("inactive_threshold") or 0
+    config.inactive_threshold = (
+        config.inactive_threshold or stream_limits.get("inactive_threshold") or 0
+    )
     if not config.durable_name:
         config.inactive_threshold = config.inactive_threshold or 5 * SECOND_NS
-    config.metadata = {name: value for name, value in config.metadata.items() if not name.startswith("_nats.")}
+    config.metadata = {
+        name: value for name, value in config.metadata.items() if not name.startswith("_nats.")
+    }
     parse_time_ms(config.pause_until)
     parse_time_ms(config.opt_start_time)
     return config
@@ -180,22 +211,32 @@ def _set_ack_defaults(config: ConsumerConfig, stream_limits: dict[str, int]) -> 
         config.max_ack_pending = stream_limits.get("max_ack_pending") or default
 
 
-def _corrections(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterator[tuple[object, str]]:
+def _corrections(
+    config: ConsumerConfig, stream_limits: dict[str, int]
+) -> Iterator[tuple[object, str]]:
     """The values that `parse_config` would replace. A client with `pedantic` wants an error instead."""
     for name in ("max_deliver", "max_ack_pending"):
         yield getattr(config, name) < -1, f"{name} must be set to -1"
     for name in (*_NOT_NEGATIVE, "priority_timeout"):
         yield getattr(config, name) < 0, f"{name} must not be negative"
-    yield config.backoff and config.ack_wait != config.backoff[0], "first backoff value has to equal ack_wait"
+    yield (
+        config.backoff and config.ack_wait != config.backoff[0],
+        "first backoff value has to equal ack_wait",
+    )
     for name in STREAM_LIMITS:
-        yield stream_limits.get(name, 0) > 0 == getattr(config, name), f"{name} must be set if it's configured in stream limits"
+        yield (
+            stream_limits.get(name, 0) > 0 == getattr(config, name),
+            f"{name} must be set if it's configured in stream limits",
+        )
 
 
 def enforce(rules: Iterator[Rule]) -> None:
     """Raise the error of the first rule that is broken."""
     for is_broken, err_code, description in rules:
         if is_broken:
-            raise JetStreamError(500 if err_code in (10012, 10052, 10074) else 400, err_code, description)
+            raise JetStreamError(
+                500 if err_code in (10012, 10052, 10074) else 400, err_code, description
+            )
 
 
 def check_config(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
@@ -212,39 +253,83 @@ def limit_rules(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterat
     """The rules of the field `consumer_limits` of a stream."""
     for name, err_code in STREAM_LIMITS.items():
         limit = stream_limits.get(name, 0)
-        yield 0 < limit < getattr(config, name), err_code, f"consumer {name.replace('_', ' ')} exceeds system limit of {limit}"
+        yield (
+            0 < limit < getattr(config, name),
+            err_code,
+            f"consumer {name.replace('_', ' ')} exceeds system limit of {limit}",
+        )
 
 
 def _general_rules(config: ConsumerConfig) -> Iterator[Rule]:
     names = config.name + config.durable_name
     yield "/" in names or "\\" in names, 10127, "Consumer name can not contain path separators"
-    yield not _NOT_IN_NAMES.isdisjoint(names), 10103, "consumer name can not contain '.', '*', '>' or white space"
-    yield len(config.name.encode()) > _NAME_BYTES_MAX, 10102, f"consumer name is too long, maximum allowed is {_NAME_BYTES_MAX}"
-    yield config.durable_name not in ("", config.name), 10132, "Consumer Durable and Name have to be equal if both are provided"
+    yield (
+        not _NOT_IN_NAMES.isdisjoint(names),
+        10103,
+        "consumer name can not contain '.', '*', '>' or white space",
+    )
+    yield (
+        len(config.name.encode()) > _NAME_BYTES_MAX,
+        10102,
+        f"consumer name is too long, maximum allowed is {_NAME_BYTES_MAX}",
+    )
+    yield (
+        config.durable_name not in ("", config.name),
+        10132,
+        "Consumer Durable and Name have to be equal if both are provided",
+    )
     yield config.num_replicas < 0, 10133, "replicas count cannot be negative"
     yield any(each < 0 for each in config.backoff), 10184, "consumer backoff needs to be positive"
     yield config.ack_wait < 0, 10183, "consumer ack wait needs to be positive"
-    yield 0 < config.max_deliver < len(config.backoff), 10116, "max deliver is required to be > length of backoff values"
+    yield (
+        0 < config.max_deliver < len(config.backoff),
+        10116,
+        "max deliver is required to be > length of backoff values",
+    )
     too_long = f"consumer description is too long, maximum allowed is {_DESCRIPTION_MAX}"
     yield len(config.description) > _DESCRIPTION_MAX, 10107, too_long
     too_large = f"consumer configuration with metadata exceeds maximum size of {CONSUMER_CONFIG_BYTES_MAX} bytes"
     yield len(msgspec.json.encode(config)) > CONSUMER_CONFIG_BYTES_MAX, 10135, too_large
     percent = config.sample_freq.removesuffix("%")
     is_percent = percent.isascii() and percent.isdigit() and len(percent) < 10
-    yield config.sample_freq and not is_percent, 10095, "consumer sampling frequency must be a percentage"
+    yield (
+        config.sample_freq and not is_percent,
+        10095,
+        "consumer sampling frequency must be a percentage",
+    )
     yield config.replay_policy != "instant", 10182, "mq9 does not support replay_policy original"
     yield config.ack_policy == "flow_control", 10181, "mq9 does not support ack_policy flow_control"
 
 
 def _priority_rules(config: ConsumerConfig) -> Iterator[Rule]:
     groups, has_policy = config.priority_groups, config.priority_policy != "none"
-    yield has_policy and config.deliver_subject, 10178, "priority groups can not be used with push consumers"
-    yield has_policy and not groups, 10159, "Setting PriorityPolicy requires at least one PriorityGroup to be set"
-    yield groups and not has_policy, 10196, "consumer can not have priority groups when policy is none"
-    yield config.priority_timeout > 0 and not has_policy, 10197, "PinnedTTL cannot be set when PriorityPolicy is none"
+    yield (
+        has_policy and config.deliver_subject,
+        10178,
+        "priority groups can not be used with push consumers",
+    )
+    yield (
+        has_policy and not groups,
+        10159,
+        "Setting PriorityPolicy requires at least one PriorityGroup to be set",
+    )
+    yield (
+        groups and not has_policy,
+        10196,
+        "consumer can not have priority groups when policy is none",
+    )
+    yield (
+        config.priority_timeout > 0 and not has_policy,
+        10197,
+        "PinnedTTL cannot be set when PriorityPolicy is none",
+    )
     yield "" in groups, 10161, "Group name cannot be an empty string"
     is_wrong = any(len(each) > _GROUP_MAX or not _IN_GROUPS.issuperset(each) for each in groups)
-    yield is_wrong, 10162, "Valid priority group name must match A-Z, a-z, 0-9, -_/=)+ and may not exceed 16 characters"
+    yield (
+        is_wrong,
+        10162,
+        "Valid priority group name must match A-Z, a-z, 0-9, -_/=)+ and may not exceed 16 characters",
+    )
 
 
 def _push_rules(config: ConsumerConfig) -> Iterator[Rule]:
@@ -252,16 +337,32 @@ def _push_rules(config: ConsumerConfig) -> Iterator[Rule]:
     yield not is_literal(subject), 10079, "consumer deliver subject has wildcards"
     yield not is_valid(subject), 10112, "invalid push consumer deliver subject"
     yield config.max_waiting, 10080, "consumer in push mode can not set max waiting"
-    yield config.max_ack_pending > 0 and config.ack_policy == "none", 10082, "consumer requires ack policy for max ack pending"
-    yield 0 < config.idle_heartbeat < SECOND_NS // 10, 10083, "consumer idle heartbeat needs to be >= 100ms"
-    yield config.flow_control and not config.idle_heartbeat, 10108, "consumer with flow control also needs heartbeats"
+    yield (
+        config.max_ack_pending > 0 and config.ack_policy == "none",
+        10082,
+        "consumer requires ack policy for max ack pending",
+    )
+    yield (
+        0 < config.idle_heartbeat < SECOND_NS // 10,
+        10083,
+        "consumer idle heartbeat needs to be >= 100ms",
+    )
+    yield (
+        config.flow_control and not config.idle_heartbeat,
+        10108,
+        "consumer with flow control also needs heartbeats",
+    )
 
 
 def _pull_rules(config: ConsumerConfig) -> Iterator[Rule]:
     yield config.rate_limit_bps, 10086, "consumer in pull mode can not have rate limit set"
     yield config.idle_heartbeat, 10088, "consumer idle heartbeat requires a push based consumer"
     yield config.flow_control, 10089, "consumer flow control requires a push based consumer"
-    yield 0 < config.max_expires < SECOND_NS // 1000, 10115, "consumer max request expires needs to be >= 1ms"
+    yield (
+        0 < config.max_expires < SECOND_NS // 1000,
+        10115,
+        "consumer max request expires needs to be >= 1ms",
+    )
 
 
 def _filter_rules(config: ConsumerConfig) -> Iterator[Rule]:
@@ -269,10 +370,18 @@ def _filter_rules(config: ConsumerConfig) -> Iterator[Rule]:
     has_both = config.filter_subject and config.filter_subjects
     yield has_both, 10136, "consumer cannot have both FilterSubject and FilterSubjects specified"
     yield b"" in filters, 10139, "consumer filter in FilterSubjects cannot be empty"
-    yield len(filters) > CONSUMER_FILTERS_MAX, 10012, f"a consumer can have {CONSUMER_FILTERS_MAX} filters"
+    yield (
+        len(filters) > CONSUMER_FILTERS_MAX,
+        10012,
+        f"a consumer can have {CONSUMER_FILTERS_MAX} filters",
+    )
     yield not all(map(is_valid, filters)), 10052, "invalid subject"
     patterns = PatternSet(filters)
-    yield any(patterns.including(each).bit_count() > 1 for each in filters), 10138, "consumer subject filters cannot overlap"
+    yield (
+        any(patterns.including(each).bit_count() > 1 for each in filters),
+        10138,
+        "consumer subject filters cannot overlap",
+    )
 
 
 def _start_rules(config: ConsumerConfig) -> Iterator[Rule]:
@@ -282,13 +391,29 @@ def _start_rules(config: ConsumerConfig) -> Iterator[Rule]:
         ("start sequence", config.opt_start_seq, "by_start_sequence"),
         ("start time", config.opt_start_time, "by_start_time"),
     ):
-        yield bool(value) != (policy == owner), 10094, f"{start} {option} is {'also' if value else 'not'} set"
-    yield policy == "last_per_subject" and not config.filters, 10094, f"{start} filter subject is not set"
+        yield (
+            bool(value) != (policy == owner),
+            10094,
+            f"{start} {option} is {'also' if value else 'not'} set",
+        )
+    yield (
+        policy == "last_per_subject" and not config.filters,
+        10094,
+        f"{start} filter subject is not set",
+    )
 
 
 def update_rules(old: ConsumerConfig, new: ConsumerConfig) -> Iterator[Rule]:
     """What an update may not change."""
-    yield new.deliver_subject and not old.deliver_subject, 10012, "can not update pull consumer to push based"
-    yield old.deliver_subject and not new.deliver_subject, 10012, "can not update push consumer to pull based"
+    yield (
+        new.deliver_subject and not old.deliver_subject,
+        10012,
+        "can not update pull consumer to push based",
+    )
+    yield (
+        old.deliver_subject and not new.deliver_subject,
+        10012,
+        "can not update push consumer to pull based",
+    )
     for field, name in _FIXED.items():
         yield getattr(old, field) != getattr(new, field), 10012, f"{name} can not be updated"

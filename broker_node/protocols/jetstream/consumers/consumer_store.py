@@ -53,7 +53,10 @@ class ConsumerStore:
     def names(self) -> list[str]:
         """All stored consumers."""
         start, stop = _KIND.pack(self._id, _Kind.HEAD), _KIND.pack(self._id, _Kind.POSITION)
-        return [key[_KIND.size :].decode(errors="surrogateescape") for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)]
+        return [
+            key[_KIND.size :].decode(errors="surrogateescape")
+            for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)
+        ]
 
     def head(self, name: str) -> Head | None:
         key = self._head_key(name)
@@ -67,27 +70,49 @@ class ConsumerStore:
     def numbers(self) -> list[int]:
         """The consumers that have a position. This row is the last one that a removed consumer loses."""
         start, stop = _KIND.pack(self._id, _Kind.POSITION), _KIND.pack(self._id, _Kind.DELIVERED)
-        return [_POSITION.unpack(key)[2] for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)]
+        return [
+            _POSITION.unpack(key)[2] for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)
+        ]
 
     def load(self, number: int, config: ConsumerConfig) -> Unacked:
         """The position of a consumer, and its unfinished messages."""
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
-        after, consumer_seq, *more = msgspec.msgpack.decode(unseal(key, self._store.get(Table.CONSUMER, key) or b""))
+        after, consumer_seq, *more = msgspec.msgpack.decode(
+            unseal(key, self._store.get(Table.CONSUMER, key) or b"")
+        )
         unacked = Unacked(after)
-        unacked.consumer_seq, unacked.settled = consumer_seq, (more[0], more[1]) if more else unacked.settled
+        unacked.consumer_seq, unacked.settled = (
+            consumer_seq,
+            (more[0], more[1]) if more else unacked.settled,
+        )
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         for key, value in self._store.scan(Table.CONSUMER, *self._delivered_range(number), _ALL):
             consumer_seq, deliveries, due_ms, *more = msgspec.msgpack.decode(unseal(key, value))
             due_s = now_s + (due_ms - now_ms) / 1000 if due_ms else inf
             seq, wait_s = _DELIVERED.unpack(key)[3], config.ack_wait_s(deliveries)
-            sent_s = due_s - wait_s if not more else now_s + (more[0] - now_ms) / 1000 if more[0] else inf
+            sent_s = (
+                due_s - wait_s
+                if not more
+                else now_s + (more[0] - now_ms) / 1000
+                if more[0]
+                else inf
+            )
             unacked.restore(
-                Delivered(due_s if sent_s == inf else sent_s + wait_s, seq, seq, consumer_seq - seq, deliveries, sent_s)
+                Delivered(
+                    due_s if sent_s == inf else sent_s + wait_s,
+                    seq,
+                    seq,
+                    consumer_seq - seq,
+                    deliveries,
+                    sent_s,
+                )
             )
         return unacked
 
     def _delivered_range(self, number: int) -> tuple[bytes, bytes]:
-        return _POSITION.pack(self._id, _Kind.DELIVERED, number), _POSITION.pack(self._id, _Kind.DELIVERED, number + 1)
+        return _POSITION.pack(self._id, _Kind.DELIVERED, number), _POSITION.pack(
+            self._id, _Kind.DELIVERED, number + 1
+        )
 
     def stage_head(self, name: str, head: Head | None) -> None:
         """None removes the consumer; `stage_cleanup` deletes its other rows after the commit."""
@@ -101,16 +126,30 @@ class ConsumerStore:
         """Write the position, and the rows of these messages."""
         batch = self.commit.batch
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
-        batch.put(Table.CONSUMER, key, seal(key, _encode((unacked.saved, unacked.consumer_seq, *unacked.settled))))
+        batch.put(
+            Table.CONSUMER,
+            key,
+            seal(key, _encode((unacked.saved, unacked.consumer_seq, *unacked.settled))),
+        )
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         for seq in changed:
             key = _DELIVERED.pack(self._id, _Kind.DELIVERED, number, seq)
             if (message := unacked.get(seq)) is None:
                 batch.delete(Table.CONSUMER, key)
                 continue
-            due_ms = 0 if message.due_s == inf else max(1, now_ms + round((message.due_s - now_s) * 1000))
-            sent_ms = 0 if message.sent_s == inf else now_ms + round((message.sent_s - now_s) * 1000)
-            batch.put(Table.CONSUMER, key, seal(key, _encode((seq + message.offset, message.deliveries, due_ms, sent_ms))))
+            due_ms = (
+                0
+                if message.due_s == inf
+                else max(1, now_ms + round((message.due_s - now_s) * 1000))
+            )
+            sent_ms = (
+                0 if message.sent_s == inf else now_ms + round((message.sent_s - now_s) * 1000)
+            )
+            batch.put(
+                Table.CONSUMER,
+                key,
+                seal(key, _encode((seq + message.offset, message.deliveries, due_ms, sent_ms))),
+            )
 
     def stage_cleanup(self, number: int, limit: int) -> bool:
         """Delete up to `limit` rows of a consumer that is removed. Returns whether these were the last ones."""

@@ -28,7 +28,12 @@ from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import resume_after
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.consumers.scheduling import ConsumerScheduler, Work, advance, finish
+from broker_node.protocols.jetstream.consumers.scheduling import (
+    ConsumerScheduler,
+    Work,
+    advance,
+    finish,
+)
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
@@ -52,7 +57,9 @@ class Consumers:
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self.store = ConsumerStore(stream.mailbox.backend, stream.mailbox.id, stream.partition.clock)
+        self.store = ConsumerStore(
+            stream.mailbox.backend, stream.mailbox.id, stream.partition.clock
+        )
         self.items = stream.host.consumer_items
         self.by_name: dict[str, Consumer] = {}  # those that are loaded
         self.filtered = 0  # how many of them have a filter
@@ -61,7 +68,11 @@ class Consumers:
         self.changes = Changes(self)
         self.cleaner = Cleaner(self)
         parts = stream.partition.parts
-        self.turns = parts[ConsumerScheduler] if ConsumerScheduler in parts else parts.add(ConsumerScheduler(stream.partition))
+        self.turns = (
+            parts[ConsumerScheduler]
+            if ConsumerScheduler in parts
+            else parts.add(ConsumerScheduler(stream.partition))
+        )
         self._places = stream.host.consumer_places
         self._places_here = Shares(STREAM_CONSUMERS_MAX)
         self._unloaded: dict[str, None] = {}
@@ -97,7 +108,10 @@ class Consumers:
 
     def _open(self) -> Work:
         try:
-            self._unloaded, self._headless = dict.fromkeys(self.store.names()), set(self.store.numbers())
+            self._unloaded, self._headless = (
+                dict.fromkeys(self.store.names()),
+                set(self.store.numbers()),
+            )
             self.changes.purged = self.stream.first_seq() - 1
         except StorageError as failure:
             self._on_damaged(failure)
@@ -118,7 +132,11 @@ class Consumers:
             if (head := self.store.head(name)) is not None:
                 self._headless.discard(head.number)
                 config = msgspec.json.decode(head.config, type=ConsumerConfig)
-                self._add(Consumer(self, config, head, self.store.load(head.number, config), is_loaded=True))
+                self._add(
+                    Consumer(
+                        self, config, head, self.store.load(head.number, config), is_loaded=True
+                    )
+                )
         except StorageError as failure:
             self._on_damaged(failure)
 
@@ -146,7 +164,9 @@ class Consumers:
         self.items.add(account, sign * consumer.config.filter_tokens)
         self.filtered += sign * (not consumer.filter.is_all)
 
-    def _close(self, consumer: Consumer, *, is_deleted: bool, successor: Consumer | None = None) -> None:
+    def _close(
+        self, consumer: Consumer, *, is_deleted: bool, successor: Consumer | None = None
+    ) -> None:
         self._discard(consumer)
         if successor is not None:
             self._add(successor)
@@ -163,8 +183,12 @@ class Consumers:
             enforce(self._stream_rules(config))
             for pattern in config.filters if self.stream.config.retention == "workqueue" else ():
                 for node in self.tree.overlapping(pattern):
-                    if node.consumers and any(other.name != config.name for other in node.consumers):
-                        raise JetStreamError(400, 10100, "filtered consumer not unique on workqueue stream")
+                    if node.consumers and any(
+                        other.name != config.name for other in node.consumers
+                    ):
+                        raise JetStreamError(
+                            400, 10100, "filtered consumer not unique on workqueue stream"
+                        )
                     yield 1
 
     def check_control(self, consumer: Consumer, author: Author | None) -> None:
@@ -173,11 +197,20 @@ class Consumers:
             raise error("FORBIDDEN", reason=reason)
 
     def _may_manage(self, author: Author | None) -> bool:
-        return self.stream.partition.mailboxes.access.refusal(author, [Need("manage", self.stream.mailbox.address)]) is None
+        return (
+            self.stream.partition.mailboxes.access.refusal(
+                author, [Need("manage", self.stream.mailbox.address)]
+            )
+            is None
+        )
 
     def _refusal(self, config: ConsumerConfig, author: Author | None) -> str:
         """Why the user cannot be the author of this push consumer; empty if it can."""
-        needs = delivery_needs(self.stream.mailbox.address, config.deliver_subject.encode()) if config.deliver_subject else []
+        needs = (
+            delivery_needs(self.stream.mailbox.address, config.deliver_subject.encode())
+            if config.deliver_subject
+            else []
+        )
         refusal = self.stream.partition.mailboxes.access.refusal(author, needs)
         return "" if refusal is None else refusal.reason
 
@@ -186,22 +219,47 @@ class Consumers:
         places, limit = self._places_here, self.stream.config.max_consumers
         is_shared = limit > 0 and not self._may_manage(author)
         places.limit = min(limit, STREAM_CONSUMERS_MAX) if is_shared else STREAM_CONSUMERS_MAX
-        return not 0 < limit <= len(self) and places.has_room(account) and self._places.has_room(account)
+        return (
+            not 0 < limit <= len(self)
+            and places.has_room(account)
+            and self._places.has_room(account)
+        )
 
-    def create(self, config: ConsumerConfig, account: str, author: Author | None, done: Done, reply_to: bytes) -> Consumer:
+    def create(
+        self,
+        config: ConsumerConfig,
+        account: str,
+        author: Author | None,
+        done: Done,
+        reply_to: bytes,
+    ) -> Consumer:
         """Add a consumer with a new name. `done` runs when it is durable. `reply_to` is that of the request."""
         stream, clock = self.stream, self.stream.partition.clock
         if self._is_damaged:
-            raise error("DATA_DAMAGED", reason="a record of a consumer of this stream cannot be read")
-        if not (self._has_place(account, author) and self.items.has_room(account, 1 + config.filter_tokens)):
+            raise error(
+                "DATA_DAMAGED", reason="a record of a consumer of this stream cannot be read"
+            )
+        if not (
+            self._has_place(account, author)
+            and self.items.has_room(account, 1 + config.filter_tokens)
+        ):
             raise _no_room()
         if config.is_stored and not stream.mailbox.backend.is_writable:
             if config.durable_name or config.ack_policy != "none":
                 raise error("STORAGE_FULL")
             config.mem_storage = True  # clients can still read keys and objects
-        head = Head(secrets.randbits(62), msgspec.json.encode(config), clock.wall_ms(), stream.last_seq, account, author)
+        head = Head(
+            secrets.randbits(62),
+            msgspec.json.encode(config),
+            clock.wall_ms(),
+            stream.last_seq,
+            account,
+            author,
+        )
         after = resume_after(stream, config, reply_to)
-        consumer = Consumer(self, config, head, Unacked(self.start_after(config) if after is None else after))
+        consumer = Consumer(
+            self, config, head, Unacked(self.start_after(config) if after is None else after)
+        )
         self._add(consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
@@ -231,7 +289,9 @@ class Consumers:
             highest = max(configs, key=attrgetter(name))
             for is_broken, _, reason in limit_rules(highest, limits):
                 if is_broken:
-                    raise JetStreamError(500, 10069, f"change to limits violates consumers: {highest.name}: {reason}")
+                    raise JetStreamError(
+                        500, 10069, f"change to limits violates consumers: {highest.name}: {reason}"
+                    )
 
     def start_after(self, config: ConsumerConfig) -> int:
         stream = self.stream
@@ -245,9 +305,21 @@ class Consumers:
     def _stream_rules(self, config: ConsumerConfig) -> Iterator[Rule]:
         stream, target = self.stream.config, config.deliver_subject.encode()
         is_alone = self.stream.partition.shard is None
-        yield config.num_replicas > 1 and is_alone, 10074, "replicas > 1 not supported in non-clustered mode"
-        yield config.num_replicas > max(stream.num_replicas, 1), 10126, "consumer config replica count exceeds parent stream"
-        yield target and self.stream.accepted.matches(target), 10081, "consumer deliver subject forms a cycle"
+        yield (
+            config.num_replicas > 1 and is_alone,
+            10074,
+            "replicas > 1 not supported in non-clustered mode",
+        )
+        yield (
+            config.num_replicas > max(stream.num_replicas, 1),
+            10126,
+            "consumer config replica count exceeds parent stream",
+        )
+        yield (
+            target and self.stream.accepted.matches(target),
+            10081,
+            "consumer deliver subject forms a cycle",
+        )
         if target and config.name not in self.by_name:
             yield (reason := self.stream.host.outlet.streams.refusal(target)), 10112, reason
         if stream.retention != "workqueue":
@@ -255,19 +327,37 @@ class Consumers:
         needs_ack = "consumer in pull mode requires explicit ack policy on workqueue stream"
         yield config.ack_policy == "none" and not target, 10084, needs_ack
         yield config.ack_policy != "explicit", 10098, "workqueue stream requires explicit ack"
-        yield config.deliver_policy != "all", 10101, "consumer must be deliver all on workqueue stream"
+        yield (
+            config.deliver_policy != "all",
+            10101,
+            "consumer must be deliver all on workqueue stream",
+        )
         has_others = len(self) > (config.name in self.by_name)
-        yield has_others and not config.filters, 10099, "multiple non-filtered consumers not allowed on workqueue stream"
+        yield (
+            has_others and not config.filters,
+            10099,
+            "multiple non-filtered consumers not allowed on workqueue stream",
+        )
 
-    def next_author(self, consumer: Consumer, config: ConsumerConfig, author: Author | None) -> Author | None:
+    def next_author(
+        self, consumer: Consumer, config: ConsumerConfig, author: Author | None
+    ) -> Author | None:
         """The author after a CONSUMER.CREATE of this user. A repetition takes over only a consumer that has stopped."""
         old = consumer.head.author
-        return author if config != consumer.config or old is None or self._refusal(config, old) else old
+        return (
+            author
+            if config != consumer.config or old is None or self._refusal(config, old)
+            else old
+        )
 
-    def update(self, consumer: Consumer, config: ConsumerConfig, author: Author | None, done: Done) -> None:
+    def update(
+        self, consumer: Consumer, config: ConsumerConfig, author: Author | None, done: Done
+    ) -> None:
         """Change the configuration and the author. `done` runs when they are durable."""
         old, old_head = consumer.config, consumer.head
-        if (more := config.filter_tokens - old.filter_tokens) > 0 and not self.items.has_room(old_head.account, more):
+        if (more := config.filter_tokens - old.filter_tokens) > 0 and not self.items.has_room(
+            old_head.account, more
+        ):
             raise _no_room()
         enforce(update_rules(old, config))
         if config.deliver_subject != old.deliver_subject and consumer.sender.has_client():
@@ -279,7 +369,9 @@ class Consumers:
             if failure is not None and not consumer.is_closed:
                 row = self.store.head(config.name)
                 stored = row if row is not None and row.number == head.number else old_head
-                self._configure(consumer, msgspec.json.decode(stored.config, type=ConsumerConfig), stored)
+                self._configure(
+                    consumer, msgspec.json.decode(stored.config, type=ConsumerConfig), stored
+                )
             elif config.filters != old.filters:
                 self.cleaner.asks_by_filter |= len(consumer.unacked) > 0
                 search()
@@ -304,7 +396,12 @@ class Consumers:
 
     def reset(self, old: Consumer, seq: int, done: Done) -> Consumer:
         """Replace a consumer with one that begins at this sequence, and has delivered nothing."""
-        consumer = Consumer(self, old.config, msgspec.structs.replace(old.head, number=secrets.randbits(62)), Unacked(seq - 1))
+        consumer = Consumer(
+            self,
+            old.config,
+            msgspec.structs.replace(old.head, number=secrets.randbits(62)),
+            Unacked(seq - 1),
+        )
         search = self.cleaner.search_for(old)
         self._close(old, is_deleted=False, successor=consumer)
 
@@ -334,12 +431,16 @@ class Consumers:
         if consumer.has_rows:
             self._removing += 1
             self.store.stage_head(consumer.name, None)
-            self.store.commit.then(self._on_removed, consumer, search, on_deleted if is_stored else ignore_result)
+            self.store.commit.then(
+                self._on_removed, consumer, search, on_deleted if is_stored else ignore_result
+            )
         if not is_stored:
             search()
             on_deleted(None)
 
-    def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, search: Callable[[], None], done: Done) -> None:
+    def _on_removed(
+        self, failure: Mq9Error | None, consumer: Consumer, search: Callable[[], None], done: Done
+    ) -> None:
         self._removing -= 1
         if failure is None:
             self.cleaner.numbers.append(consumer.head.number)
@@ -406,7 +507,10 @@ class Consumers:
 
     def has_absent_clients(self) -> bool:
         """Whether a pull request waits for a client that may be moving to another broker."""
-        return any(isinstance(each.sender, Pull) and each.sender.has_absent for each in self.by_name.values())
+        return any(
+            isinstance(each.sender, Pull) and each.sender.has_absent
+            for each in self.by_name.values()
+        )
 
     def save(self) -> None:
         """Stage all changes now, because the partition closes or moves."""

@@ -14,19 +14,35 @@ if TYPE_CHECKING:
 def deliver_burst(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
     """Send up to `room` messages, if the consumer has no special rules for them. Returns their number and size."""
     count = size = 0
-    while count < room and size < bytes_max and (sent := _deliver(consumer, room - count, bytes_max - size, now_s))[0]:
+    while (
+        count < room
+        and size < bytes_max
+        and (sent := _deliver(consumer, room - count, bytes_max - size, now_s))[0]
+    ):
         count, size = count + sent[0], size + sent[1]
     return count, size
 
 
 def _deliver(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
     """`deliver_burst` for one block of the backlog."""
-    sender, unacked, backlog, config = consumer.sender, consumer.unacked, consumer.backlog, consumer.config
-    if backlog.count < 2 or not isinstance(sender, Pull) or unacked.due.count or config.headers_only:
+    sender, unacked, backlog, config = (
+        consumer.sender,
+        consumer.unacked,
+        consumer.backlog,
+        consumer.config,
+    )
+    if (
+        backlog.count < 2
+        or not isinstance(sender, Pull)
+        or unacked.due.count
+        or config.headers_only
+    ):
         return 0, 0
     to, wanted = sender.only_request(now_s)
     room = min(room, wanted)
-    receive = consumer.stream.host.outlet.only_receiver(to, consumer.ack_start) if room > 1 else None
+    receive = (
+        consumer.stream.host.outlet.only_receiver(to, consumer.ack_start) if room > 1 else None
+    )
     if receive is None or backlog.first() <= unacked.after:
         return 0, 0
     seqs = backlog.lowest(room)

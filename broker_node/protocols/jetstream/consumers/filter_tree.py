@@ -73,7 +73,9 @@ class FilterTree:
             for parent in parents:
                 children = parent.children
                 level += (
-                    children.values() if token in (b"*", b">") else [children[each] for each in (token, b"*") if each in children]
+                    children.values()
+                    if token in (b"*", b">")
+                    else [children[each] for each in (token, b"*") if each in children]
                 )
                 yield children.get(b">", _PASSED)
         while level:

@@ -24,7 +24,11 @@ class IntoStreams:
     """With grants, no stream gets deliveries: its readers may lack the right to read the stream of the consumer."""
 
     def __init__(
-        self, outlet: Outlet, directory: Directory, access: AccessControl, store: Callable[[Publish, bytes, Replied], None]
+        self,
+        outlet: Outlet,
+        directory: Directory,
+        access: AccessControl,
+        store: Callable[[Publish, bytes, Replied], None],
     ) -> None:
         self._outlet, self._directory, self._access, self._store = outlet, directory, access, store
         self._unconfirmed: Counter[bytes] = Counter()  # bytes, by subject
@@ -32,7 +36,11 @@ class IntoStreams:
 
     def stream_of(self, to: bytes) -> bytes:
         """The stream that stores deliveries to this subject; empty if there is none."""
-        return b"" if to.startswith(INBOX_PREFIX) or self._access.has_grants() else self._directory.stream_of(to)
+        return (
+            b""
+            if to.startswith(INBOX_PREFIX) or self._access.has_grants()
+            else self._directory.stream_of(to)
+        )
 
     def has_subscriber(self, to: bytes) -> bool:
         """As for a subscription, a subject with a wildcard does not start a push consumer."""
@@ -41,7 +49,11 @@ class IntoStreams:
     def refusal(self, to: bytes) -> str:
         """Why the stream that names this subject gets no deliveries; empty if it does, or if there is none."""
         is_refused = self._directory.has_literal(to) and not self.stream_of(to)
-        return "with grants, or through an inbox, a consumer cannot deliver into a stream: use `sources`" if is_refused else ""
+        return (
+            "with grants, or through an inbox, a consumer cannot deliver into a stream: use `sources`"
+            if is_refused
+            else ""
+        )
 
     def is_ready(self, to: bytes) -> bool:
         return self._unconfirmed.get(to, 0) < _WINDOW_BYTES
@@ -53,10 +65,20 @@ class IntoStreams:
             return False
         _, _, origin, _, _, seq, _, time_ns, _ = reply.split(b".")
         stored, time = (
-            StoredMessage(create_ms=0, expires_ms=0, header=header, key=b"", tags=b"", reply=subject, payload=payload),
+            StoredMessage(
+                create_ms=0,
+                expires_ms=0,
+                header=header,
+                key=b"",
+                tags=b"",
+                reply=subject,
+                payload=payload,
+            ),
             timestamp(int(time_ns) // MILLISECOND_NS),
         )
-        if header := for_next_stream(with_place(stored, origin.decode(), int(seq), time, b""), [*passed_in(header), origin]):
+        if header := for_next_stream(
+            with_place(stored, origin.decode(), int(seq), time, b""), [*passed_in(header), origin]
+        ):
             size = memory_of(copy := Publish(to, subject, header, payload))
             self._unconfirmed[to] += size
             self._store(copy, stream, partial(self._on_stored, to, size))

@@ -30,7 +30,9 @@ def moved_status(messages: int, size_bytes: int, names: str = "", rest: bytes = 
     return MOVED + _PENDING % (messages, size_bytes) + line + b"\r\n"
 
 
-def next_request(to: bytes, header: bytes, sub: Subscription, access: ClientAccess | None) -> Publish | None:
+def next_request(
+    to: bytes, header: bytes, sub: Subscription, access: ClientAccess | None
+) -> Publish | None:
     """The request that replaces this status for a subscription. None: the subscription gets the status."""
     pull = value(header, "mq9-pull")
     names, _, rest = pull.partition(b" ")

@@ -115,11 +115,21 @@ class Outlet:
     def only_receiver(self, to: bytes, reply: bytes) -> Callable[[Parts], None] | None:
         """What delivers many messages with reply subjects like this one, if only one subscription gets them, and is ready."""
         match = self._match(to)
-        if len(match.plain) != 1 or match.queues or (self.others is not None and self.others.has_interest(to)):
+        if (
+            len(match.plain) != 1
+            or match.queues
+            or (self.others is not None and self.others.has_interest(to))
+        ):
             return None
         [sub] = match.plain
         receive = getattr(sub.client, "receive_parts", None)  # of a session
-        if receive is None or sub.limit or not _may_read(sub, reply) or not _client(sub).is_ready() or self.streams.stream_of(to):
+        if (
+            receive is None
+            or sub.limit
+            or not _may_read(sub, reply)
+            or not _client(sub).is_ready()
+            or self.streams.stream_of(to)
+        ):
             return None
         return partial(receive, sub)
 
@@ -132,7 +142,11 @@ class Outlet:
     def has_subscriber(self, to: bytes, queue: bytes = b"") -> bool:
         """`has_interest` without subscriptions with wildcards. With `queue`, only the members of this group count."""
         match = self._match(to)
-        if any(sub.subject == to and queue in (b"", sub.queue) for subs in (match.plain, *match.queues) for sub in subs):
+        if any(
+            sub.subject == to and queue in (b"", sub.queue)
+            for subs in (match.plain, *match.queues)
+            for sub in subs
+        ):
             return True
         return (self.others is not None and self.others.has_subscriber(to, queue)) or (
             not queue and self.streams.has_subscriber(to)
@@ -140,7 +154,11 @@ class Outlet:
 
     def is_ready(self, to: bytes) -> bool:
         """Whether the subscribers can take more. If not, the watchers of the subject are called when they can."""
-        return self.is_ready_here(to) and self.streams.is_ready(to) and (self.others is None or self.others.is_ready(to))
+        return (
+            self.is_ready_here(to)
+            and self.streams.is_ready(to)
+            and (self.others is None or self.others.is_ready(to))
+        )
 
     def watch(self, to: bytes, callback: Callable[[], None]) -> None:
         """Call `callback` when `has_interest` or `is_ready` may have changed; never during another call of this class."""
@@ -163,11 +181,20 @@ class Outlet:
             match = self._matches[to] = self._sublist.select(to, lambda sub: _may_get(sub, to))
         return match
 
-    def _is_turn_here(self, others: OtherBrokers, to: bytes, members: tuple[Subscription, ...]) -> bool:
+    def _is_turn_here(
+        self, others: OtherBrokers, to: bytes, members: tuple[Subscription, ...]
+    ) -> bool:
         """Every member of a queue group has the same chance, on whatever broker it is."""
-        return self._random() * (len(members) + others.count_members(to, members[0].queue)) < len(members)
+        return self._random() * (len(members) + others.count_members(to, members[0].queue)) < len(
+            members
+        )
 
-    def deliver(self, message: Outgoing, plain: Iterable[Subscription], queues: Iterable[tuple[Subscription, ...]]) -> bool:
+    def deliver(
+        self,
+        message: Outgoing,
+        plain: Iterable[Subscription],
+        queues: Iterable[tuple[Subscription, ...]],
+    ) -> bool:
         """Deliver to subscriptions of this broker. Returns whether one has got the message."""
         to, subject, reply, header, payload = message
         receivers = [sub for sub in plain if _may_read(sub, reply)]
@@ -181,7 +208,9 @@ class Outlet:
                 if not reply and header.startswith(_STATUS):
                     self._deliver_status(message, sub)
                 else:
-                    sub.client.receive(sub, to if isinstance(sub.client, Port) else subject, reply, header, payload)
+                    sub.client.receive(
+                        sub, to if isinstance(sub.client, Port) else subject, reply, header, payload
+                    )
             except Exception:  # a bug in one receiver must not keep the message from the others
                 log.exception("a bug in a subscriber")
         return bool(receivers)
@@ -190,7 +219,9 @@ class Outlet:
         client = _client(sub)
         if isinstance(client, Port) and not message.payload:
             return
-        if message.header.startswith(MOVED) and (request := next_request(message.to, message.header, sub, client.access)):
+        if message.header.startswith(MOVED) and (
+            request := next_request(message.to, message.header, sub, client.access)
+        ):
             # the partition may be closing now
             self._hooks.call_soon(partial(self._pull_again, client, request))
         else:
@@ -203,7 +234,11 @@ class Outlet:
     def deliver_from_other(self, message: Outgoing, queues: list[bytes], *, is_plain: bool) -> None:
         """Deliver the message of a consumer on another broker, which has chosen the queue groups."""
         match = self._match(message.to)
-        self.deliver(message, match.plain if is_plain else (), [each for each in match.queues if each[0].queue in queues])
+        self.deliver(
+            message,
+            match.plain if is_plain else (),
+            [each for each in match.queues if each[0].queue in queues],
+        )
 
     def is_ready_here(self, to: bytes) -> bool:
         """`is_ready` for the subscriptions of this broker."""
@@ -261,13 +296,17 @@ class Outlet:
             prefixes, self._due_prefixes = tuple(self._due_prefixes), set()
             for to in list(self._watchers if prefixes else due):
                 yield
-                for callback in list(self._watchers.get(to, ())) if to in due or to.startswith(prefixes) else ():
+                for callback in (
+                    list(self._watchers.get(to, ())) if to in due or to.startswith(prefixes) else ()
+                ):
                     if callback in self._watchers.get(to, ()):  # an earlier one may have ended it
                         callback()
                         yield
 
 
-def awaited(to: bytes, plain: Sequence[Sub], queues: Sequence[Sequence[Sub]]) -> list[Sequence[Sub]]:
+def awaited(
+    to: bytes, plain: Sequence[Sub], queues: Sequence[Sequence[Sub]]
+) -> list[Sequence[Sub]]:
     """A consumer waits until one member of each of these groups is ready. A subscriber with a wildcard cannot stop the others."""
     groups: list[Sequence[Sub]] = [(sub,) for sub in plain if sub.subject == to]
     if not queues:

@@ -51,7 +51,11 @@ class Priorities:
         if not 0 <= claim.rank <= _RANK_MAX:
             return f"400 Bad Request - Priority must be between 0 and {_RANK_MAX}"
         if config.priority_groups and claim.group not in config.priority_groups:
-            return "400 Bad Request - Invalid Priority Group" if claim.group else "400 Bad Request - Priority Group missing"
+            return (
+                "400 Bad Request - Invalid Priority Group"
+                if claim.group
+                else "400 Bad Request - Priority Group missing"
+            )
         return "423 Nats-Pin-Id mismatch" if self.is_outdated(claim) else ""
 
     def is_outdated(self, claim: Claim) -> bool:
@@ -68,13 +72,20 @@ class Priorities:
         if consumer.config.priority_policy == "prioritized":
             return claim.rank
         if claim.min_pending > 0 or claim.min_ack_pending > 0:
-            is_behind = 0 < claim.min_pending <= consumer.backlog.count or 0 < claim.min_ack_pending <= len(consumer.unacked.open)
+            is_behind = (
+                0 < claim.min_pending <= consumer.backlog.count
+                or 0 < claim.min_ack_pending <= len(consumer.unacked.open)
+            )
             return 0 if is_behind else None
         return 0 if claim.pin == self.pin else None
 
     def pin_for_message(self) -> str:
         """The id that the next message must show; empty with the other policies."""
-        return (self.pin or secrets.token_hex(11)) if self._consumer.config.priority_policy == "pinned_client" else ""
+        return (
+            (self.pin or secrets.token_hex(11))
+            if self._consumer.config.priority_policy == "pinned_client"
+            else ""
+        )
 
     def on_sent(self, claim: Claim, pin: str, now_s: float) -> None:
         """A request has got a message with this id."""
@@ -96,7 +107,11 @@ class Priorities:
             self.pin = ""
             group = consumer.config.priority_groups[0]
             consumer.advise(
-                "ADVISORY.CONSUMER.UNPINNED", "advisory.v1.consumer_group_unpinned", account=_ACCOUNT, group=group, reason=reason
+                "ADVISORY.CONSUMER.UNPINNED",
+                "advisory.v1.consumer_group_unpinned",
+                account=_ACCOUNT,
+                group=group,
+                reason=reason,
             )
             consumer.wake()
 
@@ -110,6 +125,10 @@ class Priorities:
     def info(self) -> dict[str, Any]:
         """The fields for CONSUMER.INFO."""
         consumer = self._consumer
-        pinned = {"pinned_client_id": self.pin, "pinned_ts": consumer.stream.time_of(self._pinned_ms)} if self.pin else {}
+        pinned = (
+            {"pinned_client_id": self.pin, "pinned_ts": consumer.stream.time_of(self._pinned_ms)}
+            if self.pin
+            else {}
+        )
         groups = consumer.config.priority_groups
         return {"priority_groups": [{"group": groups[0], **pinned}]} if groups else {}

@@ -57,7 +57,13 @@ class _Body(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     mq9_user: str | None = None  # see moved_pulls.py
 
     def claim(self) -> Claim:
-        return Claim(self.group or "", self.min_pending or 0, self.min_ack_pending or 0, self.priority or 0, self.id or "")
+        return Claim(
+            self.group or "",
+            self.min_pending or 0,
+            self.min_ack_pending or 0,
+            self.priority or 0,
+            self.id or "",
+        )
 
 
 _bodies: Final = msgspec.json.Decoder(_Body)
@@ -137,7 +143,10 @@ class Pull:
             else:
                 request = next(iter(self._requests))
                 self._end(request)
-            self._send_end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
+            self._send_end(
+                request,
+                status("409 Consumer Deleted") if is_deleted else self._moved_status(request),
+            )
             yield _REQUEST_ROWS
 
     def hand_over(self, successor: Consumer) -> Work:
@@ -160,7 +169,12 @@ class Pull:
         consumer = self._consumer
         if consumer.partition.shard is None:
             return moved_status(request.messages, request.size)
-        return moved_status(request.messages, request.size, f"{consumer.stream.name}.{consumer.name}", self._rest(request))
+        return moved_status(
+            request.messages,
+            request.size,
+            f"{consumer.stream.name}.{consumer.name}",
+            self._rest(request),
+        )
 
     def _rest(self, request: _Request) -> bytes:
         """The body of a request for what is missing."""
@@ -168,7 +182,9 @@ class Pull:
         rest = msgspec.structs.replace(body, batch=request.messages, max_bytes=request.size or None)
         rest.mq9_user = None if request.permit is None else request.permit.author.name
         if (body.expires or 0) > 0:
-            rest.expires = max(1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS)))
+            rest.expires = max(
+                1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS))
+            )
             rest.idle_heartbeat = min(body.idle_heartbeat or 0, rest.expires // 2) or None
         return msgspec.json.encode(rest)
 
@@ -189,14 +205,20 @@ class Pull:
             self._send_status(to, status(f"400 Bad Request - {' '.join(failure.text.split())}"))
             return
         claim = body.claim()
-        if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._make_room(account):
+        if (
+            refusal := self.priorities.refusal(claim)
+            or self._refusal(body)
+            or self._make_room(account)
+        ):
             # this client would repeat its request at once
             if not (body.idle_heartbeat and refusal == _NO_ROOM):
                 self._send_status(to, status(refusal))
             return
         request = self._new_request(to, body, claim, account, now_s)
         if author is not None:
-            request.permit = DeliveryPermit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to)
+            request.permit = DeliveryPermit(
+                consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to
+            )
         self.priorities.on_request(claim, now_s)
         if to in self._absent:  # the client has returned, and asks again by itself
             self._end_absence(self._absent[to])
@@ -227,14 +249,18 @@ class Pull:
         self._subjects[request.to] = self._subjects.get(request.to, 0) + 1
         self._outlet.watch(request.to, self._consumer.wake)
 
-    def _new_request(self, to: bytes, body: _Body, claim: Claim, account: str, now_s: float) -> _Request:
+    def _new_request(
+        self, to: bytes, body: _Body, claim: Claim, account: str, now_s: float
+    ) -> _Request:
         return _Request(
             to=to,
             messages=max(body.batch or 1, 1),
             size=max(body.max_bytes or 0, 0),
             is_no_wait=bool(body.no_wait),
             expires_s=now_s + body.expires / SECOND_NS if body.expires else inf,
-            heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
+            heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN)
+            if body.idle_heartbeat
+            else inf,
             sent_s=now_s,
             claim=claim if self._consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
             body=body,
@@ -274,19 +300,29 @@ class Pull:
         consumer = self._consumer
         if self._requests and not consumer.owner.items.has_room(account):
             return _NO_ROOM
-        limit = min(consumer.config.max_waiting, _RANKED_MAX if consumer.config.priority_groups else CONSUMER_WAITING_MAX)
+        limit = min(
+            consumer.config.max_waiting,
+            _RANKED_MAX if consumer.config.priority_groups else CONSUMER_WAITING_MAX,
+        )
         if len(self._requests) >= limit:
             self._drop_abandoned()
         return "" if len(self._requests) < limit or self._displace(account) else _NO_ROOM
 
     def _drop_abandoned(self) -> None:
-        gone = (each for each in islice(self._requests, _RANKED_MAX) if not self._outlet.has_interest(each.to))
+        gone = (
+            each
+            for each in islice(self._requests, _RANKED_MAX)
+            if not self._outlet.has_interest(each.to)
+        )
         for request in list(islice(gone, _STEP_REQUESTS)):
             self._end(request)
 
     def _displace(self, account: str) -> bool:
         """End a request that lacks a right, or one of the user who has most. So a single user can have all places."""
-        counts, stopped = Counter(map(attrgetter("account"), self._requests)), self._consumer.stopped
+        counts, stopped = (
+            Counter(map(attrgetter("account"), self._requests)),
+            self._consumer.stopped,
+        )
         [(largest, most)] = counts.most_common(1)
         found = [each for each in self._requests if each.permit in stopped] if stopped else []
         if not found and most > counts[account] + 1:
@@ -298,7 +334,9 @@ class Pull:
     def has_client(self) -> bool:
         """Whether a client waits for messages. Ends the first requests if no client has subscribed to their replies."""
         for _ in range(_STEP_REQUESTS):
-            if not self._requests or self._outlet.has_interest((request := next(iter(self._requests))).to):
+            if not self._requests or self._outlet.has_interest(
+                (request := next(iter(self._requests))).to
+            ):
                 break
             self._set_aside(request)
         else:
@@ -337,7 +375,9 @@ class Pull:
         """No client gets the replies now. One that connects again expects its request to continue."""
         consumer, to = self._consumer, request.to
         self._end(request)
-        has_room = to not in self._absent and len(self._absent) < min(consumer.config.max_waiting, _RANKED_MAX)
+        has_room = to not in self._absent and len(self._absent) < min(
+            consumer.config.max_waiting, _RANKED_MAX
+        )
         if consumer.partition.shard is not None and has_room and not self._outlet.has_interest(to):
             self._absent[to] = request
             request.on_interest = partial(self._resume, request)
@@ -371,7 +411,11 @@ class Pull:
     def is_ready(self, now_s: float) -> bool:
         """Whether a request can take a message now. This request is then the first one."""
         requests, before = self._requests, len(self._requests)
-        while requests and (request := next(iter(requests))).expires_s <= now_s and request.timer is not None:
+        while (
+            requests
+            and (request := next(iter(requests))).expires_s <= now_s
+            and request.timer is not None
+        ):
             # its timer is late
             self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))
             if before - len(requests) >= _STEP_REQUESTS:
@@ -390,14 +434,18 @@ class Pull:
 
     def _can_take(self, request: _Request) -> bool:
         permit = request.permit
-        return (permit is None or (permit not in self._consumer.stopped and permit.check())) and self._outlet.is_ready(request.to)
+        return (
+            permit is None or (permit not in self._consumer.stopped and permit.check())
+        ) and self._outlet.is_ready(request.to)
 
     def _choose(self) -> bool:
         """`is_ready` with priorities."""
         best: tuple[int, _Request] | None = None
         for request in list(self._requests):
             if self.priorities.is_outdated(request.claim):
-                self._end(request, _ENDED % (b"423 Nats-Wrong-Pin-Id", request.messages, request.size))
+                self._end(
+                    request, _ENDED % (b"423 Nats-Wrong-Pin-Id", request.messages, request.size)
+                )
                 continue
             rank = self.priorities.rank(request.claim)
             if rank is not None and (best is None or rank < best[0]) and self._can_take(request):
@@ -408,14 +456,19 @@ class Pull:
             self._requests.move_to_end(best[1], last=False)
         return best is not None
 
-    def send(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float) -> bool:
+    def send(
+        self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float
+    ) -> bool:
         """Offer a message to the first request. Returns whether it has taken it; if not, it has ended."""
         request = next(iter(self._requests))
         if pin := self.priorities.pin_for_message():
             header = (header[:-2] or b"NATS/1.0\r\n") + b"Nats-Pin-Id: %b\r\n\r\n" % pin.encode()
         size = len(subject) + len(reply) + len(header) + len(payload)
         if 0 < request.size < size:
-            self._end(request, _ENDED % (b"409 Message Size Exceeds MaxBytes", request.messages, request.size))
+            self._end(
+                request,
+                _ENDED % (b"409 Message Size Exceeds MaxBytes", request.messages, request.size),
+            )
             return False
         if not self._outlet.send(request.to, subject, reply, header, payload):
             self._set_aside(request)
@@ -428,14 +481,20 @@ class Pull:
         self._wanted -= 1
         request.sent_s, request.has_messages = now_s, True
         if is_full or not request.messages:
-            self._end(request, _ENDED % (b"409 Batch Completed", 0, request.size) if request.size else b"")
+            self._end(
+                request, _ENDED % (b"409 Batch Completed", 0, request.size) if request.size else b""
+            )
         else:
             self._requests.move_to_end(request)
         return True
 
     def only_request(self, now_s: float) -> tuple[bytes, int]:
         """The only reply subject, and how many messages of any size its first request takes. Otherwise these are 0."""
-        if len(self._subjects) != 1 or self._consumer.config.priority_groups or not self.check_rights():
+        if (
+            len(self._subjects) != 1
+            or self._consumer.config.priority_groups
+            or not self.check_rights()
+        ):
             return b"", 0
         request = next(iter(self._requests))
         return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
@@ -454,8 +513,16 @@ class Pull:
     def tick(self, now_s: float) -> float:
         """End a step: requests with `no_wait` end if there are no more messages. Each request has a timer of its own."""
         consumer = self._consumer
-        if self._no_wait and consumer.is_filled and (not consumer.available or consumer.is_blocked or consumer.pause_s()):
-            ended = [each for each in self._no_wait if each.is_served and (each.has_messages or each.expires_s == inf)]
+        if (
+            self._no_wait
+            and consumer.is_filled
+            and (not consumer.available or consumer.is_blocked or consumer.pause_s())
+        ):
+            ended = [
+                each
+                for each in self._no_wait
+                if each.is_served and (each.has_messages or each.expires_s == inf)
+            ]
             for request in ended[:_STEP_REQUESTS]:
                 self._end(request, status("404 No Messages"))
             if len(ended) > _STEP_REQUESTS:
@@ -463,7 +530,11 @@ class Pull:
         return min(self._again_s, self.priorities.tick(now_s))
 
     def _set_timer(self, request: _Request) -> None:
-        due_s = min(request.expires_s, request.sent_s + request.heartbeat_s, self._consumer.now_s() + _WAIT_S_MAX)
+        due_s = min(
+            request.expires_s,
+            request.sent_s + request.heartbeat_s,
+            self._consumer.now_s() + _WAIT_S_MAX,
+        )
         request.timer = self._consumer.partition.timers.at(due_s, self._on_timer, request)
 
     def _on_timer(self, request: _Request) -> None:
@@ -478,7 +549,9 @@ class Pull:
         if request.sent_s + request.heartbeat_s <= now_s:
             request.sent_s = now_s
             if request.permit is None or request.permit.check():
-                self._send_status(request.to, HEARTBEAT % (unacked.consumer_seq, unacked.after, b""))
+                self._send_status(
+                    request.to, HEARTBEAT % (unacked.consumer_seq, unacked.after, b"")
+                )
         self._set_timer(request)
 
 
@@ -486,4 +559,6 @@ def _duration(time_ns: int) -> str:
     if time_ns < SECOND_NS:
         return f"{time_ns / 1_000_000:g}ms"
     minutes, rest_ns = divmod(time_ns, 60 * SECOND_NS)
-    return f"{minutes // 60}h{minutes % 60}m{rest_ns / SECOND_NS:g}s".removeprefix("0h").removeprefix("0m")
+    return f"{minutes // 60}h{minutes % 60}m{rest_ns / SECOND_NS:g}s".removeprefix(
+        "0h"
+    ).removeprefix("0m")

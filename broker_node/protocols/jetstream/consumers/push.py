@@ -14,7 +14,9 @@ from mq9.limits import CONSUMER_FLOW_BYTES
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
-HEARTBEAT: Final = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: %d\r\nNats-Last-Stream: %d\r\n%b\r\n"
+HEARTBEAT: Final = (
+    b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: %d\r\nNats-Last-Stream: %d\r\n%b\r\n"
+)
 _FLOW_REQUEST: Final = b"NATS/1.0 100 FlowControl Request\r\n\r\n"
 _DELETED: Final = b"NATS/1.0 409 Consumer Deleted\r\n\r\n"
 _REFUSED_S_MAX: Final = 30.0  # between two offers to subscribers that may not read the stream
@@ -51,7 +53,11 @@ class Push:
             self._rate_bps, self._rate_s = consumer.config.rate_limit_bps, 0.0
         if self._permit is not None:
             self._permit.close()
-        self._permit = None if author is None else DeliveryPermit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
+        self._permit = (
+            None
+            if author is None
+            else DeliveryPermit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
+        )
 
     def check_rights(self) -> bool:
         return self._permit is None or self._permit.check()
@@ -67,7 +73,9 @@ class Push:
 
     def has_client(self) -> bool:
         """Whether a client subscribes without a wildcard. A new subscriber knows nothing of earlier flow control requests."""
-        has_interest = self._outlet.has_subscriber(self._to, self._consumer.config.deliver_group.encode())
+        has_interest = self._outlet.has_subscriber(
+            self._to, self._consumer.config.deliver_group.encode()
+        )
         if has_interest != self.is_wanted:
             self.is_wanted = has_interest
             self._sent_s = self._consumer.active_s = self._consumer.now_s()
@@ -81,7 +89,11 @@ class Push:
         """Whether this is an ordered consumer that has moved to another broker, or whose client has."""
         consumer = self._consumer
         is_ordered = consumer.config.ack_policy == "none" and not consumer.config.durable_name
-        return is_ordered and consumer.partition.shard is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
+        return (
+            is_ordered
+            and consumer.partition.shard is not None
+            and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
+        )
 
     def begin(self) -> None:
         """A step begins. Subscriptions and grants may have changed since the last one."""
@@ -92,9 +104,15 @@ class Push:
         """Whether a message can be sent now."""
         if self._is_refused or self._is_stopped or not self.is_wanted:
             return False
-        return self._flow_bytes <= CONSUMER_FLOW_BYTES and self._rate_s <= now_s and self._outlet.is_ready(self._to)
+        return (
+            self._flow_bytes <= CONSUMER_FLOW_BYTES
+            and self._rate_s <= now_s
+            and self._outlet.is_ready(self._to)
+        )
 
-    def send(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float) -> bool:
+    def send(
+        self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float
+    ) -> bool:
         """Returns whether a client gets the message."""
         if not self._outlet.send(self._to, subject, reply, header, payload):
             self._is_refused = True
@@ -111,7 +129,9 @@ class Push:
     def _ask_if_due(self) -> None:
         if not self._flow_subject and 2 * self._flow_bytes > CONSUMER_FLOW_BYTES:
             consumer = self._consumer
-            self._flow_subject = f"$JS.FC.{consumer.stream.name}.{consumer.name}.{secrets.token_hex(4)}".encode()
+            self._flow_subject = (
+                f"$JS.FC.{consumer.stream.name}.{consumer.name}.{secrets.token_hex(4)}".encode()
+            )
             self._asked_bytes = self._flow_bytes
             self._outlet.send(self._to, self._to, self._flow_subject, _FLOW_REQUEST, b"")
 
@@ -136,6 +156,14 @@ class Push:
         if self._sent_s + interval_s <= now_s:
             self._sent_s = now_s
             unacked = self._consumer.unacked
-            stalled = b"Nats-Consumer-Stalled: %b\r\n" % self._flow_subject if self._flow_subject else b""
-            self._outlet.send(self._to, self._to, b"", HEARTBEAT % (unacked.consumer_seq, unacked.after, stalled), b"")
+            stalled = (
+                b"Nats-Consumer-Stalled: %b\r\n" % self._flow_subject if self._flow_subject else b""
+            )
+            self._outlet.send(
+                self._to,
+                self._to,
+                b"",
+                HEARTBEAT % (unacked.consumer_seq, unacked.after, stalled),
+                b"",
+            )
         return min(next_s, self._sent_s + interval_s)

@@ -44,7 +44,12 @@ def resume_after(stream: Stream, config: ConsumerConfig, reply_to: bytes) -> int
 def is_undone(stream: Stream, seq: int, created_ns: bytes) -> bool:
     """Whether these parts of a reply subject are those of an undone message, whose sequence another message has got."""
     restore = stream.mailbox.definition.restore
-    if restore is None or seq <= restore.last_id or not created_ns.isdigit() or len(created_ns) > 20:
+    if (
+        restore is None
+        or seq <= restore.last_id
+        or not created_ns.isdigit()
+        or len(created_ns) > 20
+    ):
         return False
     created_ms = int(created_ns) // 1_000_000
     message = stream.read(seq) if created_ms <= restore.time_ms else None

@@ -20,7 +20,11 @@ PULL_REQUEST: Final = Activity("pull request")
 def delivery_needs(address: bytes, to: bytes) -> list[Need]:
     """To read a stream, and to publish. An inbox needs no grant, because only its client knows the name."""
     to_read = Need("receive", address)
-    return [to_read] if to.startswith(INBOX_PREFIX) else [to_read, Need("publish", to, is_unconditional=True)]
+    return (
+        [to_read]
+        if to.startswith(INBOX_PREFIX)
+        else [to_read, Need("publish", to, is_unconditional=True)]
+    )
 
 
 class DeliveryPermit:
@@ -28,7 +32,9 @@ class DeliveryPermit:
 
     __slots__ = ("_consumer", "_key", "_needs", "_stops", "author")
 
-    def __init__(self, consumer: Consumer, activity: Activity, name: str, author: Author, to: bytes) -> None:
+    def __init__(
+        self, consumer: Consumer, activity: Activity, name: str, author: Author, to: bytes
+    ) -> None:
         address = consumer.stream.mailbox.address
         self.author = author
         self._consumer, self._stops = consumer, consumer.partition.mailboxes.stops

@@ -85,10 +85,14 @@ class Unacked:
         self.redelivered += self.open[seq].deliveries == 1
         self.postpone(seq, now_s + wait_s, now_s, more_deliveries=1)
 
-    def postpone(self, seq: int, due_s: float, sent_s: float = inf, more_deliveries: int = 0) -> None:
+    def postpone(
+        self, seq: int, due_s: float, sent_s: float = inf, more_deliveries: int = 0
+    ) -> None:
         """Set the time of the next delivery of an open message."""
         old = self.open[seq]
-        self.open[seq] = message = Delivered(due_s, seq, seq, old.offset, old.deliveries + more_deliveries, sent_s)
+        self.open[seq] = message = Delivered(
+            due_s, seq, seq, old.offset, old.deliveries + more_deliveries, sent_s
+        )
         self.changed.add(seq)
         self._answered = max(self._answered, seq)
         self.due.discard(seq)
@@ -124,7 +128,11 @@ class Unacked:
         """The first unfinished messages up to a sequence."""
         found = list(islice(self.open, max(0, min(limit, last + 1 - next(iter(self.open), 0)))))
         del found[bisect_right(found, last) :]
-        return [*islice(filter(last.__ge__, self.exhausted), limit), *found][:limit] if self.exhausted else found
+        return (
+            [*islice(filter(last.__ge__, self.exhausted), limit), *found][:limit]
+            if self.exhausted
+            else found
+        )
 
     # --- Time -----------------------------------------------------------------------------------------------------
 
@@ -149,7 +157,11 @@ class Unacked:
         expired: list[int] = []
         while limit > 0 and self.next_deadline_s() <= now_s:
             message = heappop(self._deadlines)
-            expired += [seq for seq in range(message.first, message.last + 1) if self.open.get(seq) is message]
+            expired += [
+                seq
+                for seq in range(message.first, message.last + 1)
+                if self.open.get(seq) is message
+            ]
             limit -= 1 + message.last - message.first
         self.due.add_all(expired)
         return expired
@@ -179,5 +191,9 @@ class Unacked:
         end = self.saved = max(start, self._answered, until) if self.open else self.after
         if start < end and next(iter(self.open), inf) <= end:
             new = range(start + 1, end + 1)
-            changed.update(self.open.keys() & new if end - start < len(self.open) else filter(new.__contains__, self.open))
+            changed.update(
+                self.open.keys() & new
+                if end - start < len(self.open)
+                else filter(new.__contains__, self.open)
+            )
         return changed

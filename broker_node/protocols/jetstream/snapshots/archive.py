@@ -35,7 +35,9 @@ class Start(_Record, tag=0):
     """`positions` are those of a mirror or of sources: see `stored_positions`."""
 
     created_ms: Time  # broker time: copies recognise their origin by this number
-    positions: Annotated[list[tuple[bytes, Count, Count]], msgspec.Meta(max_length=STREAM_POSITIONS_MAX)]
+    positions: Annotated[
+        list[tuple[bytes, Count, Count]], msgspec.Meta(max_length=STREAM_POSITIONS_MAX)
+    ]
 
 
 class SavedConsumer(_Record, tag=1):
@@ -79,11 +81,17 @@ def restore_failed(reason: object) -> JetStreamError:
 
 def _frame_head(content: bytes | bytearray) -> bytes:
     checksum = crc32c(content)
-    return _FRAME.pack(_UNCOMPRESSED | len(content) + 4 << 8, (checksum >> 15 | checksum << 17) + 0xA282EAD8 & 0xFFFFFFFF)
+    return _FRAME.pack(
+        _UNCOMPRESSED | len(content) + 4 << 8,
+        (checksum >> 15 | checksum << 17) + 0xA282EAD8 & 0xFFFFFFFF,
+    )
 
 
 def _frames(content: bytes) -> bytes:
-    parts = [content[start : start + _FRAME_BYTES_MAX] for start in range(0, len(content), _FRAME_BYTES_MAX)]
+    parts = [
+        content[start : start + _FRAME_BYTES_MAX]
+        for start in range(0, len(content), _FRAME_BYTES_MAX)
+    ]
     return b"".join([_frame_head(part) + part for part in parts])
 
 
@@ -93,7 +101,9 @@ BEGINNING: Final = b"\xff\6\0\0S2sTwO" + _frames(b"mq9 stream 1\n")
 
 def encode(records: list[Record]) -> bytes:
     """The next part of an archive."""
-    return _frames(b"".join([len(each).to_bytes(4) + each for each in map(msgspec.msgpack.encode, records)]))
+    return _frames(
+        b"".join([len(each).to_bytes(4) + each for each in map(msgspec.msgpack.encode, records)])
+    )
 
 
 class Decoder:
@@ -112,10 +122,14 @@ class Decoder:
         """The records that are complete now, and None for each frame. Raises 10062."""
         frames, content, expected = self._frames, self._content, self._expected
         if not expected.startswith(data[: len(expected)]):
-            raise restore_failed("mq9 restores only its own archives; for data of nats-server, see docs/connect/jetstream.md")
+            raise restore_failed(
+                "mq9 restores only its own archives; for data of nats-server, see docs/connect/jetstream.md"
+            )
         self._expected = expected[len(data) :]
         frames += data[len(expected) :]
-        while len(frames) >= (end := 4 + min(int.from_bytes(frames[1:4], "little"), 4 + _FRAME_BYTES_MAX)):
+        while len(frames) >= (
+            end := 4 + min(int.from_bytes(frames[1:4], "little"), 4 + _FRAME_BYTES_MAX)
+        ):
             if frames[: _FRAME.size] != _frame_head(part := frames[_FRAME.size : end]):
                 raise restore_failed("the archive is damaged: wrong checksum")
             content += part
@@ -125,6 +139,8 @@ class Decoder:
                 try:
                     record = _decode(content[4:end])
                 except msgspec.DecodeError as failure:
-                    raise restore_failed(f"the archive is damaged, or from a later release: {failure}") from None
+                    raise restore_failed(
+                        f"the archive is damaged, or from a later release: {failure}"
+                    ) from None
                 del content[:end]
                 yield record

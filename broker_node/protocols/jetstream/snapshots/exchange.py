@@ -37,7 +37,9 @@ class Exchange(ABC):
     def find(cls, stream: Stream | None, wanted: bytes) -> Self | None:
         """The one with this id, if it has not ended."""
         listeners = stream.listeners if stream is not None else []
-        return next((each for each in listeners if isinstance(each, cls) and each.id == wanted), None)
+        return next(
+            (each for each in listeners if isinstance(each, cls) and each.id == wanted), None
+        )
 
     def begin(self, **fields: object) -> None:
         """`fields` are for the advisory. Raises 10167."""
@@ -50,7 +52,11 @@ class Exchange(ABC):
         """It has this memory from now on. Raises 10167."""
         shares, more = self.stream.host.batch_bytes, _BASE_BYTES + size_bytes - self._held_bytes
         if more > 0 and not shares.has_room(self.account, more):
-            raise JetStreamError(429, 10167, "too many requests: no memory for further snapshots, restores and batches")
+            raise JetStreamError(
+                429,
+                10167,
+                "too many requests: no memory for further snapshots, restores and batches",
+            )
         shares.add(self.account, more)
         self._held_bytes += more
 
@@ -58,7 +64,9 @@ class Exchange(ABC):
         if self.active_s + STREAM_SNAPSHOT_IDLE_S <= self.clock.monotonic_s():
             self.end(JetStreamError(408, 10064, "No Flow Response"))
         else:
-            self._timer = self.stream.partition.timers.at(self.active_s + STREAM_SNAPSHOT_IDLE_S, self._watch)
+            self._timer = self.stream.partition.timers.at(
+                self.active_s + STREAM_SNAPSHOT_IDLE_S, self._watch
+            )
 
     def end(self, failure: Mq9Error | None) -> None:
         """Only the first call counts."""
@@ -69,7 +77,10 @@ class Exchange(ABC):
         stream.host.batch_bytes.add(self.account, -self._held_bytes)
         # the stream may iterate over the old list
         stream.listeners = [each for each in stream.listeners if each is not self]
-        self._advise("complete", {"start": self._start, "end": timestamp(self.clock.real_ms())} | self.on_ended(failure))
+        self._advise(
+            "complete",
+            {"start": self._start, "end": timestamp(self.clock.real_ms())} | self.on_ended(failure),
+        )
 
     @abstractmethod
     def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
@@ -78,7 +89,14 @@ class Exchange(ABC):
     def _advise(self, event: str, fields: dict[str, object]) -> None:
         kind, name = f"{self.word}_{event}", self.stream.name
         subject = f"ADVISORY.STREAM.{kind.upper()}.{name}"
-        advise(self.stream.partition, subject, f"advisory.v1.{kind}", stream=name, client={"acc": "$G"}, **fields)
+        advise(
+            self.stream.partition,
+            subject,
+            f"advisory.v1.{kind}",
+            stream=name,
+            client={"acc": "$G"},
+            **fields,
+        )
 
     def on_stored(self, first: int, last: int) -> None:
         return  # only `on_closed` matters

@@ -30,12 +30,21 @@ from broker_node.protocols.jetstream.snapshots.archive import (
     restore_failed,
 )
 from broker_node.protocols.jetstream.snapshots.exchange import Exchange
-from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, StreamConfig, fields_in, restored_config
+from broker_node.protocols.jetstream.streams.config import (
+    MILLISECOND_NS,
+    StreamConfig,
+    fields_in,
+    restored_config,
+)
 from broker_node.protocols.jetstream.streams.copies import stage_position
 from broker_node.protocols.jetstream.streams.errors import converted
 from broker_node.protocols.jetstream.streams.storing import check_message, check_room, stage_id
 from broker_node.protocols.jetstream.streams.stream import Stream
-from broker_node.protocols.jetstream.streams.stream_headers import is_marker, options_in, without_status
+from broker_node.protocols.jetstream.streams.stream_headers import (
+    is_marker,
+    options_in,
+    without_status,
+)
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.access.policy import OPERATOR
@@ -45,8 +54,12 @@ from mq9.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
 from mq9.protocol.headers import with_lines
 
 # The archive of a user loses the headers that only a broker writes.
-OF_USER: Final = Origin(name="an archive", permits=None, grant="publish", policy="again", is_counted=True)
-OF_OPERATOR: Final = Origin(name="an archive", permits=None, grant=None, policy="again", is_clean=True)
+OF_USER: Final = Origin(
+    name="an archive", permits=None, grant="publish", policy="again", is_counted=True
+)
+OF_OPERATOR: Final = Origin(
+    name="an archive", permits=None, grant=None, policy="again", is_clean=True
+)
 
 _CREATED: Final = "io.nats.jetstream.api.v1.stream_create_response"  # the type of the last reply
 _CONSUMER_ROWS: Final = 20  # to create a consumer takes as long as to read so many rows
@@ -69,14 +82,24 @@ def on_restore(request: Request, call: Call) -> None:
         return {"deliver_subject": f"{request.subject.decode()}.{restore.id.decode()}"}
 
     def create(config: StreamConfig) -> None:
-        streams.create_hidden(config, request.account, request.author, partial(finish, request, partial(begin, config)))
+        streams.create_hidden(
+            config,
+            request.account,
+            request.author,
+            partial(finish, request, partial(begin, config)),
+        )
 
     if not call.rest:
         with_config(request, call, restored_config(request.payload), create)
     elif (restore := Restore.find(streams.get(call.stream), call.rest)) is not None:
         restore.on_chunk(request)
     else:
-        _refuse(request, restore_failed("it has ended after an error, a pause or a change of the leader; repeat it"))
+        _refuse(
+            request,
+            restore_failed(
+                "it has ended after an error, a pause or a change of the leader; repeat it"
+            ),
+        )
 
 
 def _refuse(request: Request, failure: Mq9Error) -> None:
@@ -93,14 +116,23 @@ class Restore(Exchange):
     def __init__(self, stream: Stream, request: Request, config: StreamConfig) -> None:
         super().__init__(stream, request)
         self._config, self._decoder = config, Decoder()
-        self._origin = OF_OPERATOR if self.author is None or self.author.name == OPERATOR.principal.name else OF_USER
+        self._origin = (
+            OF_OPERATOR
+            if self.author is None or self.author.name == OPERATOR.principal.name
+            else OF_USER
+        )
         self._consumers: list[SavedConsumer] = []
         self._records = self._received_bytes = self._consumer_bytes = 0
         self._is_busy = self._is_complete = False
 
     def on_chunk(self, request: Request) -> None:
-        if self._is_busy or (request.author and request.author.name) != (self.author and self.author.name):
-            self._on_done(request, restore_failed("one user must send the chunks, and wait for the reply to each"))
+        if self._is_busy or (request.author and request.author.name) != (
+            self.author and self.author.name
+        ):
+            self._on_done(
+                request,
+                restore_failed("one user must send the chunks, and wait for the reply to each"),
+            )
             return
         self._is_busy, self.author = True, request.author
         steps = self._take(request.payload) if request.payload else self._add_consumers(request)
@@ -119,7 +151,9 @@ class Restore(Exchange):
             self._is_busy = False
             request.respond(b"")
         else:
-            self.stream.owner.change(self.stream, self._config, self.author, partial(self._on_done, request))
+            self.stream.owner.change(
+                self.stream, self._config, self.author, partial(self._on_done, request)
+            )
 
     def _on_done(self, request: Request, failure: Mq9Error | None) -> None:
         self.end(failure)
@@ -127,7 +161,9 @@ class Restore(Exchange):
             _refuse(request, failure)
             return
         streams = self.stream.owner
-        streams.host.directory.when_known(partial(finish, request, lambda: {"type": _CREATED} | streams.info(self.stream), None))
+        streams.host.directory.when_known(
+            partial(finish, request, lambda: {"type": _CREATED} | streams.info(self.stream), None)
+        )
 
     def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
         self.stream.owner.discard_unfinished(self.stream)
@@ -141,15 +177,24 @@ class Restore(Exchange):
         for record in self._decoder.feed(chunk):
             if record is not None:
                 self._apply(record)
-            yield 1 + (len(record.payload) // SCAN_ROW_BYTES if isinstance(record, SavedMessage) else 0)
+            yield 1 + (
+                len(record.payload) // SCAN_ROW_BYTES if isinstance(record, SavedMessage) else 0
+            )
 
     def _apply(self, record: Record) -> None:
         stream, mailbox = self.stream, self.stream.mailbox
-        _check(not self._is_complete and isinstance(record, Start) == (not self._records), "order of the records")
+        _check(
+            not self._is_complete and isinstance(record, Start) == (not self._records),
+            "order of the records",
+        )
         if isinstance(record, SavedMessage):
             self._add_message(record)
         elif isinstance(record, SavedConsumer):
-            _check(len(self._consumers) < STREAM_CONSUMERS_MAX and not len(record.unacked) % UNACKED.size, "consumers")
+            _check(
+                len(self._consumers) < STREAM_CONSUMERS_MAX
+                and not len(record.unacked) % UNACKED.size,
+                "consumers",
+            )
             self._consumers.append(record)
             self._consumer_bytes += len(record.config) + len(record.unacked)
         elif isinstance(record, Start):
@@ -163,12 +208,20 @@ class Restore(Exchange):
 
     def _time_of(self, time_ms: int) -> int:
         """The times of a stream never decrease, also for later publications."""
-        return max(min(stored_ms(self.clock, time_ms), self.clock.wall_ms()), self.stream.mailbox.last_ms, 1)
+        return max(
+            min(stored_ms(self.clock, time_ms), self.clock.wall_ms()),
+            self.stream.mailbox.last_ms,
+            1,
+        )
 
     def _add_message(self, saved: SavedMessage) -> None:
         stream, mailbox, subject = self.stream, self.stream.mailbox, saved.subject
         header = saved.header and without_status(saved.header)
-        is_readable = subject.split() == [subject] and all(subject.split(b".")) and header[-4:] in (b"", b"\r\n\r\n")
+        is_readable = (
+            subject.split() == [subject]
+            and all(subject.split(b"."))
+            and header[-4:] in (b"", b"\r\n\r\n")
+        )
         _check(is_readable and saved.seq > mailbox.last_id, f"message {saved.seq}")
         if len(saved.payload) > stream.partition.settings.max_payload:
             raise restore_failed(f"message {saved.seq} is larger than --max-payload")
@@ -188,12 +241,17 @@ class Restore(Exchange):
         if is_marker(header) and not is_marker(new.header):
             new = replace(new, header=with_lines(new.header, b"KV-Operation: PURGE\r\n"))
         expires_ms = saved.expires_ms and max(stored_ms(self.clock, saved.expires_ms), 1)
-        message = stream.record_of(subject, new, 0)._replace(create_ms=self._time_of(saved.create_ms), expires_ms=expires_ms)
+        message = stream.record_of(subject, new, 0)._replace(
+            create_ms=self._time_of(saved.create_ms), expires_ms=expires_ms
+        )
         check_room(stream, message, b"")
         mailbox.last_id, options = saved.seq - 1, options_in(new.header)
         stream.writer.add(message)
         stream.writer.last_msg_id = options.get(b"Nats-Msg-Id", b"")
-        if message.create_ms + stream.config.duplicate_window // MILLISECOND_NS > self.clock.wall_ms():
+        if (
+            message.create_ms + stream.config.duplicate_window // MILLISECOND_NS
+            > self.clock.wall_ms()
+        ):
             stage_id(stream, message, options, saved.seq)
         if saved.due_ms and self._config.allow_msg_schedules:
             stream.scheduler.restore(saved.seq, options, saved.due_ms, self.author)
@@ -204,7 +262,9 @@ class Restore(Exchange):
         # the last message was removed, and its sequence must not be used again
         if end.last_seq > mailbox.last_id:
             mailbox.last_id = end.last_seq - 1
-            message = stream.new_message(b"removed", b"", b"")._replace(create_ms=self._time_of(end.last_ms))
+            message = stream.new_message(b"removed", b"", b"")._replace(
+                create_ms=self._time_of(end.last_ms)
+            )
             stream.writer.remove(Entry(stream.writer.add(message), message))
 
     def _add_consumers(self, request: Request) -> Work:
@@ -215,17 +275,24 @@ class Restore(Exchange):
             config = parse_config(fields_in(saved.config), limits)
             config.num_replicas = min(config.num_replicas, self._config.num_replicas)
             check_config(config, limits)
-            _check(bool(config.name) and stream.consumers.get(config.name) is None, "name of a consumer")
+            _check(
+                bool(config.name) and stream.consumers.get(config.name) is None,
+                "name of a consumer",
+            )
             if to := config.deliver_subject.encode():
                 check_target(request, to)
-                if refusal := stream.partition.mailboxes.access.refusal(self.author, delivery_needs(request.argument, to)):
+                if refusal := stream.partition.mailboxes.access.refusal(
+                    self.author, delivery_needs(request.argument, to)
+                ):
                     raise error("FORBIDDEN", reason=refusal.reason)
             unacked = Unacked(saved.after)
             yield from self._read_unacked(saved, unacked)
             yield from stream.consumers.check(config)
             if not stream.host.consumer_items.has_room(self.account, len(unacked)):
                 raise error("LIMIT_EXCEEDED", reason="messages that consumers have delivered")
-            consumer = stream.consumers.create(config, self.account, self.author, ignore_result, b"")
+            consumer = stream.consumers.create(
+                config, self.account, self.author, ignore_result, b""
+            )
             consumer.unacked = unacked  # it searches its backlog in a later turn
             consumer.save(None, is_complete=True)
             yield _CONSUMER_ROWS + config.filter_tokens + len(unacked)
@@ -233,11 +300,17 @@ class Restore(Exchange):
     def _read_unacked(self, saved: SavedConsumer, unacked: Unacked) -> Work:
         unacked.consumer_seq, previous, now_s = saved.consumer_seq, 0, self.clock.monotonic_s()
         for seq, consumer_seq, deliveries, wait_s in UNACKED.iter_unpack(saved.unacked):
-            is_possible = deliveries and 0 < consumer_seq <= saved.consumer_seq and (0 <= wait_s < _WAIT_S_MAX or wait_s == inf)
+            is_possible = (
+                deliveries
+                and 0 < consumer_seq <= saved.consumer_seq
+                and (0 <= wait_s < _WAIT_S_MAX or wait_s == inf)
+            )
             _check(is_possible and previous < seq <= saved.after, "state of a consumer")
             previous = seq
             if self.stream.seqs_after(seq - 1, 1) == [seq]:
-                unacked.restore(Delivered(now_s + wait_s, seq, seq, consumer_seq - seq, deliveries, inf))
+                unacked.restore(
+                    Delivered(now_s + wait_s, seq, seq, consumer_seq - seq, deliveries, inf)
+                )
                 unacked.changed.add(seq)
             yield 1
 

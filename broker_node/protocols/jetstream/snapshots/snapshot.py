@@ -31,7 +31,12 @@ from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import ALL, is_literal, is_valid
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_COPY_BYTES, STREAM_SNAPSHOT_WINDOW_BYTES_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import (
+    STREAM_COPY_BYTES,
+    STREAM_SNAPSHOT_WINDOW_BYTES_MAX,
+    STREAM_STEP_ROWS,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 
 # In place of a consumer in the reply subject of a chunk. So the outlet gives chunks only to clients that may read the stream.
 NO_CONSUMER: Final = "/snapshot"
@@ -55,9 +60,15 @@ class _Asked(msgspec.Struct, forbid_unknown_fields=True):
 
 def on_snapshot(request: Request, call: Call) -> None:
     """Reply with the configuration and the state. The archive follows."""
-    stream, asked = request.partition.parts[Streams].find(call.stream), typed(fields_in(request.payload), _Asked)
+    stream, asked = (
+        request.partition.parts[Streams].find(call.stream),
+        typed(fields_in(request.payload), _Asked),
+    )
     to = asked.deliver_subject.encode()
-    if not (is_valid(to) and is_literal(to) and to.split() == [to]) or len(to) > STREAM_SUBJECT_BYTES_MAX:
+    if (
+        not (is_valid(to) and is_literal(to) and to.split() == [to])
+        or len(to) > STREAM_SUBJECT_BYTES_MAX
+    ):
         raise JetStreamError(400, 10015, "deliver subject not valid")
 
     def start() -> None:
@@ -72,7 +83,9 @@ def on_snapshot(request: Request, call: Call) -> None:
 
 def on_confirmed(request: Request, call: Call) -> None:
     """The client has got a chunk."""
-    if (snapshot := Snapshot.find(request.partition.parts[Streams].find(call.stream), call.rest)) is not None:
+    if (
+        snapshot := Snapshot.find(request.partition.parts[Streams].find(call.stream), call.rest)
+    ) is not None:
         snapshot.on_confirmed()
     if request.reply_to:
         request.respond(b"")
@@ -85,11 +98,19 @@ class Snapshot(Exchange):
 
     def __init__(self, stream: Stream, request: Request, asked: _Asked) -> None:
         super().__init__(stream, request)
-        self._asked, self._to, self._outlet = asked, asked.deliver_subject.encode(), stream.host.outlet
+        self._asked, self._to, self._outlet = (
+            asked,
+            asked.deliver_subject.encode(),
+            stream.host.outlet,
+        )
         self._reply = JS_ACK_PREFIX + f"{stream.name}.{NO_CONSUMER}.".encode() + self.id
-        self._chunk_bytes = min(max(asked.chunk_size, _CHUNK_BYTES_MIN), stream.partition.settings.max_payload)
+        self._chunk_bytes = min(
+            max(asked.chunk_size, _CHUNK_BYTES_MIN), stream.partition.settings.max_payload
+        )
         # for chunks
-        self._room = max(min(asked.window_size, STREAM_SNAPSHOT_WINDOW_BYTES_MAX) // self._chunk_bytes, 1)
+        self._room = max(
+            min(asked.window_size, STREAM_SNAPSHOT_WINDOW_BYTES_MAX) // self._chunk_bytes, 1
+        )
         self._patient_until_s = self.active_s + _SUBSCRIBE_S
         self._unsent, self._parts = bytearray(BEGINNING), self._read()
         self._records = 0
@@ -109,7 +130,11 @@ class Snapshot(Exchange):
         self._patience.cancel()
         self._outlet.unwatch(self._to, self._wake)
         self._unsent, self._parts = bytearray(), iter(())
-        status = "204" if failure is None else f"{min(converted(failure).status, 500)} {' '.join(failure.text.split())}"
+        status = (
+            "204"
+            if failure is None
+            else f"{min(converted(failure).status, 500)} {' '.join(failure.text.split())}"
+        )
         self._outlet.send(self._to, self._to, b"", f"NATS/1.0 {status}\r\n\r\n".encode(), b"")
         return {} if failure is None else {"error": failure.text}
 
@@ -120,7 +145,10 @@ class Snapshot(Exchange):
 
     def _on_turn(self) -> None:
         self._is_awake = False
-        is_awaited = self._outlet.has_subscriber(self._to) or self.clock.monotonic_s() >= self._patient_until_s
+        is_awaited = (
+            self._outlet.has_subscriber(self._to)
+            or self.clock.monotonic_s() >= self._patient_until_s
+        )
         if not self.is_ended and is_awaited and self._room and self._outlet.is_ready(self._to):
             self.active_s = self.clock.monotonic_s()
             self._wake()
@@ -137,9 +165,13 @@ class Snapshot(Exchange):
             self.hold(len(unsent))
         elif not unsent:
             self.end(None)
-        elif refusal := stream.partition.mailboxes.access.refusal(self.author, delivery_needs(stream.mailbox.address, self._to)):
+        elif refusal := stream.partition.mailboxes.access.refusal(
+            self.author, delivery_needs(stream.mailbox.address, self._to)
+        ):
             raise error("FORBIDDEN", reason=refusal.reason)
-        elif self._outlet.send(self._to, self._to, self._reply, b"", bytes(unsent[: self._chunk_bytes])):
+        elif self._outlet.send(
+            self._to, self._to, self._reply, b"", bytes(unsent[: self._chunk_bytes])
+        ):
             del unsent[: self._chunk_bytes]
             self._room -= 1
         else:
@@ -153,17 +185,27 @@ class Snapshot(Exchange):
         yield [Start(stream.mailbox.definition.created_ms, stored_positions(stream))]
         for name in () if self._asked.no_consumers else stream.consumers.names():
             consumer = stream.consumers.get(name)
-            yield from self._read_consumer(consumer) if consumer is not None and consumer.config.is_stored else [[]]
+            yield from (
+                self._read_consumer(consumer)
+                if consumer is not None and consumer.config.is_stored
+                else [[]]
+            )
         position, last = 0, stream.last_seq
         limit = last + stream.messages + _NEW_MESSAGES_MAX
         can_replace = stream.config.max_msgs_per_subject > 0 or stream.config.allow_rollup_hdrs
         # a key that changes meanwhile must not be missing
         while position < (stream.last_seq if can_replace else last):
             if position > limit:
-                raise JetStreamError(500, 10064, "snapshot failed: the stream changes faster than the client reads")
+                raise JetStreamError(
+                    500, 10064, "snapshot failed: the stream changes faster than the client reads"
+                )
             entries, end = stream.read_after(position, ALL, STREAM_STEP_ROWS, STREAM_COPY_BYTES)
-            if self._asked.jsck and sum(seq <= end for seq in stream.seqs_after(position, STREAM_STEP_ROWS)) > len(entries):
-                raise JetStreamError(500, 10064, "snapshot failed: a message is damaged; run `mq9 verify`")
+            if self._asked.jsck and sum(
+                seq <= end for seq in stream.seqs_after(position, STREAM_STEP_ROWS)
+            ) > len(entries):
+                raise JetStreamError(
+                    500, 10064, "snapshot failed: a message is damaged; run `mq9 verify`"
+                )
             position = end
             yield list(map(self._saved, entries))
         yield [End(position, shown_ms(self.clock, stream.mailbox.last_ms), self._records)]
@@ -171,15 +213,22 @@ class Snapshot(Exchange):
     def _saved(self, entry: Entry) -> Record:
         seq, message = entry
         times = shown_ms(self.clock, message.create_ms), shown_ms(self.clock, message.expires_ms)
-        due_ms = self.stream.scheduler.stored_due_ms(seq) if b"Nats-Schedule:" in message.header else 0
+        due_ms = (
+            self.stream.scheduler.stored_due_ms(seq) if b"Nats-Schedule:" in message.header else 0
+        )
         return SavedMessage(seq, *times, message.reply, message.header, message.payload, due_ms)
 
     def _read_consumer(self, consumer: Consumer) -> Iterator[list[Record]]:
         unacked, now_s, rows = consumer.unacked, self.clock.monotonic_s(), bytearray()
-        head, messages = (consumer.head.config, unacked.after, unacked.consumer_seq), {**unacked.open, **unacked.exhausted}
+        head, messages = (
+            (consumer.head.config, unacked.after, unacked.consumer_seq),
+            {**unacked.open, **unacked.exhausted},
+        )
         for count, seq in enumerate(sorted(messages), 1):
             message = messages[seq]
-            rows += UNACKED.pack(seq, seq + message.offset, message.deliveries, max(message.due_s - now_s, 0))
+            rows += UNACKED.pack(
+                seq, seq + message.offset, message.deliveries, max(message.due_s - now_s, 0)
+            )
             if not count % STREAM_STEP_ROWS:
                 yield []
         yield [SavedConsumer(*head, bytes(rows))]

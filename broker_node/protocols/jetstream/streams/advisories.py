@@ -21,12 +21,24 @@ def advise(partition: Partition, event: str, kind: str, **fields: object) -> Non
     host, subject = partition.parts[StreamHost], f"$JS.EVENT.{event}".encode()
     if not host.is_wanted(subject):
         return
-    head = {"type": f"io.nats.jetstream.{kind}", "id": secrets.token_hex(11), "timestamp": timestamp(partition.clock.real_ms())}
+    head = {
+        "type": f"io.nats.jetstream.{kind}",
+        "id": secrets.token_hex(11),
+        "timestamp": timestamp(partition.clock.real_ms()),
+    }
     message = Publish(subject, b"", b"", msgspec.json.encode(head | fields))
     partition.timers.at(partition.clock.monotonic_s(), host.publish, message, Terms())
 
 
-def advise_stream(partition: Partition, name: str, action: Literal["create", "modify", "delete"]) -> None:
+def advise_stream(
+    partition: Partition, name: str, action: Literal["create", "modify", "delete"]
+) -> None:
     """Report that the change of a stream is durable."""
     event = {"create": "CREATED", "modify": "UPDATED", "delete": "DELETED"}[action]
-    advise(partition, f"ADVISORY.STREAM.{event}.{name}", "advisory.v1.stream_action", stream=name, action=action)
+    advise(
+        partition,
+        f"ADVISORY.STREAM.{event}.{name}",
+        "advisory.v1.stream_action",
+        stream=name,
+        action=action,
+    )

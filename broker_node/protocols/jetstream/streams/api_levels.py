@@ -22,11 +22,18 @@ _LEVELS: Final = {
 def check_required_level(header: bytes) -> None:
     """Raise 10185 if the header block of a request demands more than mq9 supports."""
     level = header.partition(_HEADER)[2].partition(b"\r\n")[0].strip()
-    if level and not (level.isdigit() and len(level) <= _LEVEL_DIGITS_MAX and int(level) <= API_LEVEL):
-        raise JetStreamError(412, 10185, f"JetStream minimum api level required: mq9 has level {API_LEVEL}")
+    if level and not (
+        level.isdigit() and len(level) <= _LEVEL_DIGITS_MAX and int(level) <= API_LEVEL
+    ):
+        raise JetStreamError(
+            412, 10185, f"JetStream minimum api level required: mq9 has level {API_LEVEL}"
+        )
 
 
 def with_levels(config: dict[str, Any]) -> dict[str, Any]:
     """The configuration of a stream as a reply shows it. The levels in its metadata are not stored."""
     required = max((level for field, level in _LEVELS.items() if config.get(field)), default=0)
-    return config | {"metadata": config.get("metadata", {}) | {"_nats.req.level": str(required), "_nats.level": str(API_LEVEL)}}
+    return config | {
+        "metadata": config.get("metadata", {})
+        | {"_nats.req.level": str(required), "_nats.level": str(API_LEVEL)}
+    }

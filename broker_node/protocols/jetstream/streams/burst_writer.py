@@ -21,7 +21,15 @@ Admit = Callable[[StoredMessage, int, int], bool]
 class BurstWriter:
     """One burst: `stage`, and then `commit` if it has taken messages."""
 
-    __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_removed_bytes", "_stream", "first")
+    __slots__ = (
+        "_added",
+        "_added_bytes",
+        "_changes",
+        "_removed",
+        "_removed_bytes",
+        "_stream",
+        "first",
+    )
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -47,7 +55,9 @@ class BurstWriter:
         if len(self._added) < len(burst):
             with suppress(Mq9Error):  # a damaged row: the usual way reports it
                 self._stage_each(messages[len(self._added) :], admit, oldest)
-            for subject in [subject for subject, changing in self._changes.items() if not changing.steps]:
+            for subject in [
+                subject for subject, changing in self._changes.items() if not changing.steps
+            ]:
                 del writer.changing[subject], self._changes[subject]
         if self._added:
             self._write(create_ms)
@@ -59,7 +69,9 @@ class BurstWriter:
         seqs = [each.last for each in self._changes.values() if 0 < each.last <= visible]
         return dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
 
-    def _stage_each(self, messages: list[StoredMessage], admit: Admit | None, oldest: dict[int, StoredMessage]) -> None:
+    def _stage_each(
+        self, messages: list[StoredMessage], admit: Admit | None, oldest: dict[int, StoredMessage]
+    ) -> None:
         writer, config, changes = self._stream.writer, self._stream.config, self._changes
         limit, staged, room_bytes = config.max_msgs_per_subject, writer.added, STREAM_STEP_BYTES
         for seq, message in enumerate(messages, self.first + len(self._added)):
@@ -69,7 +81,13 @@ class BurstWriter:
                     old = oldest.get(old_seq := changing.last) or staged.get(old_seq)
                 else:
                     old_seq, old = next(writer.oldest(message.reply, 1), (0, None))
-                if old is None or old.expires_ms or changing.total > limit or config.discard_new_per_subject or room_bytes <= 0:
+                if (
+                    old is None
+                    or old.expires_ms
+                    or changing.total > limit
+                    or config.discard_new_per_subject
+                    or room_bytes <= 0
+                ):
                     return
             if admit is not None and not admit(message, seq, changing.last):
                 return
@@ -119,7 +137,16 @@ class BurstWriter:
         stream.subjects += settle_messages(writer.changing, writer.added, self._added, True)
         for on_step in stream.watchers:
             for seq, message in self._added.items():
-                on_step(Step(seq, message, True, seq, self._changes[message.reply].durable[1], writer.size_of(message)))
+                on_step(
+                    Step(
+                        seq,
+                        message,
+                        True,
+                        seq,
+                        self._changes[message.reply].durable[1],
+                        writer.size_of(message),
+                    )
+                )
         stream.messages += count
         stream.size_bytes += self._added_bytes
         stream.partition.writer.counters.sends += count

@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.stream_writer import Step
-from broker_node.protocols.jetstream.streams.subjects import Filter, PatternSet, is_literal, is_valid
+from broker_node.protocols.jetstream.streams.subjects import (
+    Filter,
+    PatternSet,
+    is_literal,
+    is_valid,
+)
 from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -42,7 +47,9 @@ def last_staged(stream: Stream, subject: bytes) -> int:
     found = known if subject in known else search_briefly(stream, [subject])
     if found is None:
         raise JetStreamError(
-            400, 10003, f"too many subjects for a condition in a fast batch, or without {OTHER_SUBJECT.decode()}"
+            400,
+            10003,
+            f"too many subjects for a condition in a fast batch, or without {OTHER_SUBJECT.decode()}",
         )
     return found[subject]
 
@@ -67,7 +74,10 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
         bits = wanted.including(subject)
         while bits:
             pattern = numbered[(bits & -bits).bit_length() - 1]
-            newest[pattern], bits = max(newest[pattern], (writer.head(subject)[0], subject)), bits & bits - 1
+            newest[pattern], bits = (
+                max(newest[pattern], (writer.head(subject)[0], subject)),
+                bits & bits - 1,
+            )
 
     def on_step(step: Step) -> None:
         note(step.message.reply)
@@ -75,7 +85,9 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
     def read_index(pattern: bytes) -> Generator[int, None, None]:
         newest[pattern] = 0, b""
         for heads in stream.heads(Filter((pattern,))):
-            if settled := [(head.last, head.subject) for head in heads if head.subject not in writer.changing]:
+            if settled := [
+                (head.last, head.subject) for head in heads if head.subject not in writer.changing
+            ]:
                 note(max(settled)[1])
             yield STREAM_STEP_ROWS
 
@@ -89,9 +101,17 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
                 yield from read_index(pattern)
             for subject in writer.changing:
                 note(subject)
-            unknown = [pattern for pattern, (last, subject) in newest.items() if last and writer.head(subject)[0] != last]
+            unknown = [
+                pattern
+                for pattern, (last, subject) in newest.items()
+                if last and writer.head(subject)[0] != last
+            ]
             if not unknown:
                 return {pattern: last for pattern, (last, _) in newest.items()}
     finally:
         stream.watchers.remove(on_step)
-    raise JetStreamError(400, 10164, "wrong last sequence: the messages of the condition have changed during the search")
+    raise JetStreamError(
+        400,
+        10164,
+        "wrong last sequence: the messages of the condition have changed during the search",
+    )

@@ -31,7 +31,13 @@ _VALUES_MAX: Final = 32_768  # in one request, because each takes time to decode
 _REPLICAS_MAX: Final = 5
 _FIRST_SEQ_MAX: Final = 1 << 62
 NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
-_UNLIMITED: Final = ("max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size")
+_UNLIMITED: Final = (
+    "max_consumers",
+    "max_msgs",
+    "max_bytes",
+    "max_msgs_per_subject",
+    "max_msg_size",
+)
 _UNSUPPORTED: Final = ("template_owner",)
 _OMITTED_IF_EMPTY: Final = (
     "description", "no_ack", "placement", "first_seq", "discard_new_per_subject",
@@ -81,7 +87,9 @@ class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
 
     @property
     def _mappings(self) -> list[Mapping]:
-        return self.subject_transforms or ([Mapping(self.filter_subject)] if self.filter_subject else [])
+        return self.subject_transforms or (
+            [Mapping(self.filter_subject)] if self.filter_subject else []
+        )
 
     @property
     def patterns(self) -> list[bytes]:
@@ -101,7 +109,11 @@ class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     @property
     def identity(self) -> bytes:
         """What distinguishes the sources of a stream. Its hash is on disk."""
-        return b"%b %b %b" % (self.name.encode(), self.mapping_text, self.consumer.name.encode() if self.consumer else b"")
+        return b"%b %b %b" % (
+            self.name.encode(),
+            self.mapping_text,
+            self.consumer.name.encode() if self.consumer else b"",
+        )
 
 
 class _ConsumerLimits(msgspec.Struct, forbid_unknown_fields=True):
@@ -175,7 +187,11 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
 
     def as_dict(self) -> dict[str, Any]:
         """The field `config` of a reply."""
-        return {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in _OMITTED_IF_EMPTY}
+        return {
+            name: value
+            for name, value in msgspec.structs.asdict(self).items()
+            if value or name not in _OMITTED_IF_EMPTY
+        }
 
     def as_json(self) -> str:
         """The field `stream` of the MAILBOX row."""
@@ -191,7 +207,11 @@ def timestamp(time_ms: int) -> str:
     """A real time in the form of RFC 3339. 0 means none."""
     if not time_ms:
         return "0001-01-01T00:00:00Z"
-    return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec="microseconds").replace("+00:00", "Z")
+    return (
+        (_EPOCH + timedelta(milliseconds=time_ms))
+        .isoformat(timespec="microseconds")
+        .replace("+00:00", "Z")
+    )
 
 
 def milliseconds(time: datetime) -> int:
@@ -243,20 +263,36 @@ def _require(*rules: tuple[object, str]) -> None:
 
 def read_config(name: str, payload: bytes) -> StreamConfig:
     """The complete configuration in a CREATE or UPDATE of the stream `name`. Only its form and its size are checked."""
-    _require((len(payload) > limits.STREAM_CONFIG_BYTES_MAX, f"configuration exceeds {limits.STREAM_CONFIG_BYTES_MAX} bytes"))
+    _require(
+        (
+            len(payload) > limits.STREAM_CONFIG_BYTES_MAX,
+            f"configuration exceeds {limits.STREAM_CONFIG_BYTES_MAX} bytes",
+        )
+    )
     fields = fields_in(payload)
     is_pedantic = bool(fields.pop("pedantic", False))
     _require(*((field in fields, f"mq9 does not support {field}") for field in _UNSUPPORTED))
     config = typed(fields, StreamConfig)
     # both stay dictionaries, because stored ones can have any field
     typed(config.consumer_limits, _ConsumerLimits)
-    _require((typed(config.placement, _Placement).preferred, "preferred server not permitted in placement"))
+    _require(
+        (
+            typed(config.placement, _Placement).preferred,
+            "preferred server not permitted in placement",
+        )
+    )
     config.name = config.name or name
     if config.name != name:
         raise JetStreamError(400, 10056, "stream name in subject does not match request")
     _require(
-        (len(config.subjects) > limits.STREAM_SUBJECTS_MAX, f"a stream can have up to {limits.STREAM_SUBJECTS_MAX} subjects"),
-        (len(config.sources) > limits.STREAM_SOURCES_MAX, f"a stream can have up to {limits.STREAM_SOURCES_MAX} sources"),
+        (
+            len(config.subjects) > limits.STREAM_SUBJECTS_MAX,
+            f"a stream can have up to {limits.STREAM_SUBJECTS_MAX} subjects",
+        ),
+        (
+            len(config.sources) > limits.STREAM_SOURCES_MAX,
+            f"a stream can have up to {limits.STREAM_SOURCES_MAX} sources",
+        ),
     )
     _set_defaults(config, is_pedantic=is_pedantic)
     return config
@@ -269,9 +305,22 @@ def restored_config(payload: bytes) -> bytes:
 
 def while_restoring(config: StreamConfig) -> StreamConfig:
     """The configuration of a stream that neither takes, removes nor passes on messages."""
-    kept = ("name", "storage", "num_replicas", "max_consumers", "consumer_limits", "duplicate_window")
-    hidden = StreamConfig(**{name: getattr(config, name) for name in kept}, metadata={RESTORING: "true"})
-    return msgspec.structs.replace(hidden, retention="workqueue") if config.retention == "workqueue" else hidden
+    kept = (
+        "name",
+        "storage",
+        "num_replicas",
+        "max_consumers",
+        "consumer_limits",
+        "duplicate_window",
+    )
+    hidden = StreamConfig(
+        **{name: getattr(config, name) for name in kept}, metadata={RESTORING: "true"}
+    )
+    return (
+        msgspec.structs.replace(hidden, retention="workqueue")
+        if config.retention == "workqueue"
+        else hidden
+    )
 
 
 def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
@@ -297,27 +346,41 @@ def _forbid_correction(is_needed: object, reason: str) -> None:
         raise JetStreamError(400, 10157, f"pedantic mode: {reason}")
 
 
-def _set_republish_defaults(config: StreamConfig, republish: Republish, *, is_pedantic: bool) -> None:
+def _set_republish_defaults(
+    config: StreamConfig, republish: Republish, *, is_pedantic: bool
+) -> None:
     """From `>` to `>` is no cycle if a transform changes all subjects of the stream."""
     _forbid_correction(is_pedantic and not republish.src, "republish source can not be empty")
     republish.src, transform = republish.src or ">", config.subject_transform
-    if republish.src == republish.dest == ">" and transform is not None and config.subjects == [transform.src]:
+    if (
+        republish.src == republish.dest == ">"
+        and transform is not None
+        and config.subjects == [transform.src]
+    ):
         _forbid_correction(is_pedantic, "implicit republish based on subject transform")
         republish.src = republish.dest = transform.dest
 
 
 def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
     for field in _UNLIMITED:
-        _forbid_correction(is_pedantic and getattr(config, field) < -1, f"{field} must be set to -1")
+        _forbid_correction(
+            is_pedantic and getattr(config, field) < -1, f"{field} must be set to -1"
+        )
         setattr(config, field, max(getattr(config, field), -1))
     if not config.origins:
         config.subjects = config.subjects or [config.name]
         is_shortened = not config.duplicate_window and 0 < config.max_age < _WINDOW_NS
-        _forbid_correction(is_pedantic and is_shortened, "duplicate window cannot be bigger than max age")
-        config.duplicate_window = config.duplicate_window or min(config.max_age or _WINDOW_NS, _WINDOW_NS)
+        _forbid_correction(
+            is_pedantic and is_shortened, "duplicate window cannot be bigger than max age"
+        )
+        config.duplicate_window = config.duplicate_window or min(
+            config.max_age or _WINDOW_NS, _WINDOW_NS
+        )
     if config.republish is not None:
         _set_republish_defaults(config, config.republish, is_pedantic=is_pedantic)
-    config.metadata = {key: value for key, value in config.metadata.items() if not key.startswith("_nats.")}
+    config.metadata = {
+        key: value for key, value in config.metadata.items() if not key.startswith("_nats.")
+    }
     config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
     if config.persist_mode == "default":
         config.persist_mode = ""
@@ -331,40 +394,76 @@ def _allow_needed_features(config: StreamConfig, *, is_pedantic: bool) -> None:
         config.allow_rollup_hdrs, config.deny_purge = True, False
     if config.subject_delete_marker_ttl > 0:
         is_complete = config.allow_msg_ttl and config.allow_rollup_hdrs
-        _require((is_pedantic and not is_complete, "subject delete markers need allow_msg_ttl and allow_rollup_hdrs"))
+        _require(
+            (
+                is_pedantic and not is_complete,
+                "subject delete markers need allow_msg_ttl and allow_rollup_hdrs",
+            )
+        )
         if not config.allow_rollup_hdrs:
             config.allow_rollup_hdrs, config.deny_purge = True, False
         config.allow_msg_ttl = True
 
 
 def _check(config: StreamConfig) -> None:
-    name, window, marker_ttl = config.name, config.duplicate_window, config.subject_delete_marker_ttl
+    name, window, marker_ttl = (
+        config.name,
+        config.duplicate_window,
+        config.subject_delete_marker_ttl,
+    )
     name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
     per_subject, is_counter = config.discard_new_per_subject, config.allow_msg_counter
     # a seal sets it, whatever the stream has
     discards_new = config.discard == "new" and not config.sealed
     _require(
-        (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
+        (
+            not name or NOT_IN_NAMES & set(name),
+            "stream name is required and can not contain '.', '*', '>', '~' or spaces",
+        ),
         (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),
-        (len(config.description.encode()) > description_max, f"stream description is longer than {description_max} bytes"),
+        (
+            len(config.description.encode()) > description_max,
+            f"stream description is longer than {description_max} bytes",
+        ),
         (config.num_replicas > _REPLICAS_MAX, f"maximum replicas is {_REPLICAS_MAX}"),
         (config.first_seq > _FIRST_SEQ_MAX, f"maximum first_seq is {_FIRST_SEQ_MAX}"),
-        (config.mirror_direct and config.mirror is None, "stream has no mirror but does have mirror direct"),
+        (
+            config.mirror_direct and config.mirror is None,
+            "stream has no mirror but does have mirror direct",
+        ),
         (config.max_age < 0, "max age can not be negative"),
         (0 < config.max_age < _DURATION_NS_MIN, "max age needs to be >= 100ms"),
         (window < 0, "duplicates window can not be negative"),
         (0 < config.max_age < window, "duplicates window can not be larger then max age"),
         (0 < window < _DURATION_NS_MIN, "duplicates window needs to be >= 100ms"),
         (config.deny_purge and config.allow_rollup_hdrs, "roll-ups require the purge permission"),
-        (per_subject and config.discard != "new", "discard new per subject requires discard new policy to be set"),
-        (per_subject and config.max_msgs_per_subject <= 0, "discard new per subject requires max msgs per subject > 0"),
-        (marker_ttl and marker_ttl < SECOND_NS, "subject delete marker TTL must be at least 1 second"),
-        (config.persist_mode and config.storage != "file", "async persist mode is only supported on file storage"),
-        (config.persist_mode and config.allow_atomic, "async persist mode is not supported with atomic batch publish"),
+        (
+            per_subject and config.discard != "new",
+            "discard new per subject requires discard new policy to be set",
+        ),
+        (
+            per_subject and config.max_msgs_per_subject <= 0,
+            "discard new per subject requires max msgs per subject > 0",
+        ),
+        (
+            marker_ttl and marker_ttl < SECOND_NS,
+            "subject delete marker TTL must be at least 1 second",
+        ),
+        (
+            config.persist_mode and config.storage != "file",
+            "async persist mode is only supported on file storage",
+        ),
+        (
+            config.persist_mode and config.allow_atomic,
+            "async persist mode is not supported with atomic batch publish",
+        ),
         (is_counter and discards_new, "counter stream cannot use discard new"),
         (is_counter and config.allow_msg_ttl, "counter stream cannot use message TTLs"),
         (is_counter and config.allow_msg_schedules, "counter stream cannot use message schedules"),
-        (is_counter and config.retention != "limits", "counter stream can only use limits retention"),
+        (
+            is_counter and config.retention != "limits",
+            "counter stream can only use limits retention",
+        ),
         (config.allow_msg_schedules and discards_new, "message scheduling cannot use discard new"),
     )
 
@@ -374,17 +473,32 @@ def _check_subjects(config: StreamConfig) -> None:
     for pattern in patterns:
         _require(
             (not is_valid(pattern), "invalid subject"),
-            (len(pattern) > limits.STREAM_SUBJECT_BYTES_MAX, f"a subject can have up to {limits.STREAM_SUBJECT_BYTES_MAX} bytes"),
+            (
+                len(pattern) > limits.STREAM_SUBJECT_BYTES_MAX,
+                f"a subject can have up to {limits.STREAM_SUBJECT_BYTES_MAX} bytes",
+            ),
         )
-        is_reserved = _RESERVED.overlapping(pattern) and not any(matches(each, pattern) for each in _EVENTS)
+        is_reserved = _RESERVED.overlapping(pattern) and not any(
+            matches(each, pattern) for each in _EVENTS
+        )
         _require(
             (pattern.startswith(b"$mq9."), "a stream can not capture the commands of mailboxes"),
-            (pattern == b">" and not config.no_ack, "capturing all subjects requires no-ack to be true"),
-            (is_reserved and not config.no_ack, "subjects that overlap with jetstream api require no-ack to be true"),
+            (
+                pattern == b">" and not config.no_ack,
+                "capturing all subjects requires no-ack to be true",
+            ),
+            (
+                is_reserved and not config.no_ack,
+                "subjects that overlap with jetstream api require no-ack to be true",
+            ),
         )
     if (pair := first_overlap(patterns)) is not None:
         first, second = map(bytes.decode, pair)
-        raise _invalid("duplicate subjects detected" if first == second else f'subject "{first}" overlaps with "{second}"')
+        raise _invalid(
+            "duplicate subjects detected"
+            if first == second
+            else f'subject "{first}" overlaps with "{second}"'
+        )
 
 
 def _check_transform(mapping: Mapping) -> None:
@@ -392,7 +506,9 @@ def _check_transform(mapping: Mapping) -> None:
         mapping.transform()
     except ValueError as failure:
         is_source = mapping.src and not is_valid(mapping.src.encode())
-        raise JetStreamError(400, 10155 if is_source else 10156, f"stream transform: {failure}") from None
+        raise JetStreamError(
+            400, 10155 if is_source else 10156, f"stream transform: {failure}"
+        ) from None
 
 
 def republished_pattern(republish: Republish) -> bytes:
@@ -429,8 +545,14 @@ def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
         (old.deny_delete and not new.deny_delete, f"{cannot} cancel deny message deletes"),
         (old.deny_purge and not new.deny_purge, f"{cannot} cancel deny purge"),
         (old.allow_msg_ttl and not new.allow_msg_ttl, "message TTL status can not be disabled"),
-        (old.allow_msg_counter != new.allow_msg_counter, f"{cannot} change message counter setting"),
-        (old.allow_msg_schedules and not new.allow_msg_schedules, "message schedules can not be disabled"),
+        (
+            old.allow_msg_counter != new.allow_msg_counter,
+            f"{cannot} change message counter setting",
+        ),
+        (
+            old.allow_msg_schedules and not new.allow_msg_schedules,
+            "message schedules can not be disabled",
+        ),
         (old.persist_mode != new.persist_mode, f"{cannot} change persist mode"),
     )
     return _sealed(new)
@@ -439,4 +561,6 @@ def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
 def _sealed(new: StreamConfig) -> StreamConfig:
     if not new.sealed:
         return new
-    return msgspec.structs.replace(new, max_age=0, discard="new", deny_delete=True, deny_purge=True, allow_rollup_hdrs=False)
+    return msgspec.structs.replace(
+        new, max_age=0, discard="new", deny_delete=True, deny_purge=True, allow_rollup_hdrs=False
+    )

@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker_node.core import STREAM_PREFIX, Activity, Table, Timer, seal, unseal
-from broker_node.protocols.jetstream.streams.config import SECOND_NS, Source, StreamConfig, milliseconds
+from broker_node.protocols.jetstream.streams.config import (
+    SECOND_NS,
+    Source,
+    StreamConfig,
+    milliseconds,
+)
 from broker_node.protocols.jetstream.streams.copy_reads import READ, Part, Read, on_read
 from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
@@ -22,7 +27,13 @@ from broker_node.protocols.jetstream.streams.stream_keys import copy_position_ke
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
 from mq9.errors import Mq9Error, error
-from mq9.limits import SCANS_S, STREAM_COPY_BYTES, STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
+from mq9.limits import (
+    SCANS_S,
+    STREAM_COPY_BYTES,
+    STREAM_COPY_RETRY_S,
+    STREAM_POSITIONS_MAX,
+    STREAM_REMOVED_ROWS,
+)
 
 if TYPE_CHECKING:
     from broker_node.core import Partition
@@ -40,25 +51,41 @@ _NO_ORIGIN_PAUSE_S_MAX: Final = 300.0  # the directory ends this pause when the 
 def check_places(partition: Partition, account: str, more: int) -> None:
     """Raise 10026 if the account cannot have so many more origins. Each causes work like a consumer, and counts as one."""
     if more > 0 and not partition.parts[StreamHost].consumer_places.has_room(account, more):
-        raise JetStreamError(400, 10026, "maximum consumers limit reached: each mirror and each source counts as a consumer")
+        raise JetStreamError(
+            400,
+            10026,
+            "maximum consumers limit reached: each mirror and each source counts as a consumer",
+        )
 
 
 def _digests(source: Source) -> list[bytes]:
-    return [hashlib.sha256(source.identity + end).digest()[:_DIGEST_BYTES] for end in (b"", b" again")]
+    return [
+        hashlib.sha256(source.identity + end).digest()[:_DIGEST_BYTES] for end in (b"", b" again")
+    ]
 
 
 def stored_positions(stream: Stream) -> list[tuple[bytes, int, int]]:
     """The arguments of `stage_position` for the present origins."""
-    keys = {digest: copy_position_key(stream.mailbox.id, digest) for each in stream.config.origins for digest in _digests(each)}
+    keys = {
+        digest: copy_position_key(stream.mailbox.id, digest)
+        for each in stream.config.origins
+        for digest in _digests(each)
+    }
     get = partial(stream.writer.store.get, Table.SUBJECT)
-    rows = {digest: PAIR.unpack(unseal(key, row)) for digest, key in keys.items() if (row := get(key)) is not None}
+    rows = {
+        digest: PAIR.unpack(unseal(key, row))
+        for digest, key in keys.items()
+        if (row := get(key)) is not None
+    }
     return [(digest, created_ms, position) for digest, (created_ms, position) in rows.items()]
 
 
 def stage_position(stream: Stream, digest: bytes, created_ms: int, position: int) -> None:
     """The origin that was created at this time is read up to `position`."""
     key = copy_position_key(stream.mailbox.id, digest[-_DIGEST_BYTES:].rjust(_DIGEST_BYTES))
-    stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position)))
+    stream.mailbox.backend.commit.batch.put(
+        Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position))
+    )
 
 
 class Copies:
@@ -73,19 +100,32 @@ class Copies:
         self.stop()
         if self._stream.is_closed:
             return
-        self._copiers = [Copier(self._stream, source, number) for number, source in enumerate(config.origins, 1)]
-        self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
+        self._copiers = [
+            Copier(self._stream, source, number) for number, source in enumerate(config.origins, 1)
+        ]
+        self._stream.host.consumer_places.add(
+            self._stream.mailbox.definition.account, len(self._copiers)
+        )
         if self._copiers and not config.sealed:
             # it may be loading
-            self._stream.host.steps.run_later(self._stream.account, partial(self._start, self._copiers))
+            self._stream.host.steps.run_later(
+                self._stream.account, partial(self._start, self._copiers)
+            )
 
     def _start(self, copiers: list[Copier]) -> None:
         if copiers is not self._copiers or self._stream.is_closed:
             return
         mailbox = self._stream.mailbox
-        first, end = copy_position_key(mailbox.id, b""), copy_position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1))
+        first, end = (
+            copy_position_key(mailbox.id, b""),
+            copy_position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1)),
+        )
         keys = mailbox.backend.store.keys(Table.SUBJECT, first, end, 2 * STREAM_POSITIONS_MAX)
-        for key in set(keys) - {key for each in copiers for key in each.keys} if len(keys) > STREAM_POSITIONS_MAX else ():
+        for key in (
+            set(keys) - {key for each in copiers for key in each.keys}
+            if len(keys) > STREAM_POSITIONS_MAX
+            else ()
+        ):
             mailbox.backend.commit.batch.delete(Table.SUBJECT, key)
         for copier in copiers:
             # then the store has the positions that earlier copiers have staged
@@ -115,14 +155,20 @@ class Copier:
         self._origin = STREAM_PREFIX + source.name.encode()
         self._writer = CopyWriter(stream, source)
         self._digest, self._again_digest = digests = _digests(source)
-        self.keys = self._key, self._again_key = [copy_position_key(stream.mailbox.id, digest) for digest in digests]
+        self.keys = self._key, self._again_key = [
+            copy_position_key(stream.mailbox.id, digest) for digest in digests
+        ]
         self.is_stopped = False
         self._lag = 0
         self._replied_s: float | None = None
         self._failure: Mq9Error | None = None
         self._pause_s = STREAM_COPY_RETRY_S
         self._timer: Timer | None = None
-        self._stop_key = SOURCE if stream.config.mirror is None else MIRROR, stream.mailbox.address, f"{number} {source.name}"
+        self._stop_key = (
+            SOURCE if stream.config.mirror is None else MIRROR,
+            stream.mailbox.address,
+            f"{number} {source.name}",
+        )
         self._needs = to_copy(stream.name, source)
 
     def stop(self) -> None:
@@ -134,13 +180,17 @@ class Copier:
     def info(self) -> dict[str, Any]:
         """The state, as STREAM.INFO shows it. `active` is the time since the last reply of the origin."""
         source, now_s = self._source, self._stream.partition.clock.monotonic_s()
-        active = -1 if self._replied_s is None else max(int((now_s - self._replied_s) * SECOND_NS), 1)
+        active = (
+            -1 if self._replied_s is None else max(int((now_s - self._replied_s) * SECOND_NS), 1)
+        )
         optional = {
             "filter_subject": source.filter_subject,
             "subject_transforms": source.subject_transforms,
             "error": self._failure and converted(self._failure).body,
         }
-        return {"name": source.name, "lag": self._lag, "active": active} | {name: each for name, each in optional.items() if each}
+        return {"name": source.name, "lag": self._lag, "active": active} | {
+            name: each for name, each in optional.items() if each
+        }
 
     def on_stored(self, failure: Mq9Error | None) -> None:
         """Nothing of this origin is staged any more."""
@@ -158,9 +208,14 @@ class Copier:
         if self.is_stopped:
             return
         is_missing = converted(failure).err_code == _NO_ORIGIN
-        is_watched = is_missing and self._stream.host.directory.watch(self._source.name, self._resume)
+        is_watched = is_missing and self._stream.host.directory.watch(
+            self._source.name, self._resume
+        )
         pause_s = min(self._pause_s, _NO_ORIGIN_PAUSE_S_MAX if is_watched else _PAUSE_S_MAX)
-        self._timer, self._pause_s = partition.timers.at(partition.clock.monotonic_s() + pause_s, self._resume), 2 * pause_s
+        self._timer, self._pause_s = (
+            partition.timers.at(partition.clock.monotonic_s() + pause_s, self._resume),
+            2 * pause_s,
+        )
 
     def _end_pause(self) -> None:
         if self._timer is not None:
@@ -173,7 +228,9 @@ class Copier:
         if self.is_stopped:
             return False
         stops = self._stream.partition.mailboxes.stops
-        if stops.permits(*self._stop_key, self._stream.mailbox.definition.author, self._needs, self._resume):
+        if stops.permits(
+            *self._stop_key, self._stream.mailbox.definition.author, self._needs, self._resume
+        ):
             return True
         self._failure = error("FORBIDDEN", reason=stops.reason(*self._stop_key))
         return False
@@ -185,7 +242,11 @@ class Copier:
         try:
             store = self._stream.writer.store
             row = store.get(Table.SUBJECT, self._key)
-            start_seq = source.opt_start_seq if source.opt_start_seq and store.get(Table.SUBJECT, self._again_key) is None else 0
+            start_seq = (
+                source.opt_start_seq
+                if source.opt_start_seq and store.get(Table.SUBJECT, self._again_key) is None
+                else 0
+            )
             created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self._key, row))
         except Mq9Error as failure:
             self._retry(failure)
@@ -229,7 +290,13 @@ class Copier:
         self._replied_s, self._failure = self._stream.partition.clock.monotonic_s(), None
         self._lag = part.remaining + len(part.messages)
         if self._stream.config.mirror is not None and part.last_seq < self._stream.last_seq:
-            self._retry(JetStreamError(500, 10029, f"the mirror is ahead of {read.origin}, which was created again or restored"))
+            self._retry(
+                JetStreamError(
+                    500,
+                    10029,
+                    f"the mirror is ahead of {read.origin}, which was created again or restored",
+                )
+            )
         elif (part.created_ms, part.position) == (read.created_ms, read.position):
             self._pause_s = STREAM_COPY_RETRY_S
             self._resume()

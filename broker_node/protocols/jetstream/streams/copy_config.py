@@ -37,10 +37,22 @@ class _Codes(NamedTuple):
 
 
 _MIRROR: Final = _Codes(
-    word="mirror", name=10142, two_filters=10150, filter=10151, destination=10154, overlap=10152, consumer=10213
+    word="mirror",
+    name=10142,
+    two_filters=10150,
+    filter=10151,
+    destination=10154,
+    overlap=10152,
+    consumer=10213,
 )
 _SOURCE: Final = _Codes(
-    word="source", name=10141, two_filters=10144, filter=10145, destination=10146, overlap=10147, consumer=10215
+    word="source",
+    name=10141,
+    two_filters=10144,
+    filter=10145,
+    destination=10146,
+    overlap=10147,
+    consumer=10215,
 )
 _NOT_IN_MIRRORS: Final = (
     ("first_seq", 10143, "have first sequence configured"),
@@ -79,7 +91,11 @@ def _is_name(name: str) -> bool:
 def _check_source(source: Source, codes: _Codes) -> None:
     word = codes.word
     if source.domain or any((source.external or {}).values()):
-        raise JetStreamError(500, 10052, f"mq9 does not support an external {word}: it has no accounts and no domains")
+        raise JetStreamError(
+            500,
+            10052,
+            f"mq9 does not support an external {word}: it has no accounts and no domains",
+        )
     source.external = source.domain = None
     if not _is_name(source.name):
         raise JetStreamError(400, codes.name, f"{word.removesuffix('e')}ed stream name is invalid")
@@ -99,10 +115,14 @@ def _check_subjects(source: Source, codes: _Codes) -> None:
         text = f"{word} with multiple subject transforms cannot also have a single subject filter"
         raise JetStreamError(400, codes.two_filters, text)
     if len(patterns) > STREAM_SOURCES_MAX:
-        raise JetStreamError(500, 10052, f"a {word} can have up to {STREAM_SOURCES_MAX} subject transforms")
+        raise JetStreamError(
+            500, 10052, f"a {word} can have up to {STREAM_SOURCES_MAX} subject transforms"
+        )
     for pattern in patterns:
         if not is_valid(pattern) or len(pattern) > STREAM_SUBJECT_BYTES_MAX:
-            raise JetStreamError(400, codes.filter, f"{word} transform source: invalid subject {pattern.decode()}")
+            raise JetStreamError(
+                400, codes.filter, f"{word} transform source: invalid subject {pattern.decode()}"
+            )
     if first_overlap(patterns) if codes is _MIRROR else has_included(patterns):
         raise JetStreamError(400, codes.overlap, f"{word} filters can not overlap")
     if {*b"\r\n\0"} & set(source.mapping_text):  # the text is in a header of each copy
@@ -115,7 +135,11 @@ def _check_subjects(source: Source, codes: _Codes) -> None:
 
 def wrong_retention(name: str, retention: str) -> JetStreamError:
     """The error for an origin that can remove a message before its copies have it."""
-    return JetStreamError(500, 10052, f"mq9 copies only from streams with the retention limits, and {name} has {retention}")
+    return JetStreamError(
+        500,
+        10052,
+        f"mq9 copies only from streams with the retention limits, and {name} has {retention}",
+    )
 
 
 def _cycle() -> JetStreamError:
@@ -133,7 +157,9 @@ class _Info(msgspec.Struct):
 class OriginCheck:
     """Compares a new configuration with the origins that exist, and with their origins. Sets `mirror_direct`."""
 
-    def __init__(self, directory: Directory, config: StreamConfig, account: str, done: Done) -> None:
+    def __init__(
+        self, directory: Directory, config: StreamConfig, account: str, done: Done
+    ) -> None:
         self._directory = directory
         self._config = config
         self._account = account
@@ -182,7 +208,11 @@ class OriginCheck:
         """Streams can be sources of each other if their filters exclude the messages that would return."""
         if source.name != self._config.name:
             return False
-        return self._config.mirror is not None or not source.patterns or any(map(own.overlapping, source.patterns))
+        return (
+            self._config.mirror is not None
+            or not source.patterns
+            or any(map(own.overlapping, source.patterns))
+        )
 
     def _obstacle(self, origin: StreamConfig) -> JetStreamError | None:
         if origin.retention != "limits":

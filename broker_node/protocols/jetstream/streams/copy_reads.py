@@ -66,7 +66,10 @@ def on_read(streams: Streams, body: bytes, done: Replied) -> None:
     """Reply to a `Read`."""
     read = msgspec.msgpack.decode(body, type=Read)
     stream = streams.get(read.origin)
-    is_current = stream is not None and (read.created_ms, read.position) == (_created_ms(stream), stream.last_seq)
+    is_current = stream is not None and (read.created_ms, read.position) == (
+        _created_ms(stream),
+        stream.last_seq,
+    )
     if stream is not None and is_current and read.may_wait:
         (stream.waiting_reads or WaitingReads(stream)).add(read, done)
     else:
@@ -97,16 +100,24 @@ def _part(stream: Stream, read: Read) -> Part:
     # a new origin has other sequences
     if not read.created_ms or read.created_ms == _created_ms(stream):
         position = max(position, read.start_seq - 1)
-    start_ms = stored_ms(stream.partition.clock, read.start_ms) if read.start_ms and not read.start_seq else 0
+    start_ms = (
+        stored_ms(stream.partition.clock, read.start_ms)
+        if read.start_ms and not read.start_seq
+        else 0
+    )
     if start_ms and not position:
         position = stream.seq_at(start_ms) - 1
-    entries, position = stream.read_after(min(position, last), wanted, STREAM_STEP_ROWS, STREAM_COPY_BYTES)
+    entries, position = stream.read_after(
+        min(position, last), wanted, STREAM_STEP_ROWS, STREAM_COPY_BYTES
+    )
     messages = [
         Original(seq, each.create_ms, each.reply, each.header, each.payload)
         for seq, each in entries
         if each.create_ms >= start_ms
     ]
-    return Part(_created_ms(stream), position, last, min(last - position, stream.messages), messages)
+    return Part(
+        _created_ms(stream), position, last, min(last - position, stream.messages), messages
+    )
 
 
 class WaitingReads:
@@ -115,7 +126,9 @@ class WaitingReads:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._reads: dict[str, list[tuple[Read, Replied]]] = {}  # by account
-        self._timer = stream.partition.timers.at(stream.partition.clock.monotonic_s() + STREAM_COPY_WAIT_S, self._end)
+        self._timer = stream.partition.timers.at(
+            stream.partition.clock.monotonic_s() + STREAM_COPY_WAIT_S, self._end
+        )
         stream.waiting_reads = self
         stream.listeners.append(self)
 

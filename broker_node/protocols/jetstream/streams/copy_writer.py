@@ -15,7 +15,11 @@ from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Sourc
 from broker_node.protocols.jetstream.streams.copy_reads import Original
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import ID_START, check_room
-from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in, without_wide_rollup
+from broker_node.protocols.jetstream.streams.stream_headers import (
+    options_in,
+    ttl_in,
+    without_wide_rollup,
+)
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from mq9.errors import Mq9Error
@@ -35,7 +39,9 @@ _TAGS: Final = headers.lines("mq9-tags")
 _OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-)[^\r\n]*")
 
 # copies.py checks that the author of the stream may read the origin.
-COPY: Final = Origin(name="a copy of a stream", permits=None, grant=None, policy="passed on", is_clean=True)
+COPY: Final = Origin(
+    name="a copy of a stream", permits=None, grant=None, policy="passed on", is_clean=True
+)
 
 
 class CopyWriter:
@@ -58,12 +64,23 @@ class CopyWriter:
         subject, new = self._subject(original.subject), self._copy_of(original)
         options = options_in(new.header) if new is not None and original.header else {}
         msg_id = options.get(b"Nats-Msg-Id", b"")
-        key, ids = ID_START + msg_id if msg_id and config.duplicate_window else b"", stream.partition.writer.ids
-        is_known = original.seq <= mailbox.last_id if is_mirror else key and ids.find(mailbox, key) is not None
+        key, ids = (
+            ID_START + msg_id if msg_id and config.duplicate_window else b"",
+            stream.partition.writer.ids,
+        )
+        is_known = (
+            original.seq <= mailbox.last_id
+            if is_mirror
+            else key and ids.find(mailbox, key) is not None
+        )
         if is_known or new is None or len(subject) > STREAM_SUBJECT_BYTES_MAX:
             return _nothing()
         if 0 < config.max_msg_size < len(original.header) + len(original.payload):
-            raise JetStreamError(400, 10054, f"message size exceeds maximum allowed: sequence {original.seq} of the origin")
+            raise JetStreamError(
+                400,
+                10054,
+                f"message size exceeds maximum allowed: sequence {original.seq} of the origin",
+            )
         message = self._message(original, subject, new, options.get(b"Nats-TTL", b""))
         rollup = options.get(b"Nats-Rollup", b"").lower() if config.allow_rollup_hdrs else b""
         rollup = rollup if rollup in (b"sub", b"all") else b""
@@ -74,7 +91,9 @@ class CopyWriter:
         seq = writer.add(message, previous)
         writer.last_msg_id = msg_id
         if key:
-            ids.stage(mailbox, key, seq, message.create_ms + config.duplicate_window // MILLISECOND_NS)
+            ids.stage(
+                mailbox, key, seq, message.create_ms + config.duplicate_window // MILLISECOND_NS
+            )
         stream.trimmer.watch_age()
         return self._remove_replaced(Entry(seq, message), rollup)
 
@@ -103,14 +122,20 @@ class CopyWriter:
         if stream.partition.mailboxes.access.has_grants():
             new = replace(new, header=without_wide_rollup(original.subject, new.header))
         passed = b" ".join([names for _, names in _PASSED.findall(new.header)]).split()
-        if stream.name.encode() in passed or self._origin in passed or len(passed) >= STREAM_COPY_HOPS_MAX:
+        if (
+            stream.name.encode() in passed
+            or self._origin in passed
+            or len(passed) >= STREAM_COPY_HOPS_MAX
+        ):
             return None
         lines = self._source_line % (original.seq, original.subject)
         lines += b"mq9-copied-from: %b\r\n" % b" ".join([*passed, self._origin])
         header = SOURCE_LINES.sub(b"", _PASSED.sub(b"", without_lines(new.header, _OF_ORIGIN)))
         return replace(new, header=with_lines(header, lines))
 
-    def _message(self, original: Original, subject: bytes, new: NewMessage, ttl: bytes) -> StoredMessage:
+    def _message(
+        self, original: Original, subject: bytes, new: NewMessage, ttl: bytes
+    ) -> StoredMessage:
         stream, ttl_s = self._stream, 0
         if ttl and stream.config.allow_msg_ttl:
             with suppress(JetStreamError):  # the origin has decided about the message
@@ -119,7 +144,9 @@ class CopyWriter:
         if stream.config.mirror is None:
             return message
         create_ms = max(original.create_ms, stream.mailbox.last_ms)
-        return message._replace(create_ms=create_ms, expires_ms=create_ms + 1000 * ttl_s if ttl_s > 0 else 0)
+        return message._replace(
+            create_ms=create_ms, expires_ms=create_ms + 1000 * ttl_s if ttl_s > 0 else 0
+        )
 
     def _remove_replaced(self, new: Entry, rollup: bytes) -> Job:
         trimmer = self._stream.trimmer
@@ -128,7 +155,11 @@ class CopyWriter:
         yield from trimmer.apply_limits(of_subjects=False)
 
     def _replaced(self, new: Entry, rollup: bytes) -> Iterator[Entry]:
-        trimmer, subject, kept = self._stream.trimmer, new.message.reply, self._stream.config.max_msgs_per_subject
+        trimmer, subject, kept = (
+            self._stream.trimmer,
+            new.message.reply,
+            self._stream.config.max_msgs_per_subject,
+        )
         if not rollup:
             return trimmer.excess_of(subject, kept) if kept > 0 else iter(())
         entries = trimmer.everything() if rollup == b"all" else trimmer.excess_of(subject, 1)

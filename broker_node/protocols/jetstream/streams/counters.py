@@ -27,7 +27,9 @@ def payload_of(total: int) -> bytes:
     return b'{"val":"%d"}' % total
 
 
-def next_total(stream: Stream, subject: bytes, payload: bytes, options: Options, earlier: int | None) -> int:
+def next_total(
+    stream: Stream, subject: bytes, payload: bytes, options: Options, earlier: int | None
+) -> int:
     """The counter after a publication. Without `earlier`, it continues from the staged state."""
     if not stream.config.allow_msg_counter:
         raise JetStreamError(400, 10168, "message counters is disabled")
@@ -42,7 +44,9 @@ def next_total(stream: Stream, subject: bytes, payload: bytes, options: Options,
         raise JetStreamError(400, 10171, _INVALID)
     total = int(text) + (_staged_total(stream, subject) if earlier is None else earlier)
     if abs(total) >= _TOO_LARGE:
-        raise JetStreamError(400, 10171, f"{_INVALID}: a counter has up to {STREAM_COUNTER_DIGITS_MAX} digits")
+        raise JetStreamError(
+            400, 10171, f"{_INVALID}: a counter has up to {STREAM_COUNTER_DIGITS_MAX} digits"
+        )
     return total
 
 
@@ -52,6 +56,10 @@ def _staged_total(stream: Stream, subject: bytes) -> int:
         return 0
     entry = stream.writer.find(last)
     try:
-        return int(msgspec.json.decode(shallow(entry.message.payload) if entry is not None else b"", type=_Counter).val)
+        return int(
+            msgspec.json.decode(
+                shallow(entry.message.payload) if entry is not None else b"", type=_Counter
+            ).val
+        )
     except (msgspec.DecodeError, ValueError):
         raise JetStreamError(400, 10172, "message counter is broken") from None

@@ -13,7 +13,17 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.core import Done, Fail, LoopHooks, Scan, ScanQueue, Steps, holds, ignore_result, without_wildcards
+from broker_node.core import (
+    Done,
+    Fail,
+    LoopHooks,
+    Scan,
+    ScanQueue,
+    Steps,
+    holds,
+    ignore_result,
+    without_wildcards,
+)
 from broker_node.core.streams import Commit
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import SubjectOwners
@@ -114,7 +124,11 @@ class Directory:
 
     def names(self, patterns: Sequence[bytes] = ()) -> Generator[int, None, set[str]]:
         """A scan whose result is all streams, or those that have a subject in common with one of the patterns."""
-        return (yield from self._subjects.search(PatternSet(patterns))) if patterns else set(self._charges)
+        return (
+            (yield from self._subjects.search(PatternSet(patterns)))
+            if patterns
+            else set(self._charges)
+        )
 
     def watch(self, name: str, then: Callable[[], None]) -> bool:
         """Call `then` when the stream is created; it must call `unwatch`. False: the stream exists."""
@@ -152,7 +166,13 @@ class Directory:
     def describe(self, names: list[str], account: str, done: Described, *, is_brief: bool) -> None:
         """Get the body of STREAM.INFO for each stream as JSON, or briefly: `Stream.usage`, and the reserved bytes."""
         if self.others is None:
-            self.served[0].describe(names, account, lambda found: done(found, []), lambda _: done({}, names), is_brief=is_brief)
+            self.served[0].describe(
+                names,
+                account,
+                lambda found: done(found, []),
+                lambda _: done({}, names),
+                is_brief=is_brief,
+            )
         else:
             self.others.describe(names, done, is_brief=is_brief)
 
@@ -160,7 +180,10 @@ class Directory:
         """Use this copy of a slot from now on."""
         old = self.slots.get(new.slot) or SlotStreams(new.slot, new.version)
         self.slots[new.slot] = new
-        changes = (*old.streams.items() ^ new.streams.items(), *old.accounts.items() ^ new.accounts.items())
+        changes = (
+            *old.streams.items() ^ new.streams.items(),
+            *old.accounts.items() ^ new.accounts.items(),
+        )
         for name in {name for name, _ in changes}:
             self.route(name, new.streams.get(name), new.accounts.get(name, ""))
         claims = set(new.claims)
@@ -193,18 +216,30 @@ class Directory:
 
     def is_over_share(self, account: str) -> bool:
         """Whether the account has too much, together with its claims on other brokers."""
-        elsewhere = [each.claimed_bytes for slot, each in self.slots.items() if each.claimed_bytes and slot not in self.served]
+        elsewhere = [
+            each.claimed_bytes
+            for slot, each in self.slots.items()
+            if each.claimed_bytes and slot not in self.served
+        ]
         return not self.sizes.has_room(account, sum(each.get(account, 0) for each in elsewhere))
 
 
 def _size_of(name: str, subjects: Subjects) -> int:
-    return sum(len(name) + len(subject) + _TOKEN_BYTES * (subject.count(b".") + 1) for subject in subjects)
+    return sum(
+        len(name) + len(subject) + _TOKEN_BYTES * (subject.count(b".") + 1) for subject in subjects
+    )
 
 
 class SlotDirectory:
     """The part of the directory for one slot of a partition."""
 
-    def __init__(self, directory: Directory, slot: int, commit: Commit, info_of: Callable[[str, bool], object]) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        slot: int,
+        commit: Commit,
+        info_of: Callable[[str, bool], object],
+    ) -> None:
         """`info_of` gets a name and `is_brief`: see `Directory.describe`."""
         self._info_of = info_of
         self._directory = directory
@@ -255,7 +290,13 @@ class SlotDirectory:
             self._on_changed()
 
     def describe(
-        self, names: list[str], account: str, done: Callable[[dict[str, Any]], None], fail: Fail, *, is_brief: bool
+        self,
+        names: list[str],
+        account: str,
+        done: Callable[[dict[str, Any]], None],
+        fail: Fail,
+        *,
+        is_brief: bool,
     ) -> None:
         """See `Directory.describe`. Streams that do not exist any more are left out."""
 
@@ -266,7 +307,10 @@ class SlotDirectory:
                     yield _INFO_ROWS
                 if self._is_closed:
                     raise _moved()
-                if name in self._own.streams and (info := self._info_of(name, is_brief)) is not None:
+                if (
+                    name in self._own.streams
+                    and (info := self._info_of(name, is_brief)) is not None
+                ):
                     found[name] = info
             done(found)
 
@@ -302,7 +346,9 @@ class SlotDirectory:
     def _claim(self, wanted: _Reservation, rounds: int) -> None:
         """Show the claim first, and look for others then: of two brokers that do this, at least one sees the other."""
         claim, account, size_bytes, done = wanted
-        if self._is_closed or (size_bytes and not self._directory.sizes.has_room(account, size_bytes)):
+        if self._is_closed or (
+            size_bytes and not self._directory.sizes.has_room(account, size_bytes)
+        ):
             done(_moved() if self._is_closed else _full())
             return
         self._own.claims.append(claim)
@@ -327,7 +373,9 @@ class SlotDirectory:
         if self._directory.others is None:
             decide(None)
         else:
-            self._directory.others.refresh(lambda failure: steps.run(wanted.account, partial(decide, failure)))
+            self._directory.others.refresh(
+                lambda failure: steps.run(wanted.account, partial(decide, failure))
+            )
 
     def _decide(self, wanted: _Reservation, rounds: int, failure: Mq9Error | None) -> Iterator[int]:
         claim, account, size_bytes, done = wanted
@@ -338,7 +386,9 @@ class SlotDirectory:
         elif owners:
             failure = JetStreamError(400, 10065, "subjects overlap with an existing stream")
         elif rivals and not rounds:
-            failure = error("UNAVAILABLE", reason="another stream with these subjects is being created, retry")
+            failure = error(
+                "UNAVAILABLE", reason="another stream with these subjects is being created, retry"
+            )
         elif size_bytes and directory.is_over_share(account):
             failure = failure or _full()
         if failure is not None:
@@ -351,7 +401,9 @@ class SlotDirectory:
             self._after(FORWARD_RETRY_S, account, partial(self._look, wanted, rounds - 1))
         else:
             self._release(None, wanted)
-            self._after(2 * FORWARD_RETRY_S, account, partial(self._claim, wanted, max(0, rounds - 2)))
+            self._after(
+                2 * FORWARD_RETRY_S, account, partial(self._claim, wanted, max(0, rounds - 2))
+            )
 
     def _after(self, pause_s: float, account: str, call: Callable[[], None]) -> None:
         self._directory.hooks.call_later(pause_s, partial(self._directory.steps.run, account, call))
@@ -371,7 +423,9 @@ class SlotDirectory:
 
 
 def _full() -> JetStreamError:
-    return JetStreamError(400, 10027, "maximum number of streams reached: your streams have too many subjects")
+    return JetStreamError(
+        400, 10027, "maximum number of streams reached: your streams have too many subjects"
+    )
 
 
 def _moved() -> Mq9Error:

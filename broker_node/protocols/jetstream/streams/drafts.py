@@ -51,10 +51,15 @@ class Draft(msgspec.Struct, frozen=True):
 def is_duplicate(stream: Stream, options: Options) -> bool:
     """Whether the stream knows the `Nats-Msg-Id`."""
     msg_id = options.get(b"Nats-Msg-Id")
-    return msg_id is not None and stream.partition.writer.ids.find(stream.mailbox, ID_START + msg_id) is not None
+    return (
+        msg_id is not None
+        and stream.partition.writer.ids.find(stream.mailbox, ID_START + msg_id) is not None
+    )
 
 
-def check_draft(stream: Stream, publication: Publication, earlier_total: int | None = None) -> Draft:
+def check_draft(
+    stream: Stream, publication: Publication, earlier_total: int | None = None
+) -> Draft:
     """Raise an error if the stream cannot store the message now. `earlier_total`: its counter so far in a batch."""
     subject, new, options = publication.subject, publication.message, publication.options
     total, due_ms, ttl_s = None, 0, 0
@@ -78,8 +83,14 @@ def check_draft(stream: Stream, publication: Publication, earlier_total: int | N
 
 
 def _check_purge(stream: Stream, author: Author) -> None:
-    if (refusal := stream.partition.mailboxes.access.refusal(author, [Need("manage", stream.mailbox.address)])) is not None:
-        raise JetStreamError(403, 10111, f"rollup of other subjects not permitted: {refusal.reason}")
+    if (
+        refusal := stream.partition.mailboxes.access.refusal(
+            author, [Need("manage", stream.mailbox.address)]
+        )
+    ) is not None:
+        raise JetStreamError(
+            403, 10111, f"rollup of other subjects not permitted: {refusal.reason}"
+        )
 
 
 def store_draft(stream: Stream, draft: Draft, done: Stored) -> None:
@@ -89,5 +100,7 @@ def store_draft(stream: Stream, draft: Draft, done: Stored) -> None:
         return
     with stream.mailbox.backend.commit.atomic():
         store(stream, draft.message, draft.options, done)
-        stream.scheduler.on_staged(stream.mailbox.last_id, draft.options, draft.due_ms, draft.author)
+        stream.scheduler.on_staged(
+            stream.mailbox.last_id, draft.options, draft.due_ms, draft.author
+        )
         stream.writer.commit(ignore_result)

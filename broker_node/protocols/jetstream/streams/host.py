@@ -8,7 +8,12 @@ from dataclasses import dataclass, field
 from broker_node.core import Steps, Terms, holds
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams.directory import Directory
-from mq9.limits import CONSUMER_ITEMS_MAX, CONSUMERS_MAX, STREAM_BATCHES_BYTES_MAX, STREAM_SCHEDULES_MAX
+from mq9.limits import (
+    CONSUMER_ITEMS_MAX,
+    CONSUMERS_MAX,
+    STREAM_BATCHES_BYTES_MAX,
+    STREAM_SCHEDULES_MAX,
+)
 from mq9.nats.frames import Publish
 from mq9.shares import Shares
 

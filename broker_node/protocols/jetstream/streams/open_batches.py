@@ -94,7 +94,14 @@ class OpenBatches:
             batch.timer.cancel()
         if reason and batch.key.is_atomic:
             name, kind = self._stream.name, "advisory.v1.stream_batch_abandoned"
-            advise(self._partition, f"ADVISORY.STREAM.BATCH_ABANDONED.{name}", kind, stream=name, batch=batch.name, reason=reason)
+            advise(
+                self._partition,
+                f"ADVISORY.STREAM.BATCH_ABANDONED.{name}",
+                kind,
+                stream=name,
+                batch=batch.name,
+                reason=reason,
+            )
 
     def close(self) -> None:
         """The stream closes."""

@@ -45,7 +45,9 @@ class SubjectOwners(Sublist):
         if present:
             self._of_owner[owner] = present
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Never called: the subscriptions are only searched."""
 
     def search(self, wanted: PatternSet) -> Generator[int, None, set[str]]:
@@ -55,9 +57,13 @@ class SubjectOwners(Sublist):
         while stack:
             node, position, before = stack.pop()
             children = node.children or {}
-            is_narrow = len(children) > len(wanted.tokens_at(position)) and not before & wanted.wild_at(position)
+            is_narrow = len(children) > len(
+                wanted.tokens_at(position)
+            ) and not before & wanted.wild_at(position)
             for token in {*wanted.tokens_at(position), b"*", b">"} if is_narrow else list(children):
-                if (child := children.get(token)) is not None and (found := wanted.after(before, position, token)):
+                if (child := children.get(token)) is not None and (
+                    found := wanted.after(before, position, token)
+                ):
                     if child.plain and wanted.at_end(found, position + 1, token):
                         names.update([sub.sid.decode() for sub in child.plain])
                     if child.children:

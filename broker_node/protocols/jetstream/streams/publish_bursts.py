@@ -47,7 +47,10 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
     is_over = _exceeds_limits(stream, len(burst), size)
     if (is_over and _depends_on_order(stream, joined)) or not _has_room(stream, burst, size):
         return 0
-    create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), BurstWriter(stream)
+    create_ms, change = (
+        max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms),
+        BurstWriter(stream),
+    )
     options = _Options(stream, create_ms) if b"nats-" in lowered else None
     with commit.atomic():
         count = change.stage(burst, create_ms, options.accept if options is not None else None)
@@ -68,15 +71,24 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
 def store_one(stream: Stream, publication: Publish, done: storing.Stored) -> bool:
     """`store` for one message, which needs no lists. Raises an Mq9Error if the stream has no room for it."""
     config, header = stream.config, publication.header
-    if not _is_plain(stream) or b".$FI" in publication.reply or 0 < config.max_msg_size < len(header) + len(publication.payload):
+    if (
+        not _is_plain(stream)
+        or b".$FI" in publication.reply
+        or 0 < config.max_msg_size < len(header) + len(publication.payload)
+    ):
         return False
     options: storing.Options = {}
     if header:
         found = _ONLY_ID(header)
-        if found is None or stream.partition.writer.ids.find(stream.mailbox, ID_START + found[1]) is not None:
+        if (
+            found is None
+            or stream.partition.writer.ids.find(stream.mailbox, ID_START + found[1]) is not None
+        ):
             return False
         options[_ID] = found[1]
-    [message] = stream_messages([publication], max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms))
+    [message] = stream_messages(
+        [publication], max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms)
+    )
     storing.check_room(stream, message, b"")
     storing.store(stream, message, options, done)
     return True
@@ -107,19 +119,34 @@ def _content_bytes(burst: list[Publish]) -> int:
 
 def _exceeds_limits(stream: Stream, count: int, size: int) -> bool:
     config = stream.config
-    return 0 < config.max_msgs < stream.mailbox.messages + count or 0 < config.max_bytes < stream.writer.size_bytes + size
+    return (
+        0 < config.max_msgs < stream.mailbox.messages + count
+        or 0 < config.max_bytes < stream.writer.size_bytes + size
+    )
 
 
 def _depends_on_order(stream: Stream, headers: bytes) -> bool:
     """Whether a full stream must remove messages between those of a burst, and not after the last one."""
-    return stream.config.discard == "new" or stream.config.max_msgs_per_subject > 0 or _LAST in headers
+    return (
+        stream.config.discard == "new" or stream.config.max_msgs_per_subject > 0 or _LAST in headers
+    )
 
 
 def _has_room(stream: Stream, burst: list[Publish], size: int) -> bool:
-    config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
-    if not backend.is_writable or account in stream.partition.mailboxes.full_accounts or not backend.has_room(account, size):
+    config, backend, account = (
+        stream.config,
+        stream.mailbox.backend,
+        stream.mailbox.definition.account,
+    )
+    if (
+        not backend.is_writable
+        or account in stream.partition.mailboxes.full_accounts
+        or not backend.has_room(account, size)
+    ):
         return False
-    if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in burst):
+    if config.max_msg_size > 0 and any(
+        len(each.header) + len(each.payload) > config.max_msg_size for each in burst
+    ):
         return False
     return not 0 < config.max_bytes < size
 
@@ -129,7 +156,11 @@ class _Options:
 
     def __init__(self, stream: Stream, create_ms: int) -> None:
         self._mailbox, self._name = stream.mailbox, stream.name.encode()
-        self._ids = NewIds(stream.partition.writer.ids, ID_START, create_ms + stream.config.duplicate_window // MILLISECOND_NS)
+        self._ids = NewIds(
+            stream.partition.writer.ids,
+            ID_START,
+            create_ms + stream.config.duplicate_window // MILLISECOND_NS,
+        )
         self._keeps_ids = bool(stream.config.duplicate_window)
         self.last_id = b""
 

@@ -58,7 +58,12 @@ class PurgedRanges:
 
     def _read(self, after: int, until: int, limit: int) -> _Part:
         writer = self._writer
-        rows = writer.store.scan(Table.MESSAGE, *tier_range(self._mailbox.id, NORMAL, after, until), limit, STREAM_STEP_BYTES)
+        rows = writer.store.scan(
+            Table.MESSAGE,
+            *tier_range(self._mailbox.id, NORMAL, after, until),
+            limit,
+            STREAM_STEP_BYTES,
+        )
         fetched, size = read_messages(rows, 0)
         messages: dict[int, StoredMessage] = dict(map(itemgetter(1, 2), fetched))
         for key, row in rows[len(fetched) :]:
@@ -74,7 +79,9 @@ class PurgedRanges:
     def cut(self, goal: Goal, *, is_trimmed: bool = False) -> Iterator[int]:
         """A job that yields how many messages each step removes. The caller removes the rest, one by one."""
         is_first = True
-        while self._is_useful(goal := goal._replace(until=min(goal.until, self._mailbox.visible_id))):
+        while self._is_useful(
+            goal := goal._replace(until=min(goal.until, self._mailbox.visible_id))
+        ):
             cut = (self._keep_last(goal) if is_first else None) or self._take_first(goal)
             if cut is None:
                 return
@@ -94,7 +101,10 @@ class PurgedRanges:
 
     def _kept(self, goal: Goal) -> int:
         """About how many messages the limits of the goal permit."""
-        return min(goal.messages, goal.size_bytes * self._mailbox.messages // max(self._writer.size_bytes, 1) + 1)
+        return min(
+            goal.messages,
+            goal.size_bytes * self._mailbox.messages // max(self._writer.size_bytes, 1) + 1,
+        )
 
     def _keep_last(self, goal: Goal) -> Cut | None:
         """One cut for nearly all messages. The second attempt is for a stream with gaps, or with messages of different sizes."""
@@ -106,11 +116,24 @@ class PurgedRanges:
             part = self._read(last, mailbox.visible_id, STREAM_CUT_ROWS)
             if part.until < mailbox.visible_id or not part.is_intact:
                 break
-            kept = [message for seq, message in (part.messages | writer.added).items() if seq not in writer.removed]
+            kept = [
+                message
+                for seq, message in (part.messages | writer.added).items()
+                if seq not in writer.removed
+            ]
             totals, size, records = self._count(kept)
             if len(kept) >= goal.messages or size >= goal.size_bytes:
-                gone = mailbox.messages - len(kept), writer.subjects - len(totals), writer.size_bytes - size
-                return Cut(last, *gone, mailbox.size_bytes - records, self._heads(totals, last, are_kept=True))
+                gone = (
+                    mailbox.messages - len(kept),
+                    writer.subjects - len(totals),
+                    writer.size_bytes - size,
+                )
+                return Cut(
+                    last,
+                    *gone,
+                    mailbox.size_bytes - records,
+                    self._heads(totals, last, are_kept=True),
+                )
         return None
 
     def _take_first(self, goal: Goal) -> Cut | None:
@@ -123,7 +146,9 @@ class PurgedRanges:
         totals, size, records = self._count(gone)
         count, excess_bytes = mailbox.messages - goal.messages, writer.size_bytes - goal.size_bytes
         if count < len(gone) and excess_bytes < size:
-            del gone[max(count, bisect_left([0, *accumulate(map(writer.size_of, gone))], excess_bytes)) :]
+            del gone[
+                max(count, bisect_left([0, *accumulate(map(writer.size_of, gone))], excess_bytes)) :
+            ]
             totals, size, records = self._count(gone)
         last = seqs[len(gone) - 1]
         heads = self._heads(totals, last, are_kept=False)
@@ -131,11 +156,23 @@ class PurgedRanges:
 
     def _count(self, messages: list[StoredMessage]) -> tuple[Counter[bytes], int, int]:
         """The messages of each subject, their bytes as JetStream counts them, and those of their records."""
-        subjects, headers = [each.reply for each in messages], [each.header for each in messages if each.header]
-        size = sum(map(len, chain(subjects, headers, [each.payload for each in messages]))) + len(messages) * PLAIN_RECORD_BYTES
-        return Counter(subjects), self._writer.size_of_records(len(messages), size, len(headers)), size
+        subjects, headers = (
+            [each.reply for each in messages],
+            [each.header for each in messages if each.header],
+        )
+        size = (
+            sum(map(len, chain(subjects, headers, [each.payload for each in messages])))
+            + len(messages) * PLAIN_RECORD_BYTES
+        )
+        return (
+            Counter(subjects),
+            self._writer.size_of_records(len(messages), size, len(headers)),
+            size,
+        )
 
-    def _heads(self, counts: Counter[bytes], last: int, *, are_kept: bool) -> dict[bytes, tuple[int, int]]:
+    def _heads(
+        self, counts: Counter[bytes], last: int, *, are_kept: bool
+    ) -> dict[bytes, tuple[int, int]]:
         """The new state of those subjects that have messages on both sides of the cut."""
         writer = self._writer
         if writer.subjects == self._mailbox.messages:  # each has one message
@@ -156,7 +193,9 @@ class PurgedRanges:
     def _delete_after(self, wait_s: float) -> None:
         stream = self._stream
         if self._timer is None and self._writer.hidden and not stream.is_closed:
-            self._timer = stream.partition.timers.at(stream.partition.clock.monotonic_s() + wait_s, self._on_timer)
+            self._timer = stream.partition.timers.at(
+                stream.partition.clock.monotonic_s() + wait_s, self._on_timer
+            )
 
     def close(self) -> None:
         """The next leader continues, or the reclaimer if the stream is deleted."""
@@ -165,7 +204,10 @@ class PurgedRanges:
 
     def _on_timer(self) -> None:
         stream, until = self._stream, self._mailbox.purged_id
-        stream.host.steps.run(stream.account, partial(stream.trimmer.run, self._delete(until), partial(self._on_deleted, until)))
+        stream.host.steps.run(
+            stream.account,
+            partial(stream.trimmer.run, self._delete(until), partial(self._on_deleted, until)),
+        )
 
     def _on_deleted(self, until: int, failure: Mq9Error | None) -> None:
         self._timer = None
@@ -177,9 +219,15 @@ class PurgedRanges:
         writer, mailbox, position = self._writer, self._mailbox, 0
         while position < until:
             messages, position, _ = self._read(position, until, STREAM_REMOVED_ROWS)
-            subjects = list({each.reply for each in messages.values() if each.reply not in writer.changing})
+            subjects = list(
+                {each.reply for each in messages.values() if each.reply not in writer.changing}
+            )
             heads, batch = writer.stored_heads(subjects), mailbox.backend.commit.batch
-            ended = [subject_head_key(mailbox.id, subject) for subject, head in zip(subjects, heads, strict=False) if not head[1]]
+            ended = [
+                subject_head_key(mailbox.id, subject)
+                for subject, head in zip(subjects, heads, strict=False)
+                if not head[1]
+            ]
             rows: dict[bytes, bytes | None] = {}
             index: dict[bytes, bytes | None] = dict.fromkeys(ended)
             pack_stream_rows(rows, index, mailbox.id, messages, False)

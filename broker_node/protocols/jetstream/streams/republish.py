@@ -24,7 +24,9 @@ REPUBLISHING: Final = Activity("republish")
 
 _WAITING_BYTES: Final = 1024  # the objects around a message
 _PASSED: Final = headers.lines("mq9-republished-by")
-_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|(?i:Nats-Schedule))[^\r\n]*")
+_OF_FIRST_STREAM: Final = re.compile(
+    rb"\r\n(?:Nats-Expected-|Nats-Batch-|(?i:Nats-Schedule))[^\r\n]*"
+)
 
 
 class Republisher:
@@ -32,16 +34,23 @@ class Republisher:
 
     def __init__(self, stream: Stream, config: Republish) -> None:
         self._stream = stream
-        self._author, self._access = stream.mailbox.definition.author, stream.partition.mailboxes.access
+        self._author, self._access = (
+            stream.mailbox.definition.author,
+            stream.partition.mailboxes.access,
+        )
         self._transform = config.transform()
         self._is_headers_only = config.headers_only
-        self.permit = Permit(stream, REPUBLISHING, to_republish(stream.name, self._transform.pattern))
+        self.permit = Permit(
+            stream, REPUBLISHING, to_republish(stream.name, self._transform.pattern)
+        )
 
     def on_added(self, step: Step) -> None:
         """A message is durable."""
         if not self._stream.is_closed:
             self.permit.check()
-        self._stream.host.republishing.run(self._stream.account, partial(self._send, step), _WAITING_BYTES + step.size_bytes)
+        self._stream.host.republishing.run(
+            self._stream.account, partial(self._send, step), _WAITING_BYTES + step.size_bytes
+        )
 
     def _send(self, step: Step) -> None:
         stream, message, name = self._stream, step.message, self._stream.name.encode()
@@ -50,11 +59,18 @@ class Republisher:
             return
         more = b"Nats-Last-Sequence: %d\r\n" % step.previous
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
-        header, payload = (with_size(header, message.payload), b"") if self._is_headers_only else (header, message.payload)
+        header, payload = (
+            (with_size(header, message.payload), b"")
+            if self._is_headers_only
+            else (header, message.payload)
+        )
         stream.host.publish(Publish(to, b"", header, payload), Terms(path=[*passed, name]))
 
     def _is_permitted(self, to: bytes) -> bool:
-        return self._author is None or self._access.refusal(self._author, to_republish(self._stream.name, to)) is None
+        return (
+            self._author is None
+            or self._access.refusal(self._author, to_republish(self._stream.name, to)) is None
+        )
 
 
 def memory_of(message: Publish) -> int:

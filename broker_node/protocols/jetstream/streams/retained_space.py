@@ -56,7 +56,9 @@ class RetainedSpace:
 
     @classmethod
     def of(cls, stream: Stream) -> RetainedSpace:
-        return next((each for each in stream.watchers if isinstance(each, cls)), None) or cls(stream)
+        return next((each for each in stream.watchers if isinstance(each, cls)), None) or cls(
+            stream
+        )
 
     def _count(self) -> Generator[int, None, None]:
         while left := self._uncounted:
@@ -98,7 +100,9 @@ class RetainedSpace:
         seq = writer.head(message.reply)[0]
         replaced = writer.find(seq) if seq else None
         owner, freed = _usage(replaced.message) if replaced is not None else (None, 0)
-        if owner != account or (size > freed and not self._has_room(account, size - freed, room_bytes)):
+        if owner != account or (
+            size > freed and not self._has_room(account, size - freed, room_bytes)
+        ):
             used = self._bytes.of(account)
             raise error(
                 "LIMIT_EXCEEDED",

@@ -23,15 +23,25 @@ _BUCKET_PREFIXES: Final = {"KV": "$KV", "OBJ": "$O"}
 def needs_of(config: StreamConfig) -> list[Need]:
     """All that a user needs to give a stream this configuration. Raises 10052."""
     needs = to_store(config.name, config.patterns)
-    needs += [need for source in config.origins if source.name for need in to_copy(config.name, source)]
-    return needs if config.republish is None else needs + to_republish(config.name, republished_pattern(config.republish))
+    needs += [
+        need for source in config.origins if source.name for need in to_copy(config.name, source)
+    ]
+    return (
+        needs
+        if config.republish is None
+        else needs + to_republish(config.name, republished_pattern(config.republish))
+    )
 
 
 def to_store(stream: str, patterns: list[bytes]) -> list[Need]:
     """A stream reads its subjects as a subscriber does. Those of a bucket belong to its name, and not to a user."""
     kind, _, bucket = stream.partition("_")
     own = f"{_BUCKET_PREFIXES[kind]}.{bucket}.".encode() if kind in _BUCKET_PREFIXES else ()
-    needs = [Need("subscribe", pattern, is_unconditional=True) for pattern in patterns if not pattern.startswith(own)]
+    needs = [
+        Need("subscribe", pattern, is_unconditional=True)
+        for pattern in patterns
+        if not pattern.startswith(own)
+    ]
     return [*needs, _on_stream("manage", stream)] if needs else []
 
 
@@ -52,7 +62,15 @@ def _on_stream(operation: str, name: str) -> Need:
 class Permit:
     """Whether the author has the rights for one activity of a stream. They can be hundreds, so it keeps the result."""
 
-    __slots__ = ("_access", "_activity", "_is_complete", "_needs", "_policy", "_stream", "_until_ms")
+    __slots__ = (
+        "_access",
+        "_activity",
+        "_is_complete",
+        "_needs",
+        "_policy",
+        "_stream",
+        "_until_ms",
+    )
 
     def __init__(self, stream: Stream, activity: Activity, needs: list[Need]) -> None:
         self._stream, self._activity, self._needs = stream, activity, needs
@@ -63,12 +81,22 @@ class Permit:
 
     def check(self) -> bool:
         """Whether the author has all of them. If not, the activity counts as stopped."""
-        is_expired = self._until_ms < inf and self._until_ms <= self._stream.partition.clock.real_ms()
+        is_expired = (
+            self._until_ms < inf and self._until_ms <= self._stream.partition.clock.real_ms()
+        )
         if is_expired or self._policy is not self._access.policy:
             mailbox, stops = self._stream.mailbox, self._stream.partition.mailboxes.stops
             author = mailbox.definition.author if self._needs else None
             access = self._access.access_of_author(author)
-            ends = [] if access is None else [access.decide(need.operation, need.where).valid_until_ms for need in self._needs]
+            ends = (
+                []
+                if access is None
+                else [
+                    access.decide(need.operation, need.where).valid_until_ms for need in self._needs
+                ]
+            )
             self._policy, self._until_ms = self._access.policy, min(ends, default=inf)
-            self._is_complete = stops.permits(self._activity, mailbox.address, "", author, self._needs)
+            self._is_complete = stops.permits(
+                self._activity, mailbox.address, "", author, self._needs
+            )
         return self._is_complete

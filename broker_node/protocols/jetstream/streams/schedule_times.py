@@ -33,7 +33,10 @@ def next_ms(options: Options, previous_ms: int, now_ms: int) -> int:
         raise _invalid("only a cron expression can have a time zone")
     if pattern.startswith(_AT):
         try:
-            time = msgspec.convert(pattern[len(_AT) :].decode(errors="replace"), Annotated[datetime, msgspec.Meta(tz=True)])
+            time = msgspec.convert(
+                pattern[len(_AT) :].decode(errors="replace"),
+                Annotated[datetime, msgspec.Meta(tz=True)],
+            )
             return milliseconds(time)
         except (msgspec.ValidationError, OverflowError):
             raise _invalid("@at needs a time such as 2030-01-31T09:00:00Z") from None
@@ -54,7 +57,9 @@ def _cron(pattern: bytes, zone: bytes) -> Cron:
     try:
         name = parse_zone(zone.decode(errors="replace"))
     except Mq9Error as failure:
-        raise JetStreamError(400, 10223, f"message schedules time zone is invalid: {failure.text}") from None
+        raise JetStreamError(
+            400, 10223, f"message schedules time zone is invalid: {failure.text}"
+        ) from None
     if not pattern.startswith(b"@") and len(pattern.split()) != _CRON_FIELDS:
         raise _invalid("a cron expression has six fields, and the first one is the second")
     try:

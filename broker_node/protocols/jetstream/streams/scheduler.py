@@ -15,12 +15,30 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from sortedcontainers import SortedList
 
-from broker_node.core import Activity, AuditEvent, Need, Offer, Origin, Table, Timer, admit, ignore_result, seal, unseal
+from broker_node.core import (
+    Activity,
+    AuditEvent,
+    Need,
+    Offer,
+    Origin,
+    Table,
+    Timer,
+    admit,
+    ignore_result,
+    seal,
+    unseal,
+)
 from broker_node.protocols.jetstream.streams.config import RESTORING, timestamp
 from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
-from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
+from broker_node.protocols.jetstream.streams.storing import (
+    Options,
+    check_message,
+    check_options,
+    check_room,
+    store,
+)
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
 from broker_node.protocols.jetstream.streams.stream_keys import stream_schedule_key
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
@@ -45,14 +63,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.schedules")
 
-_ORDER_LINES: Final = re.compile(rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*")
+_ORDER_LINES: Final = re.compile(
+    rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*"
+)
 _RUN_LINES: Final = re.compile(rb"(?i)[\r\n][^!-~\r\n]*+Nats-Schedule(?:r|-Next)[^!-~\r\n]*+:")
 _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
 _STEP_RUNS: Final = 50  # then other clients have their turn
 _RUN_WORK: Final = 40  # of a run, for the timers
 
 SCHEDULE: Final = Activity("stream schedule")
-RUN: Final = Origin(name="a schedule of a stream", permits=None, grant="publish", policy="again", is_clean=True)
+RUN: Final = Origin(
+    name="a schedule of a stream", permits=None, grant="publish", policy="again", is_clean=True
+)
 
 
 class _Schedule(NamedTuple):
@@ -96,11 +118,19 @@ class Scheduler:
 
     def _load_step(self) -> None:
         writer, left = self._stream.writer, self._unloaded
-        rows = writer.store.scan(Table.SUBJECT, self._key(left.start), self._key(left.stop), STREAM_STEP_ROWS) if left else []
+        rows = (
+            writer.store.scan(
+                Table.SUBJECT, self._key(left.start), self._key(left.stop), STREAM_STEP_ROWS
+            )
+            if left
+            else []
+        )
         stored = {int.from_bytes(key[-8:]): _decode(unseal(key, row)) for key, row in rows}
         for seq in stored.keys() - writer.removed.keys():
             self._keep(seq, stored[seq])
-        self._unloaded = range(max(stored) + 1, left.stop) if len(rows) == STREAM_STEP_ROWS else range(0)
+        self._unloaded = (
+            range(max(stored) + 1, left.stop) if len(rows) == STREAM_STEP_ROWS else range(0)
+        )
         self._watch()
 
     def close(self) -> None:
@@ -119,7 +149,10 @@ class Scheduler:
         """Check the headers about schedules. Returns the first time if the message is a schedule, otherwise 0."""
         subject, message, options = publication.subject, publication.message, publication.options
         stream, access, author = self._stream, self._partition.mailboxes.access, message.author
-        is_schedule, is_cancel = b"Nats-Schedule" in options, b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options
+        is_schedule, is_cancel = (
+            b"Nats-Schedule" in options,
+            b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options,
+        )
         if (is_schedule or is_cancel) and not stream.config.allow_msg_schedules:
             raise JetStreamError(400, 10188, "message schedules is disabled")
         # readers could take another line than the checked one
@@ -127,7 +160,11 @@ class Scheduler:
             raise JetStreamError(400, 10212, "message schedules invalid scheduler")
         if is_cancel:
             other = options.get(b"Nats-Scheduler", b"")
-            is_wrong = options.get(b"Nats-Schedule-Next") != b"purge" or other == subject or not _is_subject(other)
+            is_wrong = (
+                options.get(b"Nats-Schedule-Next") != b"purge"
+                or other == subject
+                or not _is_subject(other)
+            )
             if is_wrong or stream.writer.head(other)[0] not in (0, self._seq_of(other)):
                 raise JetStreamError(400, 10212, "message schedules invalid scheduler")
             access.check_publication(author, other, 0, is_counted=True)
@@ -138,7 +175,9 @@ class Scheduler:
         self._check_orders(subject, options)
         if (refusal := access.refusal(author, self._needs(options))) is not None:
             raise error("FORBIDDEN", reason=refusal.reason)
-        access.check_publication(author, options[b"Nats-Schedule-Target"], len(message.payload), is_counted=True)
+        access.check_publication(
+            author, options[b"Nats-Schedule-Target"], len(message.payload), is_counted=True
+        )
         replaced = self._schedules.get(self._seq_of(subject))
         if replaced is None or self._account_of(replaced.author) != self._account_of(author):
             self.check_room(author, 1)
@@ -150,27 +189,43 @@ class Scheduler:
             try:
                 ttl_in(ttl)
             except JetStreamError:
-                raise JetStreamError(400, 10191, "message schedules invalid per-message TTL") from None
+                raise JetStreamError(
+                    400, 10191, "message schedules invalid per-message TTL"
+                ) from None
             if not stream.config.allow_msg_ttl:
                 raise JetStreamError(400, 10166, "per-message TTL is disabled")
-        if {options.get(b"Nats-Schedule-Rollup", b"sub"), options.get(b"Nats-Rollup", b"sub")} != {b"sub"}:
+        if {options.get(b"Nats-Schedule-Rollup", b"sub"), options.get(b"Nats-Rollup", b"sub")} != {
+            b"sub"
+        }:
             raise JetStreamError(400, 10192, "message schedules invalid rollup")
-        target, source = options.get(b"Nats-Schedule-Target", b""), options.get(b"Nats-Schedule-Source")
+        target, source = (
+            options.get(b"Nats-Schedule-Target", b""),
+            options.get(b"Nats-Schedule-Source"),
+        )
         if target == subject or not (_is_subject(target) and stream.accepted.matches(target)):
             raise JetStreamError(400, 10190, "message schedules target is invalid")
-        if source is not None and (source in (subject, target) or not (_is_subject(source) and stream.accepted.matches(source))):
+        if source is not None and (
+            source in (subject, target)
+            or not (_is_subject(source) and stream.accepted.matches(source))
+        ):
             raise JetStreamError(400, 10203, "message schedules source is invalid")
 
     def _needs(self, options: Options) -> list[Need]:
         needs = [Need("publish", options[b"Nats-Schedule-Target"])]
-        return [*needs, Need("receive", self._stream.mailbox.address)] if b"Nats-Schedule-Source" in options else needs
+        return (
+            [*needs, Need("receive", self._stream.mailbox.address)]
+            if b"Nats-Schedule-Source" in options
+            else needs
+        )
 
     def _account_of(self, author: Author | None) -> str:
         return self._stream.account if author is None else author.name
 
     def check_room(self, author: Author | None, count: int) -> None:
         """Raise LIMIT_EXCEEDED unless the user can have so many more schedules."""
-        if count and not self._stream.host.schedule_places.has_room(self._account_of(author), count):
+        if count and not self._stream.host.schedule_places.has_room(
+            self._account_of(author), count
+        ):
             raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
 
     def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
@@ -180,7 +235,10 @@ class Scheduler:
             if self._queue[0][1] == seq:
                 self._watch()
         other = options.get(b"Nats-Scheduler")
-        if other is not None and (entry := self._stream.writer.find(self._seq_of(other))) is not None:
+        if (
+            other is not None
+            and (entry := self._stream.writer.find(self._seq_of(other))) is not None
+        ):
             self._stream.writer.remove(entry)
 
     # --- Rows -----------------------------------------------------------------------------------------------------
@@ -196,8 +254,14 @@ class Scheduler:
     def restore(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
         """Stage a schedule from an archive. Each run checks its pattern, and the rights of the author."""
         target = options.get(b"Nats-Schedule-Target", b"")
-        has_subjects = _is_subject(target) and _is_subject(options.get(b"Nats-Schedule-Source", target))
-        if not has_subjects or b"Nats-Schedule" not in options or options.get(b"Nats-Schedule-Rollup", b"sub") != b"sub":
+        has_subjects = _is_subject(target) and _is_subject(
+            options.get(b"Nats-Schedule-Source", target)
+        )
+        if (
+            not has_subjects
+            or b"Nats-Schedule" not in options
+            or options.get(b"Nats-Schedule-Rollup", b"sub") != b"sub"
+        ):
             raise JetStreamError(400, 10190, "message schedules target is invalid")
         self.check_room(author, 1)
         self._set(seq, _Schedule(due_ms, author))
@@ -228,7 +292,9 @@ class Scheduler:
     def _set(self, seq: int, schedule: _Schedule) -> None:
         self._keep(seq, schedule)
         key = self._key(seq)
-        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, msgspec.msgpack.encode(schedule)))
+        self._stream.mailbox.backend.commit.batch.put(
+            Table.SUBJECT, key, seal(key, msgspec.msgpack.encode(schedule))
+        )
 
     def _delete(self, seq: int) -> None:
         if self._is_schedule(seq):
@@ -261,7 +327,12 @@ class Scheduler:
             return self._correct_step(now_ms)
         now_s = self._partition.clock.monotonic_s
         enough_bytes, end_s = backend.commit.staged_bytes + STREAM_STEP_BYTES, now_s() + SCANS_S
-        while self._queue and self._queue[0][0] <= now_ms and runs < _STEP_RUNS and backend.commit.staged_bytes < enough_bytes:
+        while (
+            self._queue
+            and self._queue[0][0] <= now_ms
+            and runs < _STEP_RUNS
+            and backend.commit.staged_bytes < enough_bytes
+        ):
             runs += 1
             with backend.commit.atomic():
                 self._run(self._queue[0][1], now_ms)
@@ -269,7 +340,9 @@ class Scheduler:
             if now_s() > end_s:
                 break
         if runs:  # the next step waits for the disk
-            self._stream.writer.commit(lambda failure: self._watch(0.001 if failure is None else 1.0))
+            self._stream.writer.commit(
+                lambda failure: self._watch(0.001 if failure is None else 1.0)
+            )
         else:
             self._watch(0.001)
         return runs * _RUN_WORK
@@ -277,7 +350,9 @@ class Scheduler:
     def _has_suspects(self, now_ms: int) -> bool:
         """Checks times in the far future, at the start and after the clock was set back (docs/design/mailboxes.md#schedules)."""
         if self._checked_ms is None or now_ms < self._checked_ms - 1000 * SCHEDULE_LATE_S:
-            self._suspects = [seq for _, seq in self._queue.irange((now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX, 0))]
+            self._suspects = [
+                seq for _, seq in self._queue.irange((now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX, 0))
+            ]
             self._checked_ms, self._has_warned = now_ms, False
         self._checked_ms = max(self._checked_ms, now_ms)
         return bool(self._suspects)
@@ -288,7 +363,10 @@ class Scheduler:
             self._stream.writer.commit(ignore_result)
             if not self._has_warned:
                 self._has_warned = True
-                log.warning("the clock was set back far: the schedules of the stream %s continue from now", self._stream.name)
+                log.warning(
+                    "the clock was set back far: the schedules of the stream %s continue from now",
+                    self._stream.name,
+                )
         self._timer = self._partition.timers.at(self._partition.clock.monotonic_s(), self._on_timer)
         return len(step) * _RUN_WORK
 
@@ -318,10 +396,15 @@ class Scheduler:
             if entry is None or self._seq_of(entry.message.reply) != seq:
                 self._delete(seq)
                 return
-            options, event.detail = options_in(entry.message.header), entry.message.reply.decode(errors="replace")
+            options, event.detail = (
+                options_in(entry.message.header),
+                entry.message.reply.decode(errors="replace"),
+            )
             following_ms = 0 if is_single(options) else next_ms(options, schedule.due_ms, now_ms)
             key = SCHEDULE, stream.mailbox.address, str(seq)
-            if is_stopped := not stops.permits(*key, author, self._needs(options), partial(self._resume, seq)):
+            if is_stopped := not stops.permits(
+                *key, author, self._needs(options), partial(self._resume, seq)
+            ):
                 raise error("FORBIDDEN", reason=stops.reason(*key))
             message, orders = self._message_of(entry, options, author, following_ms)
             if following_ms:
@@ -332,7 +415,9 @@ class Scheduler:
         except Mq9Error as failure:
             last_pause_s = self._pauses_s.get(seq, 0)
             if seq in self._schedules:
-                self._pauses_s[seq] = pause_s = int(next_pause(last_pause_s, 1, SCHEDULE_RETRY_S_MAX))
+                self._pauses_s[seq] = pause_s = int(
+                    next_pause(last_pause_s, 1, SCHEDULE_RETRY_S_MAX)
+                )
                 self._keep(seq, _Schedule(following_ms or now_ms + 1000 * pause_s, author))
                 if is_stopped:
                     self._queue.remove((self._schedules[seq].due_ms, seq))
@@ -348,7 +433,9 @@ class Scheduler:
         if (audit := self._partition.audit) is not None:
             (audit.add if stream.mailbox.backend.is_memory else audit.add_change)(event)
 
-    def _message_of(self, entry: Entry, options: Options, author: Author | None, due_ms: int) -> tuple[StoredMessage, Options]:
+    def _message_of(
+        self, entry: Entry, options: Options, author: Author | None, due_ms: int
+    ) -> tuple[StoredMessage, Options]:
         """The message of a run, checked as if its author published it now. `due_ms` is the next run, or 0."""
         stream, target = self._stream, options[b"Nats-Schedule-Target"]
         if not stream.may_store(target):
@@ -357,20 +444,40 @@ class Scheduler:
         content = ((source and stream.writer.find(stream.writer.head(source)[0])) or entry).message
         header, payload = without_lines(content.header, _ORDER_LINES), content.payload
         offer = Offer(
-            RUN, stream.mailbox, stream.mailbox.address, header=header, reply=b"", payload=payload, author=author, subject=target
+            RUN,
+            stream.mailbox,
+            stream.mailbox.address,
+            header=header,
+            reply=b"",
+            payload=payload,
+            author=author,
+            subject=target,
         )
         new = admit(self._partition.mailboxes, offer)
         following = timestamp(due_ms).encode() if due_ms else b"purge"
         orders = {b"Nats-Scheduler": entry.message.reply, b"Nats-Schedule-Next": following}
-        orders |= {b"Nats-" + name: value for name in (b"TTL", b"Rollup") if (value := options.get(b"Nats-Schedule-" + name))}
+        orders |= {
+            b"Nats-" + name: value
+            for name in (b"TTL", b"Rollup")
+            if (value := options.get(b"Nats-Schedule-" + name))
+        }
         header = with_lines(new.header, b"".join(b"%b: %b\r\n" % each for each in orders.items()))
         if stream.transform is not None:
             target = stream.transform.apply(target) or target
         check_message(stream, target, header, payload, orders)
-        message = stream.record_of(target, msgspec.structs.replace(new, header=header), check_options(stream, target, orders))
+        message = stream.record_of(
+            target,
+            msgspec.structs.replace(new, header=header),
+            check_options(stream, target, orders),
+        )
         check_room(stream, message, orders.get(b"Nats-Rollup", b""))
         return message, orders
 
 
 def _is_subject(subject: bytes) -> bool:
-    return 0 < len(subject) <= STREAM_SUBJECT_BYTES_MAX and b"\0" not in subject and is_valid(subject) and is_literal(subject)
+    return (
+        0 < len(subject) <= STREAM_SUBJECT_BYTES_MAX
+        and b"\0" not in subject
+        and is_valid(subject)
+        and is_literal(subject)
+    )

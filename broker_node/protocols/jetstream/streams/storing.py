@@ -34,18 +34,27 @@ ID_START: Final = b"j"
 # --- Checks -----------------------------------------------------------------------------------------------------------
 
 
-def check_message(stream: Stream, subject: bytes, header: bytes, payload: bytes, options: Options) -> None:
+def check_message(
+    stream: Stream, subject: bytes, header: bytes, payload: bytes, options: Options
+) -> None:
     """Raise an error if the stream never takes such a message."""
     if stream.config.sealed:
         raise JetStreamError(400, 10109, "invalid operation on sealed stream")
-    if options and options.get(b"Nats-Expected-Stream", stream.name.encode()) != stream.name.encode():
+    if (
+        options
+        and options.get(b"Nats-Expected-Stream", stream.name.encode()) != stream.name.encode()
+    ):
         raise JetStreamError(400, 10060, "expected stream does not match")
     if 0 < stream.config.max_msg_size < len(header) + len(payload):
         raise JetStreamError(400, 10054, "message size exceeds maximum allowed")
     if len(header) > STREAM_HEADER_BYTES_MAX:
         raise JetStreamError(400, 10097, "header size exceeds maximum allowed of 64k")
     if len(subject) > STREAM_SUBJECT_BYTES_MAX or b"\0" in subject:
-        raise JetStreamError(400, 10003, f"a subject in a stream has no zero byte, and up to {STREAM_SUBJECT_BYTES_MAX} bytes")
+        raise JetStreamError(
+            400,
+            10003,
+            f"a subject in a stream has no zero byte, and up to {STREAM_SUBJECT_BYTES_MAX} bytes",
+        )
 
 
 def check_options(stream: Stream, subject: bytes, options: Options) -> int:
@@ -55,19 +64,27 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
     if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
         # as in nats-server, the wildcards in its own subject apply too
         is_own = other is None and is_literal(subject)
-        _check_sequence(expected, writer.head(subject)[0] if is_own else last_staged(stream, other or subject))
+        _check_sequence(
+            expected, writer.head(subject)[0] if is_own else last_staged(stream, other or subject)
+        )
     elif other is not None:
         raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
     if (expected := options.get(b"Nats-Expected-Last-Sequence")) is not None:
         last = stream.mailbox.last_id
-        _check_sequence(expected, stream.last_seq if last == stream.mailbox.definition.id_floor else last)
+        _check_sequence(
+            expected, stream.last_seq if last == stream.mailbox.definition.id_floor else last
+        )
     if options.get(b"Nats-Expected-Last-Msg-Id", writer.last_msg_id) != writer.last_msg_id:
-        raise JetStreamError(400, 10070, f"wrong last msg ID: {writer.last_msg_id.decode('utf-8', 'replace')}")
+        raise JetStreamError(
+            400, 10070, f"wrong last msg ID: {writer.last_msg_id.decode('utf-8', 'replace')}"
+        )
     if (rollup := options.get(b"Nats-Rollup")) is not None:
         if not config.allow_rollup_hdrs or config.deny_purge:
             raise JetStreamError(500, 10111, "rollup not permitted")
         if rollup.lower() not in (b"sub", b"all"):
-            raise JetStreamError(500, 10111, f'rollup value invalid: "{rollup.decode("utf-8", "replace")}"')
+            raise JetStreamError(
+                500, 10111, f'rollup value invalid: "{rollup.decode("utf-8", "replace")}"'
+            )
         if not is_literal(subject) and len(stream.trimmer.waiting) >= STREAM_PURGES_MAX:
             raise JetStreamError(429, 10167, "too many requests")
     if b"Nats-TTL" not in options:
@@ -76,7 +93,11 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
         raise JetStreamError(400, 10166, "per-message TTL is disabled")
     ttl_s = ttl_in(options[b"Nats-TTL"])
     # A message that expires before an older one of its subject would leave no marker.
-    return max(ttl_s, config.subject_delete_marker_ttl // SECOND_NS) if ttl_s > 0 and config.max_msgs_per_subject != 1 else ttl_s
+    return (
+        max(ttl_s, config.subject_delete_marker_ttl // SECOND_NS)
+        if ttl_s > 0 and config.max_msgs_per_subject != 1
+        else ttl_s
+    )
 
 
 def _check_sequence(expected: bytes, last: int) -> None:
@@ -89,20 +110,32 @@ def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
     config, writer, mailbox = stream.config, stream.writer, stream.mailbox
     size = writer.size_of(message)
     if 0 < config.max_bytes < size:
-        raise JetStreamError(503, 10077, "maximum bytes exceeded" if config.discard == "new" else "message too large")
+        raise JetStreamError(
+            503, 10077, "maximum bytes exceeded" if config.discard == "new" else "message too large"
+        )
     if config.discard == "new" and not rollup:
         is_replacing = 0 < config.max_msgs_per_subject <= writer.head(message.reply)[1]
         if is_replacing and config.discard_new_per_subject:
             raise JetStreamError(503, 10077, "maximum messages per subject exceeded")
         if 0 < config.max_msgs <= mailbox.messages and not is_replacing:
             raise JetStreamError(503, 10077, "maximum messages exceeded")
-    excess = writer.size_bytes + size - config.max_bytes if config.discard == "new" and config.max_bytes > 0 else 0
+    excess = (
+        writer.size_bytes + size - config.max_bytes
+        if config.discard == "new" and config.max_bytes > 0
+        else 0
+    )
     if excess > 0 and _replaced_bytes(stream, message.reply, rollup, excess) < excess:
         raise JetStreamError(503, 10077, "maximum bytes exceeded")
-    backend, account, full = mailbox.backend, mailbox.definition.account, stream.partition.mailboxes.full_accounts
+    backend, account, full = (
+        mailbox.backend,
+        mailbox.definition.account,
+        stream.partition.mailboxes.full_accounts,
+    )
     if not backend.is_writable:
         raise error("STORAGE_FULL")
-    if (account in full or not backend.has_room(account, size)) and _replaced_bytes(stream, message.reply, rollup, size) < size:
+    if (account in full or not backend.has_room(account, size)) and _replaced_bytes(
+        stream, message.reply, rollup, size
+    ) < size:
         reason = f"bytes in all mailboxes and streams of {account}; retry when messages are deleted or have expired"
         raise error(full.get(account, "STORAGE_FULL"), reason=reason)
 

@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from broker_node.core import BROKER, STREAM_PREFIX, Done, Mailbox, NewMessage, Offer, admit, ignore_result
+from broker_node.core import (
+    BROKER,
+    STREAM_PREFIX,
+    Done,
+    Mailbox,
+    NewMessage,
+    Offer,
+    admit,
+    ignore_result,
+)
 from broker_node.core.streams import MessageRef, settle_messages
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.streams.api_levels import with_levels
@@ -23,7 +32,13 @@ from broker_node.protocols.jetstream.streams.rights import STORING, Permit, to_s
 from broker_node.protocols.jetstream.streams.scheduler import Scheduler
 from broker_node.protocols.jetstream.streams.stream_reader import StreamReader
 from broker_node.protocols.jetstream.streams.stream_trimmer import Trimmer
-from broker_node.protocols.jetstream.streams.stream_writer import Change, Cut, Removal, Step, StreamWriter
+from broker_node.protocols.jetstream.streams.stream_writer import (
+    Change,
+    Cut,
+    Removal,
+    Step,
+    StreamWriter,
+)
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author
 from mq9.clock import shown_ms
@@ -61,7 +76,9 @@ class Stream(StreamReader):
         self.host: StreamHost = owner.host
         self.partition: Partition = owner.partition
         self.name = mailbox.address.removeprefix(STREAM_PREFIX).decode()
-        self.ack_form = b'{"stream":%b,"seq":%%d}' % msgspec.json.encode(self.name).replace(b"%", b"%%")
+        self.ack_form = b'{"stream":%b,"seq":%%d}' % msgspec.json.encode(self.name).replace(
+            b"%", b"%%"
+        )
         self.account = mailbox.definition.account
         self.listeners: list[Listener] = []
         self.resumed: dict[int, None] = {}  # see resumption.py
@@ -81,8 +98,12 @@ class Stream(StreamReader):
             self.partition.mailboxes.stops.forget(activity, self.mailbox.address, "")
         self.storing = Permit(self, STORING, to_store(self.name, config.patterns))
         self._copies.use(config)
-        self.transform = config.subject_transform.transform() if config.subject_transform is not None else None
-        self._republisher = Republisher(self, config.republish) if config.republish is not None else None
+        self.transform = (
+            config.subject_transform.transform() if config.subject_transform is not None else None
+        )
+        self._republisher = (
+            Republisher(self, config.republish) if config.republish is not None else None
+        )
         self.trimmer.stop()
         self.trimmer.watch_age()
 
@@ -90,7 +111,9 @@ class Stream(StreamReader):
         """Whether the author has the rights for a publication. The loss of one subject does not stop the others."""
         if self.storing.check() or not (needs := to_store(self.name, [subject])):
             return True
-        return self.partition.mailboxes.access.refusal(self.mailbox.definition.author, needs) is None
+        return (
+            self.partition.mailboxes.access.refusal(self.mailbox.definition.author, needs) is None
+        )
 
     def find_stops(self) -> list[dict[str, str]]:
         """What lacks a right, also if no message has come since."""
@@ -130,7 +153,10 @@ class Stream(StreamReader):
             "last_ts": self.time_of(mailbox.last_ms),
             "consumer_count": len(self.consumers),
         }
-        optional = {"num_subjects": self.subjects, "num_deleted": last - first + 1 - self.messages if self.messages else 0}
+        optional = {
+            "num_subjects": self.subjects,
+            "num_deleted": last - first + 1 - self.messages if self.messages else 0,
+        }
         return {
             "config": with_levels(self.config.as_dict()),
             "created": self.time_of(mailbox.definition.created_ms),
@@ -141,7 +167,9 @@ class Stream(StreamReader):
 
     # --- Changes --------------------------------------------------------------------------------------------------
 
-    def new_message(self, subject: bytes, header: bytes, payload: bytes, ttl_s: int = 0) -> StoredMessage:
+    def new_message(
+        self, subject: bytes, header: bytes, payload: bytes, ttl_s: int = 0
+    ) -> StoredMessage:
         """`record_of` for a message that the broker writes itself."""
         offer = Offer(BROKER, self.mailbox, self.mailbox.address, header, b"", payload)
         return self.record_of(subject, admit(self.partition.mailboxes, offer), ttl_s)
@@ -180,7 +208,9 @@ class Stream(StreamReader):
     def configure(self, config: StreamConfig, author: Author | None, done: Done) -> None:
         """Use another configuration, and call `done` when it is durable."""
         mailbox = self.mailbox
-        mailbox.define(msgspec.structs.replace(mailbox.definition, stream=config.as_json(), author=author))
+        mailbox.define(
+            msgspec.structs.replace(mailbox.definition, stream=config.as_json(), author=author)
+        )
         self.partition.mailboxes.stage_definition(mailbox)
         self._use(config)
         self.writer.commit(done)
@@ -216,7 +246,16 @@ class Stream(StreamReader):
         if self.watchers or self.mailbox.groups:
             for seq, message in removal.messages.items():
                 last, total = known[message.reply].durable
-                self._on_step(Step(seq, message, False, last if total > 1 else 0, total - 1, writer.size_of(message)))
+                self._on_step(
+                    Step(
+                        seq,
+                        message,
+                        False,
+                        last if total > 1 else 0,
+                        total - 1,
+                        writer.size_of(message),
+                    )
+                )
         elif len(self.consumers) or self.listeners != [self.consumers]:
             self.size_bytes -= removal.size_bytes
             for seq, message in removal.messages.items():

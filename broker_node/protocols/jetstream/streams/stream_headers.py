@@ -15,8 +15,18 @@ NEVER: Final = -1  # a time to live: not even `max_age` removes the message
 
 _OPTION: Final = re.compile(rb"\r\n(Nats-[A-Za-z-]{1,60}):([^\r\n]*)")
 _ROLLUP_LINES: Final = re.compile(rb"\r\nNats-Rollup:[^\r\n]*")
-_DURATION_PART: Final = re.compile(rb"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|\xc2\xb5s|ms|s|m|h)")
-_UNITS_S: Final = {b"ns": 1e-9, b"us": 1e-6, b"\xc2\xb5s": 1e-6, b"ms": 1e-3, b"s": 1, b"m": 60, b"h": 3600}
+_DURATION_PART: Final = re.compile(
+    rb"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|\xc2\xb5s|ms|s|m|h)"
+)
+_UNITS_S: Final = {
+    b"ns": 1e-9,
+    b"us": 1e-6,
+    b"\xc2\xb5s": 1e-6,
+    b"ms": 1e-3,
+    b"s": 1,
+    b"m": 60,
+    b"h": 3600,
+}
 _TTL_S_MAX: Final = (1 << 63) // 10**9  # the longest duration that clients can express
 _NUMBER_CHARS_MAX: Final = 19
 _DURATION_CHARS_MAX: Final = 64
@@ -24,12 +34,18 @@ _DURATION_CHARS_MAX: Final = 64
 
 def options_in(header: bytes) -> dict[bytes, bytes]:
     """The headers that begin with `Nats-` and have a value. If a name is repeated, its first value counts."""
-    return {name: value.strip() for name, value in reversed(_OPTION.findall(header)) if value.strip()}
+    return {
+        name: value.strip() for name, value in reversed(_OPTION.findall(header)) if value.strip()
+    }
 
 
 def without_status(header: bytes) -> bytes:
     """Clients take a message with a status, such as `NATS/1.0 409`, for an order of the broker."""
-    return header if header.startswith(b"NATS/1.0\r\n") else b"NATS/1.0\r\n" + header.partition(b"\r\n")[2]
+    return (
+        header
+        if header.startswith(b"NATS/1.0\r\n")
+        else b"NATS/1.0\r\n" + header.partition(b"\r\n")[2]
+    )
 
 
 def is_wide_rollup(subject: bytes, options: dict[bytes, bytes]) -> bool:
@@ -83,7 +99,10 @@ def marker_header(ttl_s: int) -> bytes:
     minutes, seconds = divmod(ttl_s, 60)
     hours = b"%dh" % (minutes // 60) if minutes >= 60 else b""
     duration = b"%b%b%ds" % (hours, b"%dm" % (minutes % 60) if minutes else b"", seconds)
-    return b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: %b\r\nNats-Rollup: sub\r\n\r\n" % duration
+    return (
+        b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: %b\r\nNats-Rollup: sub\r\n\r\n"
+        % duration
+    )
 
 
 def with_size(header: bytes, payload: bytes) -> bytes:

@@ -14,7 +14,13 @@ from typing import Final, NamedTuple
 from broker_node.core import Table, holds, message_key, tier_range, unseal
 from broker_node.core.streams import read_heads, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
-from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Cut, Entry, Step, StreamWriter
+from broker_node.protocols.jetstream.streams.stream_writer import (
+    PAIR,
+    Cut,
+    Entry,
+    Step,
+    StreamWriter,
+)
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
 from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
@@ -94,7 +100,9 @@ class StreamReader:
         after, last = max(after, self.mailbox.purged_id), self.last_seq
         if after >= last:
             return []
-        keys = self._store.keys(Table.MESSAGE, *tier_range(self.mailbox.id, NORMAL, after, last), limit)
+        keys = self._store.keys(
+            Table.MESSAGE, *tier_range(self.mailbox.id, NORMAL, after, last), limit
+        )
         seqs = [int.from_bytes(key[-8:]) for key in keys]
         until = seqs[-1] if len(seqs) == limit else last
         removed = self._removed_between(after, until)
@@ -136,7 +144,9 @@ class StreamReader:
         if purged_id := self.mailbox.purged_id:
             seqs = list(takewhile(purged_id.__lt__, seqs))
         start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
-        if _ROWS_AT_ONCE < len(seqs) == seqs[-1] - seqs[0] + 1 and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+        if _ROWS_AT_ONCE < len(seqs) == seqs[-1] - seqs[0] + 1 and seqs == list(
+            range(seqs[0], seqs[0] + len(seqs))
+        ):
             bounds = tier_range(self.mailbox.id, NORMAL, seqs[0] - 1, seqs[-1])
             fetched = read_messages(self._store.scan(table, *bounds, len(seqs), bytes_max), 0)[0]
             if fetched and fetched[-1].msg_id == seqs[len(fetched) - 1]:  # no row is missing
@@ -158,7 +168,9 @@ class StreamReader:
                     return found
         return found
 
-    def read_after(self, after: int, wanted: Filter, limit: int, bytes_max: int = STREAM_STEP_BYTES) -> tuple[list[Entry], int]:
+    def read_after(
+        self, after: int, wanted: Filter, limit: int, bytes_max: int = STREAM_STEP_BYTES
+    ) -> tuple[list[Entry], int]:
         """One step: up to `limit` messages after a sequence, and the sequence up to which no other message matches.
 
         The list can be empty although later messages match. Its last message may exceed `bytes_max`.
@@ -170,7 +182,9 @@ class StreamReader:
         seqs, is_complete = self._candidates(after, last, wanted, limit)
         found: list[Entry] = []
         read_bytes = 0
-        for seq, known in zip_longest(seqs, self.read_many(seqs, _AHEAD_BYTES) if len(seqs) >= _ROWS_AT_ONCE else ()):
+        for seq, known in zip_longest(
+            seqs, self.read_many(seqs, _AHEAD_BYTES) if len(seqs) >= _ROWS_AT_ONCE else ()
+        ):
             if (message := known or self.read(seq)) is None:
                 continue
             size = len(message.header) + len(message.payload)
@@ -184,7 +198,9 @@ class StreamReader:
             return found, last
         return found, seqs[-1] if found else self._before_next(wanted, seqs[-1])
 
-    def _candidates(self, after: int, last: int, wanted: Filter, limit: int) -> tuple[list[int], bool]:
+    def _candidates(
+        self, after: int, last: int, wanted: Filter, limit: int
+    ) -> tuple[list[int], bool]:
         """The next sequences that can match, and whether no later one can."""
         is_index_faster = not wanted.is_all and last - after > _FEW_SUBJECTS
         subjects = self._few_subjects(wanted) if is_index_faster else None
@@ -201,7 +217,11 @@ class StreamReader:
         if wanted is self._wide_filter or (heads := self._heads_at_once(wanted)) is None:
             self._wide_filter = wanted
             return after
-        nexts = (self.seqs_of(head.subject, after, 1) if head.total > 1 else [head.last] for head in heads if head.last > after)
+        nexts = (
+            self.seqs_of(head.subject, after, 1) if head.total > 1 else [head.last]
+            for head in heads
+            if head.last > after
+        )
         return min(chain.from_iterable(nexts), default=self.last_seq + 1) - 1
 
     def _heads_at_once(self, wanted: Filter) -> list[Head] | None:
@@ -209,7 +229,11 @@ class StreamReader:
         if len(wanted.patterns) > _FEW_SUBJECTS or len(self.writer.changing) > STREAM_STEP_ROWS:
             return None
         parts = list(islice(self.heads(wanted, _SHORT_ROWS), STREAM_STEP_ROWS // _SHORT_ROWS))
-        return list(chain.from_iterable(parts)) if len(parts) < STREAM_STEP_ROWS // _SHORT_ROWS else None
+        return (
+            list(chain.from_iterable(parts))
+            if len(parts) < STREAM_STEP_ROWS // _SHORT_ROWS
+            else None
+        )
 
     def includes_all(self, wanted: Filter) -> bool:
         """Whether a few reads show that all messages match."""
@@ -218,9 +242,14 @@ class StreamReader:
         if self.subjects <= _FEW_SUBJECTS:
             heads, position = self._heads_from(ALL, b"", b"", _FEW_SUBJECTS + 1)
             return position is None and all(wanted.matches(head.subject) for head in heads)
-        prefix, start = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], literal_start(wanted.patterns[0])
+        prefix, start = (
+            subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT],
+            literal_start(wanted.patterns[0]),
+        )
         others = (prefix, prefix + start), (prefix + start + b"\xff", prefix + _AFTER_ALL)
-        if wanted.patterns[0] != start + b">" or any(self._store.keys(Table.SUBJECT, *each, 1) for each in others):
+        if wanted.patterns[0] != start + b">" or any(
+            self._store.keys(Table.SUBJECT, *each, 1) for each in others
+        ):
             return False
         return all(map(wanted.matches, self.writer.changing))
 
@@ -271,12 +300,19 @@ class StreamReader:
         last = self.last_seq
         return sorted({*seqs, *(seq for seq in changing.removed if after < seq <= last)})[:limit]
 
-    def _heads_from(self, wanted: Filter, start: bytes, position: bytes, limit: int) -> tuple[list[Head], bytes | None]:
+    def _heads_from(
+        self, wanted: Filter, start: bytes, position: bytes, limit: int
+    ) -> tuple[list[Head], bytes | None]:
         """The matching subjects from `position` that begin with `start`, and the next position; None at the end."""
         if not self.subjects:
             return [], None  # the rows of purged subjects may still exist
-        prefix, purged_id = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], self.mailbox.purged_id
-        rows = self._store.scan(Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit)
+        prefix, purged_id = (
+            subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT],
+            self.mailbox.purged_id,
+        )
+        rows = self._store.scan(
+            Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit
+        )
         keys = [row[0] for row in rows]
         pairs = read_heads(keys, [row[1] for row in rows])
         # raises for the damaged row
@@ -285,10 +321,16 @@ class StreamReader:
         following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None
         stop = following or start + _AFTER_ALL
         heads.update(
-            {subject: each.durable for subject, each in self.writer.changing.items() if position <= subject + b"\0" < stop}
+            {
+                subject: each.durable
+                for subject, each in self.writer.changing.items()
+                if position <= subject + b"\0" < stop
+            }
         )
         subjects = sorted(heads if wanted.is_all else filter(wanted.matches, heads))
-        return [Head(subject, *head) for subject in subjects if (head := heads[subject])[0] > purged_id], following
+        return [
+            Head(subject, *head) for subject in subjects if (head := heads[subject])[0] > purged_id
+        ], following
 
     def heads(self, wanted: Filter, rows: int = STREAM_STEP_ROWS) -> Iterator[list[Head]]:
         """The subjects that match, ascending, in steps. A step can be empty."""
@@ -306,7 +348,9 @@ class StreamReader:
             if rows >= STREAM_STEP_ROWS:
                 return found, start
             if position < start + _AFTER_ALL:
-                heads, following = self._heads_from(ALL, start, max(start, position), STREAM_STEP_ROWS)
+                heads, following = self._heads_from(
+                    ALL, start, max(start, position), STREAM_STEP_ROWS
+                )
                 found += [head for head in heads if wanted.matches(head.subject)]
                 rows += 1 + len(heads)
                 if following is not None:
@@ -322,7 +366,11 @@ class StreamReader:
             best, until = Head(b"", 0, 0), self.last_seq
             for step, heads in enumerate(self.heads(wanted)):
                 best = max([best, *heads], key=lambda head: head.last)
-                for seq in range(until - (step - 1) * _ROWS_AT_ONCE, until - step * _ROWS_AT_ONCE, -1) if step else ():
+                for seq in (
+                    range(until - (step - 1) * _ROWS_AT_ONCE, until - step * _ROWS_AT_ONCE, -1)
+                    if step
+                    else ()
+                ):
                     if (message := self.read(seq)) is not None and wanted.matches(message.reply):
                         return seq  # with many subjects, the newest messages usually answer sooner
                 yield STREAM_STEP_ROWS
@@ -366,7 +414,10 @@ class StreamReader:
             nonlocal total
             subject = step.message.reply
             if wanted.matches(subject):
-                passed = sum(seq > after and subject_key(number, subject, seq) < position for seq in step.seqs)
+                passed = sum(
+                    seq > after and subject_key(number, subject, seq) < position
+                    for seq in step.seqs
+                )
                 total += passed if step.is_added else -passed
 
         self.watchers.append(on_step)
@@ -375,12 +426,26 @@ class StreamReader:
                 position, end = prefix + start, prefix + start + _AFTER_ALL
                 while position < end:
                     keys = self._store.keys(Table.SUBJECT, position, end, STREAM_STEP_ROWS)
-                    stop = _next_position(keys[-1], wanted, after) if len(keys) == STREAM_STEP_ROWS else end
-                    removed = (subject_key(number, message.reply, seq) for seq, message in self.writer.removed.items())
+                    stop = (
+                        _next_position(keys[-1], wanted, after)
+                        if len(keys) == STREAM_STEP_ROWS
+                        else end
+                    )
+                    removed = (
+                        subject_key(number, message.reply, seq)
+                        for seq, message in self.writer.removed.items()
+                    )
                     rows = {*keys, *(key for key in removed if position <= key < stop)}
                     low, high = after.to_bytes(8), self.last_seq.to_bytes(8)
-                    totals = Counter([key[_SUBJECT_AT:-9] for key in rows if low < key[-8:] <= high])
-                    total += sum(map(totals.__getitem__, totals if wanted.is_all else filter(wanted.matches, totals)))
+                    totals = Counter(
+                        [key[_SUBJECT_AT:-9] for key in rows if low < key[-8:] <= high]
+                    )
+                    total += sum(
+                        map(
+                            totals.__getitem__,
+                            totals if wanted.is_all else filter(wanted.matches, totals),
+                        )
+                    )
                     position = stop
                     yield len(keys) + 1
         finally:
@@ -391,7 +456,9 @@ class StreamReader:
 def _next_subject(wanted: Filter, subject: bytes) -> bytes:
     """Where a search continues. With `a.*.x`, it goes from `a.1.b` to `a.1.x`, and from `a.1.y` behind `a.1.`."""
     tokens = subject.split(b".")
-    for place, one in enumerate(wanted.patterns[0].split(b".")[: len(tokens)] if len(wanted.patterns) == 1 else ()):
+    for place, one in enumerate(
+        wanted.patterns[0].split(b".")[: len(tokens)] if len(wanted.patterns) == 1 else ()
+    ):
         if place and one not in (b"*", b">", tokens[place]):
             parent = b".".join(tokens[:place])
             target = (b"%b.%b" % (parent, one))[:STREAM_SUBJECT_BYTES_MAX]
@@ -403,4 +470,11 @@ def _next_subject(wanted: Filter, subject: bytes) -> bytes:
 
 def _next_position(key: bytes, wanted: Filter, after: int) -> bytes:
     """Where a count continues after this row of the index. It skips those rows of the subject that do not count."""
-    return max(key, key[:-8] + (after.to_bytes(8) if wanted.matches(key[_SUBJECT_AT:-9]) else _AFTER_ALL[:8])) + b"\0"
+    return (
+        max(
+            key,
+            key[:-8]
+            + (after.to_bytes(8) if wanted.matches(key[_SUBJECT_AT:-9]) else _AFTER_ALL[:8]),
+        )
+        + b"\0"
+    )

@@ -16,7 +16,11 @@ from broker_node.core import Done, Timer, holds, ignore_result
 from broker_node.core.streams import HIDDEN_STREAM
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
 from broker_node.protocols.jetstream.streams.purged_ranges import NO_LIMIT, Goal, PurgedRanges
-from broker_node.protocols.jetstream.streams.stream_headers import is_kept_forever, is_marker, marker_header
+from broker_node.protocols.jetstream.streams.stream_headers import (
+    is_kept_forever,
+    is_marker,
+    marker_header,
+)
 from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
 from mq9.errors import Mq9Error
@@ -111,7 +115,10 @@ class Trimmer:
     def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
         """The first message, as long as the stream has no room for so many more messages and bytes."""
         config, writer = self._stream.config, self._writer
-        while 0 < config.max_msgs < writer.mailbox.messages + messages or 0 < config.max_bytes < writer.size_bytes + size:
+        while (
+            0 < config.max_msgs < writer.mailbox.messages + messages
+            or 0 < config.max_bytes < writer.size_bytes + size
+        ):
             if (entry := writer.after(0)) is None:
                 return
             yield entry
@@ -119,7 +126,9 @@ class Trimmer:
     def excess_of(self, subject: bytes, kept: int) -> Iterator[Entry]:
         """The messages of a subject before its last `kept` ones, for one call of `remove_some`."""
         count = self._writer.head(subject)[1] - kept
-        return self._writer.oldest(subject, min(count, STREAM_REMOVED_ROWS)) if count > 0 else iter(())
+        return (
+            self._writer.oldest(subject, min(count, STREAM_REMOVED_ROWS)) if count > 0 else iter(())
+        )
 
     def everything(self) -> Iterator[Entry]:
         """The first message, as long as there is one."""
@@ -130,15 +139,23 @@ class Trimmer:
         """A job that removes what the limits do not permit."""
         if of_subjects:
             yield 0  # the index shows only durable subjects
-            for heads in self._stream.heads(ALL) if self._stream.messages > self._stream.subjects else ():
-                subjects = [head.subject for head in reversed(heads) if head.total > self._stream.config.max_msgs_per_subject]
+            for heads in (
+                self._stream.heads(ALL) if self._stream.messages > self._stream.subjects else ()
+            ):
+                subjects = [
+                    head.subject
+                    for head in reversed(heads)
+                    if head.total > self._stream.config.max_msgs_per_subject
+                ]
                 while not self.limit_subjects(subjects):
                     yield 0
                 yield 0
         while not self.remove_some(self.excess()):
             yield 0
             config = self._stream.config
-            limits = [limit if limit > 0 else NO_LIMIT for limit in (config.max_msgs, config.max_bytes)]
+            limits = [
+                limit if limit > 0 else NO_LIMIT for limit in (config.max_msgs, config.max_bytes)
+            ]
             yield from self._cut_for_limit(Goal(NO_LIMIT, *limits))
 
     def _cut_for_limit(self, goal: Goal) -> Job:
@@ -163,7 +180,11 @@ class Trimmer:
         finished: list[bytes] = []
         while room and subjects and (state := states.get(subjects[-1])) is not None:
             excess = max(state.total - kept, 0)
-            found = [state.last] * excess if state.total <= 1 else writer.oldest_seqs(subjects[-1], min(excess, room))
+            found = (
+                [state.last] * excess
+                if state.total <= 1
+                else writer.oldest_seqs(subjects[-1], min(excess, room))
+            )
             count = bisect_right(found, until)
             seqs += found[:count]
             if excess <= room or count < room:
@@ -190,7 +211,11 @@ class Trimmer:
         if is_all and stream.mailbox.address != HIDDEN_STREAM:
             yield from self._cut_for_purge(purge)
         is_short = purge.until - stream.first_seq() < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
-        yield from self._purge_in_order(purge) if is_all or is_short or purge.keep else self._purge_subjects(purge)
+        yield from (
+            self._purge_in_order(purge)
+            if is_all or is_short or purge.keep
+            else self._purge_subjects(purge)
+        )
         self.end_purge(b"" if purge.wanted.is_all else purge.wanted.patterns[0])
 
     def end_purge(self, pattern: bytes) -> None:
@@ -232,11 +257,19 @@ class Trimmer:
                         yield 0
                     continue
                 if purge.keep:
-                    limit = total - purge.keep - sum(wanted.matches(message.reply) for message in writer.removed.values())
+                    limit = (
+                        total
+                        - purge.keep
+                        - sum(wanted.matches(message.reply) for message in writer.removed.values())
+                    )
                 if limit <= 0:
                     return
                 entries, position = stream.read_after(position, wanted, limit)
-                gone = {seq: each for seq, each in entries if writer.purged_id < seq <= purge.until and seq not in writer.removed}
+                gone = {
+                    seq: each
+                    for seq, each in entries
+                    if writer.purged_id < seq <= purge.until and seq not in writer.removed
+                }
                 writer.remove_all(gone)
                 purge.purged += len(gone)
                 if position < purge.until:
@@ -261,13 +294,25 @@ class Trimmer:
         stream, subject = self._stream, entry.message.reply
         self._writer.remove(entry)
         ttl_s = stream.config.subject_delete_marker_ttl // SECOND_NS
-        if ttl_s and not stream.config.sealed and not is_marker(entry.message.header) and not self._writer.head(subject)[1]:
+        if (
+            ttl_s
+            and not stream.config.sealed
+            and not is_marker(entry.message.header)
+            and not self._writer.head(subject)[1]
+        ):
             self._writer.add(stream.new_message(subject, marker_header(ttl_s), b"", ttl_s))
 
     def watch_age(self, wait_s: float = 0.0) -> None:
         """Remove messages that exceed `max_age`, from now on, until the stream is empty."""
-        if self._timer is None and not self._is_aging and self._stream.config.max_age and not self._stream.is_closed:
-            self._timer = self._stream.partition.timers.at(self._clock.monotonic_s() + wait_s, self._on_timer)
+        if (
+            self._timer is None
+            and not self._is_aging
+            and self._stream.config.max_age
+            and not self._stream.is_closed
+        ):
+            self._timer = self._stream.partition.timers.at(
+                self._clock.monotonic_s() + wait_s, self._on_timer
+            )
 
     def stop(self) -> None:
         """Cancel the timer, because the stream or its configuration has ended."""
@@ -282,7 +327,9 @@ class Trimmer:
 
     def _remove_old(self) -> Job:
         size = count = 0
-        while (entry := self._writer.after(self._aged)) is not None and self._left_s(entry) <= 0 < self._stream.config.max_age:
+        while (entry := self._writer.after(self._aged)) is not None and self._left_s(
+            entry
+        ) <= 0 < self._stream.config.max_age:
             if is_kept_forever(entry.message.header):
                 self._aged = entry.seq
             else:
@@ -297,13 +344,19 @@ class Trimmer:
     def _cut_old(self) -> Job:
         """Cuts without end could hide rows faster than they are deleted, and would restart each count."""
         stream, config = self._stream, self._stream.config
-        is_plain = config.max_age and not (config.allow_msg_ttl or config.subject_delete_marker_ttl or self._aged)
+        is_plain = config.max_age and not (
+            config.allow_msg_ttl or config.subject_delete_marker_ttl or self._aged
+        )
         if is_plain and not (self._writer.hidden or stream.watchers):
             first = stream.seq_at(self._clock.wall_ms() - config.max_age // MILLISECOND_NS + 1)
             yield from self._cut_for_limit(Goal(first - 1))
 
     def _left_s(self, entry: Entry) -> float:
-        return (entry.message.create_ms + self._stream.config.max_age // MILLISECOND_NS - self._clock.wall_ms()) / 1000
+        return (
+            entry.message.create_ms
+            + self._stream.config.max_age // MILLISECOND_NS
+            - self._clock.wall_ms()
+        ) / 1000
 
     def _on_aged(self, failure: Mq9Error | None) -> None:
         self._is_aging = False

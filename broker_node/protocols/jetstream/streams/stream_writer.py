@@ -29,7 +29,11 @@ from broker_node.core.streams import (
     read_messages,
     read_purged,
 )
-from broker_node.protocols.jetstream.streams.stream_keys import stream_state_key, subject_head_key, subject_key
+from broker_node.protocols.jetstream.streams.stream_keys import (
+    stream_state_key,
+    subject_head_key,
+    subject_key,
+)
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage
@@ -111,7 +115,9 @@ class Changing(msgspec.Struct, gc=False):
 class StreamWriter:
     """The staged state of a stream. A change consists of calls of `add` and `remove`, and ends with `commit`."""
 
-    def __init__(self, mailbox: Mailbox, reader: MessageReader, on_durable: Callable[[list[Change]], None]) -> None:
+    def __init__(
+        self, mailbox: Mailbox, reader: MessageReader, on_durable: Callable[[list[Change]], None]
+    ) -> None:
         self.mailbox = mailbox
         self.store = mailbox.backend.store
         self._reader = reader
@@ -151,7 +157,11 @@ class StreamWriter:
 
     def size_of_records(self, count: int, size: int, headers: int) -> int:
         """`size_of` for plain messages whose records have this size together. `headers`: how many have them."""
-        added = count * _MEMORY_BYTES if self.mailbox.backend.is_memory else count * _FILE_BYTES + headers * _FILE_HEADER_BYTES
+        added = (
+            count * _MEMORY_BYTES
+            if self.mailbox.backend.is_memory
+            else count * _FILE_BYTES + headers * _FILE_HEADER_BYTES
+        )
         return size - count * PLAIN_RECORD_BYTES + added
 
     # --- The store ------------------------------------------------------------------------------------------------
@@ -186,8 +196,15 @@ class StreamWriter:
         """The next sequences of a subject that were durable once, and that the store still has."""
         mailbox = self.mailbox
         after = max(after, mailbox.purged_id)
-        start, stop = subject_key(mailbox.id, subject, after + 1), subject_key(mailbox.id, subject, mailbox.visible_id + 1)
-        return [int.from_bytes(key[-8:]) for key in self.store.keys(_SUBJECT, start, stop, limit)] if start < stop else []
+        start, stop = (
+            subject_key(mailbox.id, subject, after + 1),
+            subject_key(mailbox.id, subject, mailbox.visible_id + 1),
+        )
+        return (
+            [int.from_bytes(key[-8:]) for key in self.store.keys(_SUBJECT, start, stop, limit)]
+            if start < stop
+            else []
+        )
 
     # --- The staged state -----------------------------------------------------------------------------------------
 
@@ -212,12 +229,20 @@ class StreamWriter:
             if len(heads) < len(new):
                 heads = list(map(self.stored_head, new))  # raises for the damaged row
             for subject, head in zip(new, heads, strict=True):
-                states[subject] = Changing(head, head[0], head[1]) if head[0] > purged_id else Changing(head, 0, 0)
+                states[subject] = (
+                    Changing(head, head[0], head[1])
+                    if head[0] > purged_id
+                    else Changing(head, 0, 0)
+                )
         return states
 
     def find(self, seq: int) -> Entry | None:
         """The message with this sequence."""
-        message = None if seq in self.removed or seq <= self.purged_id else self.added.get(seq) or self.stored_message(seq)
+        message = (
+            None
+            if seq in self.removed or seq <= self.purged_id
+            else self.added.get(seq) or self.stored_message(seq)
+        )
         return None if message is None else Entry(seq, message)
 
     def after(self, seq: int) -> Entry | None:
@@ -229,7 +254,9 @@ class StreamWriter:
             seq += 1
             found = self.find(seq)
             if found is None and seq < mailbox.visible_id and seq not in self.removed:
-                keys = self.store.keys(_MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1)
+                keys = self.store.keys(
+                    _MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1
+                )
                 seq = max(seq, int.from_bytes(keys[0][-8:]) - 1) if keys else mailbox.visible_id
             elif found is None and seq not in self.added and seq > mailbox.visible_id:
                 # a gap in a mirror
@@ -245,7 +272,11 @@ class StreamWriter:
     def oldest_seqs(self, subject: bytes, limit: int) -> list[int]:
         """The sequences of `oldest`."""
         last, total = self.head(subject)
-        return [last][:limit] if total == 1 else list(islice(self._seqs(subject, limit), min(limit, total)))
+        return (
+            [last][:limit]
+            if total == 1
+            else list(islice(self._seqs(subject, limit), min(limit, total)))
+        )
 
     def _seqs(self, subject: bytes, limit: int) -> Iterator[int]:
         changing = self.changing.get(subject)
@@ -284,7 +315,9 @@ class StreamWriter:
         changing = self.changing.get(subject)
         if changing is None:
             head = self.stored_head(subject)
-            changing = self.changing[subject] = Changing(head, *head) if head[0] > self.purged_id else Changing(head, 0, 0)
+            changing = self.changing[subject] = (
+                Changing(head, *head) if head[0] > self.purged_id else Changing(head, 0, 0)
+            )
         changing.steps += 1
         self.unwritten[subject] = changing
         return changing
@@ -305,7 +338,15 @@ class StreamWriter:
         changing.added[seq] = None
         self.added[seq] = message
         self._steps.append(
-            Step(seq=seq, message=message, is_added=True, last=seq, total=changing.total, size_bytes=counted, previous=previous)
+            Step(
+                seq=seq,
+                message=message,
+                is_added=True,
+                last=seq,
+                total=changing.total,
+                size_bytes=counted,
+                previous=previous,
+            )
         )
         return seq
 
@@ -332,7 +373,11 @@ class StreamWriter:
         """`remove` for many messages, in a fraction of the time. Those of each subject ascend."""
         counts = Counter(map(_subject_of, messages.values()))
         states = self.states_of(counts)
-        if not states or [subject for subject, each in states.items() if each.last in messages and each.total > counts[subject]]:
+        if not states or [
+            subject
+            for subject, each in states.items()
+            if each.last in messages and each.total > counts[subject]
+        ]:
             for entry in messages.items():  # a subject gets another last message
                 self.remove(Entry(*entry))
             return
@@ -358,9 +403,13 @@ class StreamWriter:
         """Add or delete the MESSAGE and SUBJECT rows of messages, and count them. Returns their `size_of`."""
         mailbox, count, sign = self.mailbox, len(messages), 1 if is_added else -1
         batch = mailbox.backend.commit.batch
-        size, headers = pack_stream_rows(batch.tables[_MESSAGE], batch.tables[_SUBJECT], mailbox.id, messages, is_added)
+        size, headers = pack_stream_rows(
+            batch.tables[_MESSAGE], batch.tables[_SUBJECT], mailbox.id, messages, is_added
+        )
         # A removed message counts too, because it stays in memory until the commit returns.
-        batch.bytes_staged += size + count * _INDEX_BYTES + sum(map(len, map(_subject_of, messages.values())))
+        batch.bytes_staged += (
+            size + count * _INDEX_BYTES + sum(map(len, map(_subject_of, messages.values())))
+        )
         mailbox.counts[NORMAL] += sign * count
         mailbox.size_bytes += sign * size
         counted = self.size_of_records(count, size, headers)
@@ -378,7 +427,13 @@ class StreamWriter:
         """Stage the removal of the first messages, which are durable."""
         self.changing.update(self.states_of(cut.heads))
         # Readers need the durable state of these subjects until the cut is settled.
-        cut.heads.update({subject: (0, 0) for subject, each in self.changing.items() if 0 < each.last <= cut.last})
+        cut.heads.update(
+            {
+                subject: (0, 0)
+                for subject, each in self.changing.items()
+                if 0 < each.last <= cut.last
+            }
+        )
         for subject, head in cut.heads.items():
             changing = self._change(subject)
             changing.last, changing.total = head
@@ -407,7 +462,11 @@ class StreamWriter:
         mailbox.backend.commit.then(self._on_committed, steps, done, args)
 
     def _on_committed(
-        self, failure: Mq9Error | None, steps: list[Change], done: Callable[..., None], args: tuple[object, ...]
+        self,
+        failure: Mq9Error | None,
+        steps: list[Change],
+        done: Callable[..., None],
+        args: tuple[object, ...],
     ) -> None:
         self.mailbox.staged_ops -= 1
         if failure is None and steps:
@@ -450,4 +509,6 @@ class StreamWriter:
         batch.bytes_staged += pack_heads(batch.tables[_SUBJECT], number, self.unwritten)
         self.unwritten.clear()
         key = stream_state_key(number)
-        batch.put(_SUBJECT, key, seal(key, PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id))
+        batch.put(
+            _SUBJECT, key, seal(key, PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id)
+        )

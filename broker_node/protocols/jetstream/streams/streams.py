@@ -113,7 +113,9 @@ class Streams(PartitionPart):
             if name not in self.streams:
                 self._unloaded.add(name)
             self._accounts[slot][name] = definition.account
-            self._directories[slot].set(name, stored_config(definition.stream).patterns, definition.account)
+            self._directories[slot].set(
+                name, stored_config(definition.stream).patterns, definition.account
+            )
 
     def _load_all(self) -> Iterator[int]:
         for count, name in enumerate(sorted(self._unloaded), 1):
@@ -162,8 +164,14 @@ class Streams(PartitionPart):
     def info(self, stream: Stream) -> dict[str, Any]:
         """`Stream.info` with the best replicas of the slot. Monitors compare their number with `num_replicas`."""
         info, others = stream.info(), self.host.directory.others
-        if others is not None and stream.config.num_replicas > 1 and stream.config.storage == "file":
-            info["cluster"]["replicas"] = others.replicas(self._slot_of(stream.name))[: stream.config.num_replicas - 1]
+        if (
+            others is not None
+            and stream.config.num_replicas > 1
+            and stream.config.storage == "file"
+        ):
+            info["cluster"]["replicas"] = others.replicas(self._slot_of(stream.name))[
+                : stream.config.num_replicas - 1
+            ]
         return info
 
     def _description(self, name: str, is_brief: bool) -> object:
@@ -182,7 +190,9 @@ class Streams(PartitionPart):
         if stream is None:
             return
         for heads in stream.heads(Filter([f"{tenant.prefix}>".encode()])):
-            yield from (Owned("retained messages", partial(stream.remove, (head.last,))) for head in heads)
+            yield from (
+                Owned("retained messages", partial(stream.remove, (head.last,))) for head in heads
+            )
             yield None
 
     def has_moving_clients(self) -> bool:
@@ -201,7 +211,9 @@ class Streams(PartitionPart):
         if self._retained is not None:
             self._retained.close()
 
-    def _reserve(self, config: StreamConfig, account: str, then: Callable[[], None], done: Done) -> None:
+    def _reserve(
+        self, config: StreamConfig, account: str, then: Callable[[], None], done: Done
+    ) -> None:
         """Call `then` when no other stream can get the subjects. `done` gets an error of both."""
 
         def on_reserved(failure: Mq9Error | None) -> None:
@@ -219,15 +231,21 @@ class Streams(PartitionPart):
 
     # --- Creating -------------------------------------------------------------------------------------------------
 
-    def create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+    def create(
+        self, config: StreamConfig, account: Principal, author: Author | None, done: Done
+    ) -> None:
         """Create a stream, unless it exists with the same configuration. Calls `done` when it is durable."""
         check_new(config)
         if self.get(config.name) is not None:
             self._create(config, account, author, done)
         else:
-            self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
+            self._reserve(
+                config, account.name, partial(self._create, config, account, author, done), done
+            )
 
-    def create_hidden(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+    def create_hidden(
+        self, config: StreamConfig, account: Principal, author: Author | None, done: Done
+    ) -> None:
         """Create a stream for a restore, if `config` is possible now. `change` or `discard_unfinished` must follow."""
 
         def create() -> None:
@@ -237,7 +255,9 @@ class Streams(PartitionPart):
 
         self._reserve(config, account.name, create, done)
 
-    def _create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+    def _create(
+        self, config: StreamConfig, account: Principal, author: Author | None, done: Done
+    ) -> None:
         partition, address = self.partition, STREAM_PREFIX + config.name.encode()
         is_taken = partition.mailboxes.lookup(address) is not None
         existing = self.streams.get(config.name)
@@ -245,14 +265,21 @@ class Streams(PartitionPart):
             existing.writer.commit(done)
             return
         if is_taken:
-            raise JetStreamError(400, 10058, "stream name already in use with a different configuration")
+            raise JetStreamError(
+                400, 10058, "stream name already in use with a different configuration"
+            )
         accounts = self._accounts[self._slot_of(config.name)]
         if not has_room(account.name, STREAMS_MAX, len(accounts), accounts.values()):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         check_places(partition, account.name, len(config.origins))
         is_memory = config.storage == "memory"
         definition = Definition(
-            0, partition.clock.wall_ms(), memory=is_memory, retention=FOREVER, stream=config.as_json(), author=author
+            0,
+            partition.clock.wall_ms(),
+            memory=is_memory,
+            retention=FOREVER,
+            stream=config.as_json(),
+            author=author,
         )
 
         def on_durable(failure: Mq9Error | None) -> None:
@@ -279,24 +306,42 @@ class Streams(PartitionPart):
         updated(stream.config, config)
         self.change(stream, config, author, done)
 
-    def change(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
+    def change(
+        self, stream: Stream, config: StreamConfig, author: Author | None, done: Done
+    ) -> None:
         """`update`, also for a hidden stream. `done` gets all errors."""
-        self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, author, done), done)
+        self._reserve(
+            config,
+            stream.mailbox.definition.account,
+            partial(self._update, stream, config, author, done),
+            done,
+        )
 
-    def _update(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
+    def _update(
+        self, stream: Stream, config: StreamConfig, author: Author | None, done: Done
+    ) -> None:
         if stream.is_closed:
             raise stream.closed_error()
         old, new = stream.config, updated(stream.config, config)
         stream.consumers.check_limits(new.consumer_limits)
-        check_places(self.partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins))
-        is_lower = new.max_msgs_per_subject > 0 and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
+        check_places(
+            self.partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins)
+        )
+        is_lower = (
+            new.max_msgs_per_subject > 0
+            and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
+        )
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is not None:
                 done(failure)
                 return
-            self._directory_of(stream.name).set(stream.name, new.patterns, stream.mailbox.definition.account)
-            advise_stream(self.partition, stream.name, "create" if RESTORING in old.metadata else "modify")
+            self._directory_of(stream.name).set(
+                stream.name, new.patterns, stream.mailbox.definition.account
+            )
+            advise_stream(
+                self.partition, stream.name, "create" if RESTORING in old.metadata else "modify"
+            )
             if RESTORING in old.metadata:
                 stream.scheduler.load()
             if new.retention != old.retention and not stream.is_closed:
@@ -331,7 +376,10 @@ class Streams(PartitionPart):
         # later completions may still have to forget a new stream with this name
         if failure is not None:
             self.partition.hooks.call_soon(partial(self._restore, stream.name))
-        elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
+        elif (
+            stream.name not in self.streams
+            or self.streams[stream.name].mailbox.backend is stream.mailbox.backend
+        ):
             # a new stream in the other backend can be durable already
             self._directory_of(stream.name).remove(stream.name)
 

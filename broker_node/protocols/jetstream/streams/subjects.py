@@ -18,12 +18,18 @@ _FORBIDDEN: Final = b"\0\t\n\x0c\r "
 def is_valid(pattern: bytes) -> bool:
     """Whether this is a subject or a pattern."""
     tokens = pattern.split(b".")
-    return all(tokens) and b">" not in tokens[:-1] and len(pattern.translate(None, _FORBIDDEN)) == len(pattern)
+    return (
+        all(tokens)
+        and b">" not in tokens[:-1]
+        and len(pattern.translate(None, _FORBIDDEN)) == len(pattern)
+    )
 
 
 def is_literal(pattern: bytes) -> bool:
     """Whether the pattern has no wildcard."""
-    return (b"*" not in pattern and b">" not in pattern) or not any(token in _WILDCARDS for token in pattern.split(b"."))
+    return (b"*" not in pattern and b">" not in pattern) or not any(
+        token in _WILDCARDS for token in pattern.split(b".")
+    )
 
 
 def literal_start(pattern: bytes) -> bytes:
@@ -50,7 +56,9 @@ class PatternSet:
             for column, token in zip(self._columns, tokens, strict=False):
                 column[token] = column.get(token, 0) | 1 << number
         # For each position: the patterns with `>` here or earlier.
-        self._open: list[int] = list(accumulate([column[b">"] for column in self._columns], or_)) or [0]
+        self._open: list[int] = list(
+            accumulate([column[b">"] for column in self._columns], or_)
+        ) or [0]
 
     def including(self, subject: bytes) -> int:
         """The patterns for which `matches` is true."""
@@ -80,7 +88,11 @@ class PatternSet:
 
     def at_end(self, found: int, count: int, last: bytes) -> int:
         """The last step of `overlapping`, after `count` tokens."""
-        return found if last == b">" else found & (self._by_length.get(count, 0) | self._open_at(count - 1))
+        return (
+            found
+            if last == b">"
+            else found & (self._by_length.get(count, 0) | self._open_at(count - 1))
+        )
 
     def tokens_at(self, position: int) -> dict[bytes, int]:
         """The patterns by their token at this position."""
@@ -119,7 +131,9 @@ class Filter:
     def starts(self) -> list[bytes]:
         """The starts of all subjects that match, ascending; none begins with another one. A whole subject ends with byte 0."""
         found: list[bytes] = []
-        for start in sorted(each + b"\0" if each in self.literals else literal_start(each) for each in self.patterns):
+        for start in sorted(
+            each + b"\0" if each in self.literals else literal_start(each) for each in self.patterns
+        ):
             if not found or not start.startswith(found[-1]):
                 found.append(start)
         return found

@@ -23,7 +23,10 @@ _FNV_PRIME: Final = 0x01000193
 
 
 def _slices(token: bytes, first: int, size: int) -> list[bytes]:
-    return [token[:first], *(token[start : start + size] for start in range(first, len(token), size))]
+    return [
+        token[:first],
+        *(token[start : start + size] for start in range(first, len(token), size)),
+    ]
 
 
 # Each gets a token, and a size that is between 0 and its length.
@@ -82,8 +85,15 @@ def _function(token: bytes, stars: list[int]) -> _Part:
     if name in _CUTS and len(others) == 1:
         at, size, cut = _position(first, stars), _number(others[0]), _CUTS[name]
         pattern = b"*" if name in (b"left", b"right") else b">"
-        return _Part(pattern, lambda tokens: b".".join(cut(tokens[at], size)) if 0 < size < len(tokens[at]) else tokens[at])
-    raise ValueError(f"{token.decode()} is an unknown function, or has the wrong number of arguments")
+        return _Part(
+            pattern,
+            lambda tokens: (
+                b".".join(cut(tokens[at], size)) if 0 < size < len(tokens[at]) else tokens[at]
+            ),
+        )
+    raise ValueError(
+        f"{token.decode()} is an unknown function, or has the wrong number of arguments"
+    )
 
 
 def _part(token: bytes, source: list[bytes], stars: list[int]) -> _Part:
@@ -93,7 +103,9 @@ def _part(token: bytes, source: list[bytes], stars: list[int]) -> _Part:
         return _function(b"{{wildcard(%b)}}" % token[1:], stars)
     if token == b"*":
         raise ValueError("write {{wildcard(N)}} instead of * in a destination")
-    return _Part(token, lambda tokens: b".".join(tokens[len(source) - 1 :]) if token == b">" else token)
+    return _Part(
+        token, lambda tokens: b".".join(tokens[len(source) - 1 :]) if token == b">" else token
+    )
 
 
 class Transform:
@@ -107,14 +119,18 @@ class Transform:
         tokens, wanted = source.split(b"."), destination.split(b".")
         stars = [position for position, each in enumerate(tokens) if each == b"*"]
         self._parts = [_part(token, tokens, stars) for token in wanted]
-        self._subject_bytes_max = _READ_BYTES_MAX // (1 + sum(map(destination.count, (b"$", b"{{", b","))))
+        self._subject_bytes_max = _READ_BYTES_MAX // (
+            1 + sum(map(destination.count, (b"$", b"{{", b",")))
+        )
         shape = b".".join(b"*" if token.startswith(b"{{") else token for token in wanted)
         if not is_valid(shape) or destination.startswith(_OF_BROKER):
             raise ValueError("invalid destination")
         if (tokens[-1] == b">") != (wanted[-1] == b">"):
             raise ValueError("both or neither of source and destination must end with >")
         patterns = [part.pattern for part in self._parts]
-        self.pattern = b".".join(patterns[: patterns.index(b">") + 1] if b">" in patterns else patterns)
+        self.pattern = b".".join(
+            patterns[: patterns.index(b">") + 1] if b">" in patterns else patterns
+        )
 
     def apply(self, subject: bytes) -> bytes:
         """The new subject; empty if the source does not match, or if the result would be invalid or a subject of the broker."""
@@ -126,4 +142,8 @@ class Transform:
         is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))
         # a destination can have it, but clients read it as a space
         is_wrong = is_wrong or b"\v" in result
-        return b"" if is_wrong or len(result) > _RESULT_BYTES_MAX or result.startswith(_OF_BROKER) else result
+        return (
+            b""
+            if is_wrong or len(result) > _RESULT_BYTES_MAX or result.startswith(_OF_BROKER)
+            else result
+        )

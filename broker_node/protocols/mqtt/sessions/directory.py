@@ -78,7 +78,9 @@ class _Reading:
 class SessionBrokers:
     """The `Brokers` of a cluster. `handlers` contains the functions for their requests."""
 
-    def __init__(self, sessions: MqttSessions, view: ClusterView, requests: Requests, hooks: LoopHooks) -> None:
+    def __init__(
+        self, sessions: MqttSessions, view: ClusterView, requests: Requests, hooks: LoopHooks
+    ) -> None:
         self.is_closed = False
         self._sessions = sessions
         self._host = sessions.host
@@ -101,7 +103,12 @@ class SessionBrokers:
         self._is_watching = False
         self._silent_since_s: dict[Process, float] = {}
         on_read: Callable[..., None] = partial(self._in_turn, self._on_read)
-        self.handlers = {REQUEST: self._on_request, TELL: self._on_tell, READ: on_read, PROCESS: self._on_process}
+        self.handlers = {
+            REQUEST: self._on_request,
+            TELL: self._on_tell,
+            READ: on_read,
+            PROCESS: self._on_process,
+        }
         sessions.host.brokers = self
 
     @property
@@ -130,13 +137,26 @@ class SessionBrokers:
         self._ask(slot, REQUEST, _encode(request), on_replied, self._now_s() + MQTT_LEADER_WAIT_S)
 
     def _ask(
-        self, slot: int, subject: bytes, body: bytes, done: _Encoded, until_s: float, pause_s: float = FORWARD_RETRY_S
+        self,
+        slot: int,
+        subject: bytes,
+        body: bytes,
+        done: _Encoded,
+        until_s: float,
+        pause_s: float = FORWARD_RETRY_S,
     ) -> None:
         """Wait for a leader longer than other requests do: a device would have to connect again."""
 
         def on_replied(failure: Mq9Error | None, reply: bytes) -> None:
-            if failure is not None and failure.code == "UNAVAILABLE" and self._now_s() < until_s and not self.is_closed:
-                again = partial(self._ask, slot, subject, body, done, until_s, longer(pause_s, FORWARD_RETRY_S))
+            if (
+                failure is not None
+                and failure.code == "UNAVAILABLE"
+                and self._now_s() < until_s
+                and not self.is_closed
+            ):
+                again = partial(
+                    self._ask, slot, subject, body, done, until_s, longer(pause_s, FORWARD_RETRY_S)
+                )
                 self._hooks.call_later(pause_s, again)
             else:
                 done(failure, reply)
@@ -145,7 +165,11 @@ class SessionBrokers:
 
     def _on_request(self, slot: int, body: bytes, done: _Encoded) -> None:
         request = _requests.decode(body)
-        run = partial(self._host.served[slot].run, request, lambda failure, result: done(failure, _encode(result)))
+        run = partial(
+            self._host.served[slot].run,
+            request,
+            lambda failure, result: done(failure, _encode(result)),
+        )
         if isinstance(request, Store):  # the batches of all slots can arrive together
             self._sessions.turns.run_later("", run)
         else:
@@ -179,7 +203,9 @@ class SessionBrokers:
 
         timer = self._hooks.call_later(MQTT_ANNOUNCE_WAIT_S, finish)
         for node in waiting - {""}:
-            self._requests.request_node(node, InternalRequest(TELL, body, partial(on_replied, node)))
+            self._requests.request_node(
+                node, InternalRequest(TELL, body, partial(on_replied, node))
+            )
         on_replied("")
 
     def _state_of(self, slot: int) -> Update:
@@ -236,9 +262,15 @@ class SessionBrokers:
             self._doubt(list(range(self._view.slots)))
         elif self._now_s() >= self._trusted_until_s and not self._asked:
             self._trusted_until_s = self._now_s() + _TRUST_S
-            self._asked = {node for node in self._view.leaders().values() if node in self._requests.linked_nodes}
+            self._asked = {
+                node
+                for node in self._view.leaders().values()
+                if node in self._requests.linked_nodes
+            }
             for node in list(self._asked):
-                request = InternalRequest(PROCESS, self.node.encode(), partial(self._on_vouched, node))
+                request = InternalRequest(
+                    PROCESS, self.node.encode(), partial(self._on_vouched, node)
+                )
                 self._requests.request_node(node, request)
         self._release_if_current()
 
@@ -292,7 +324,9 @@ class SessionBrokers:
         leader = self._view.leader(slot)
         if self._doubtful is not None and leader != self.node and self._view.link(leader) is None:
             self._doubt([slot])
-        elif self._doubtful is not None or (slot in self._directory.slots and self._directory.slot(slot).routes):
+        elif self._doubtful is not None or (
+            slot in self._directory.slots and self._directory.slot(slot).routes
+        ):
             self._read(slot)
 
     def _read(self, slot: int) -> None:
@@ -301,7 +335,13 @@ class SessionBrokers:
         elif not self.is_closed:
             self._readings[slot] = _Reading()
             body = _encode((self.node, self._directory.slot(slot).version))
-            self._ask(slot, READ, body, partial(self._in_turn, self._on_filters, slot), self._now_s() + MQTT_LEADER_WAIT_S)
+            self._ask(
+                slot,
+                READ,
+                body,
+                partial(self._in_turn, self._on_filters, slot),
+                self._now_s() + MQTT_LEADER_WAIT_S,
+            )
 
     def _in_turn(self, call: Callable[..., None], *args: object) -> None:
         """The requests for all slots of a shard arrive together, and so do their replies."""
@@ -312,7 +352,10 @@ class SessionBrokers:
         # it would miss the next change
         if node != self.node and node not in self._requests.linked_nodes:
             done(error("UNAVAILABLE", reason=f"there is no connection to broker {node}"), b"")
-        elif self._requests.partitions_here.get(slot) is None or not self._host.served[slot].is_loaded:
+        elif (
+            self._requests.partitions_here.get(slot) is None
+            or not self._host.served[slot].is_loaded
+        ):
             done(error("UNAVAILABLE", reason="the sessions of the slot are not loaded yet"), b"")
         else:
             known = self._directory.slot(slot)
@@ -328,7 +371,11 @@ class SessionBrokers:
             for update in reading.updates:
                 self._accept(update)
         is_doubtful = self._doubtful is not None and slot in self._doubtful
-        if failure is not None and is_doubtful and (self._view.leader(slot) or known.version == NO_VERSION):
+        if (
+            failure is not None
+            and is_doubtful
+            and (self._view.leader(slot) or known.version == NO_VERSION)
+        ):
             self._hooks.call_later(FORWARD_RETRY_S, partial(self._read, slot))
             self._release(failure)
         elif failure is None and reading.is_outdated:
@@ -346,13 +393,20 @@ class SessionBrokers:
 
     def _watch(self) -> None:
         self._is_watching = False
-        processes = {each for sessions in self._host.served.values() for each in sessions.holders if each[0] != self.node}
+        processes = {
+            each
+            for sessions in self._host.served.values()
+            for each in sessions.holders
+            if each[0] != self.node
+        }
         now_s, known = self._now_s(), self._silent_since_s
         self._silent_since_s = {process: known.get(process, now_s) for process in processes}
         for process, since_s in list(self._silent_since_s.items()):
             if now_s - since_s >= MQTT_BROKER_LOST_S:
                 self._on_lost(process)
-            self._requests.request_node(process[0], InternalRequest(PROCESS, b"", partial(self._on_answer, process)))
+            self._requests.request_node(
+                process[0], InternalRequest(PROCESS, b"", partial(self._on_answer, process))
+            )
         if processes:
             self.watch_holders()
 

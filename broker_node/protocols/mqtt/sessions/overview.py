@@ -32,14 +32,19 @@ def summary_of(head: Head, filters: Mapping[str, Filter], clock: Clock) -> dict[
         "user": head.user,
         "connected": holder is not None,
         "broker": "" if holder is None else holder.node,
-        "expires_at": shown_ms(clock, head.left_ms) // 1000 + head.expiry_s if holder is None else 0,
+        "expires_at": shown_ms(clock, head.left_ms) // 1000 + head.expiry_s
+        if holder is None
+        else 0,
         "filter_count": len(filters),
     }
 
 
 def details_of(queue: Mailbox, filters: Mapping[str, Filter], clock: Clock) -> dict[str, Any]:
     """The first filters, and the messages that the client gets next."""
-    shown = [{"filter": without_token(pattern), "qos": wanted.qos} for pattern, wanted in islice(filters.items(), _FILTERS_MAX)]
+    shown = [
+        {"filter": without_token(pattern), "qos": wanted.qos}
+        for pattern, wanted in islice(filters.items(), _FILTERS_MAX)
+    ]
     return {"filters": shown, "next": list(islice(_messages(queue, clock), _MESSAGES_MAX))}
 
 

@@ -10,7 +10,16 @@ from typing import Final, Protocol
 import msgspec
 
 from broker_node.core import Done
-from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Change, End, Open, PacketIds, Replied, Result, Version
+from broker_node.protocols.mqtt.sessions.session_rows import (
+    NO_VERSION,
+    Change,
+    End,
+    Open,
+    PacketIds,
+    Replied,
+    Result,
+    Version,
+)
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
@@ -31,9 +40,30 @@ class Owner(Protocol):
 class ConnectedSession:
     """The `Session` of interfaces.py. It has one request on its way, and collects later changes for the next one."""
 
-    __slots__ = ("_change", "_filters", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved",
-                 "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent",
-                 "last_id", "received", "released", "stamp", "stop_reason")
+    __slots__ = (
+        "_change",
+        "_filters",
+        "_has_will",
+        "_is_sending",
+        "_newest",
+        "_on_lost",
+        "_owner",
+        "_queue_id",
+        "_saved",
+        "_waiting",
+        "address",
+        "expiry_s",
+        "filters",
+        "has_existed",
+        "holder",
+        "is_open",
+        "is_persistent",
+        "last_id",
+        "received",
+        "released",
+        "stamp",
+        "stop_reason",
+    )
 
     def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
         self.address = request.address
@@ -65,10 +95,22 @@ class ConnectedSession:
 
     def begin(self, result: Result, done: Callable[[ConnectedSession], None]) -> None:
         """The leader has given the session to this connection."""
-        self.is_open, self.stamp, self._queue_id, self.last_id = True, result.stamp, result.queue_id, result.last_id
-        self.is_persistent, self.has_existed, self.stop_reason = bool(result.queue_id), result.has_existed, result.stop_reason
+        self.is_open, self.stamp, self._queue_id, self.last_id = (
+            True,
+            result.stamp,
+            result.queue_id,
+            result.last_id,
+        )
+        self.is_persistent, self.has_existed, self.stop_reason = (
+            bool(result.queue_id),
+            result.has_existed,
+            result.stop_reason,
+        )
         self._filters |= {wanted.pattern: wanted for wanted in result.filters}
-        self.received, self.released = set(result.packet_ids.received), set(result.packet_ids.released)
+        self.received, self.released = (
+            set(result.packet_ids.received),
+            set(result.packet_ids.released),
+        )
         self._saved = result.packet_ids if self.is_persistent else None
         done(self)
         self.on_taken(self._newest)
@@ -94,8 +136,13 @@ class ConnectedSession:
         change, waiting = self._end()
         # at once, so that the next connection of the client does not overtake it
         if self.is_stored:
-            change.end = End(keeps_will, self.expiry_s if expiry_s is None else min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX))
-            change.packet_ids = self._packet_ids() if self._is_sending or self._has_new_ids() else None
+            change.end = End(
+                keeps_will,
+                self.expiry_s if expiry_s is None else min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX),
+            )
+            change.packet_ids = (
+                self._packet_ids() if self._is_sending or self._has_new_ids() else None
+            )
             self._owner.send(change, partial(self._on_changed, change, waiting))
 
     def _end(self) -> tuple[Change, list[Done]]:
@@ -107,7 +154,11 @@ class ConnectedSession:
 
     def subscribe(self, filters: Sequence[Filter], done: Done) -> None:
         """In a cluster, a known filter goes to the leader too: a former one may not have told it to all brokers."""
-        if self.is_open and not self.holder.node and all(self._filters.get(each.pattern) == each for each in filters):
+        if (
+            self.is_open
+            and not self.holder.node
+            and all(self._filters.get(each.pattern) == each for each in filters)
+        ):
             done(None)
         else:
             self._request({wanted.pattern: wanted for wanted in filters}, done)
@@ -124,7 +175,10 @@ class ConnectedSession:
             return b""
         count = self._saved.rounds.get(packet.packet_id % _ROUNDS, 0)
         digest = blake2b(
-            msgspec.msgpack.encode((self.address, self._queue_id, packet.packet_id, count, packet.topic)), digest_size=12
+            msgspec.msgpack.encode(
+                (self.address, self._queue_id, packet.packet_id, count, packet.topic)
+            ),
+            digest_size=12,
         )
         digest.update(packet.payload)
         return digest.hexdigest().encode()
@@ -155,7 +209,9 @@ class ConnectedSession:
 
     def _has_new_ids(self) -> bool:
         saved = self._saved
-        return saved is not None and (self.received != set(saved.received) or self.released != set(saved.released))
+        return saved is not None and (
+            self.received != set(saved.received) or self.released != set(saved.released)
+        )
 
     def _packet_ids(self) -> PacketIds | None:
         if self._saved is not None:
@@ -173,7 +229,9 @@ class ConnectedSession:
         self._is_sending = True
         self._owner.send(change, partial(self._on_changed, change, waiting))
 
-    def _on_changed(self, change: Change, waiting: list[Done], failure: Mq9Error | None, result: Result) -> None:
+    def _on_changed(
+        self, change: Change, waiting: list[Done], failure: Mq9Error | None, result: Result
+    ) -> None:
         if result.lost:
             self.lose(Reason.SESSION_TAKEN_OVER)
             failure = _ended()
@@ -182,7 +240,11 @@ class ConnectedSession:
         for done in waiting:
             done(failure)
         on_lost = self._on_lost
-        if failure is not None and on_lost is not None and (failure.code == "UNAVAILABLE" or change.packet_ids is not None):
+        if (
+            failure is not None
+            and on_lost is not None
+            and (failure.code == "UNAVAILABLE" or change.packet_ids is not None)
+        ):
             # it is not known what is stored: the client must connect again
             self.close(keeps_will=True, expiry_s=None)
             on_lost(Reason.SERVER_UNAVAILABLE)

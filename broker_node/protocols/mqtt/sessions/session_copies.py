@@ -123,13 +123,17 @@ class Copies:
     def add(self, publication: Publication, groups: set[bytes] | None = None) -> int:
         """Send a copy to each session with a matching filter. Returns their number. `groups`: see `DeviceTerms`."""
         host, subject = self._host, publication.messages[0].subject
-        targets = host.directory.match(subject, publication.sender) if host.directory.count else None
+        targets = (
+            host.directory.match(subject, publication.sender) if host.directory.count else None
+        )
         if targets is None or (not publication.sender and to_topic(subject) is None):
             publication.done(None)
             return 0
         ways, count = targets.ways(publication.qos), len(targets.routes) + len(targets.groups)
         if targets.groups:
-            ways = ways + self._shared_ways(publication, targets, self._groups_of(subject) if groups is None else groups)
+            ways = ways + self._shared_ways(
+                publication, targets, self._groups_of(subject) if groups is None else groups
+            )
         lists, self._last_targets = len(ways) if targets is self._last_targets else count, targets
         if ways:
             self._begin(publication, ways, count, _SLOT_BYTES * lists)
@@ -139,19 +143,46 @@ class Copies:
 
     def add_one(self, publication: Publication, address: bytes, pattern: str) -> None:
         """Send a copy for one filter of one session."""
-        self._begin(publication, [(self._host.brokers.slot_of(address), [(address, publication.qos)], pattern)], 1, _SLOT_BYTES)
+        self._begin(
+            publication,
+            [(self._host.brokers.slot_of(address), [(address, publication.qos)], pattern)],
+            1,
+            _SLOT_BYTES,
+        )
 
-    def _shared_ways(self, publication: Publication, targets: Targets, served: set[bytes]) -> list[Way]:
+    def _shared_ways(
+        self, publication: Publication, targets: Targets, served: set[bytes]
+    ) -> list[Way]:
         """One copy for each group whose members are all offline. Empty parts wait for the copies that members here have begun."""
         # a repetition has the same member
         turn = crc32(publication.once_id or b"%d" % next(self._numbers))
-        chosen = [members[turn % len(members)] for name, members in targets.groups.items() if name not in served]
-        ways = [(each.slot, [(each.entry.address, min(each.entry.qos, publication.qos))], each.entry.pattern) for each in chosen]
-        return ways + [(slot, [], "") for slot in targets.shared_slots if served and slot in self._lanes]
+        chosen = [
+            members[turn % len(members)]
+            for name, members in targets.groups.items()
+            if name not in served
+        ]
+        ways = [
+            (
+                each.slot,
+                [(each.entry.address, min(each.entry.qos, publication.qos))],
+                each.entry.pattern,
+            )
+            for each in chosen
+        ]
+        return ways + [
+            (slot, [], "") for slot in targets.shared_slots if served and slot in self._lanes
+        ]
 
-    def _begin(self, publication: Publication, ways: list[Way], count: int, lists_bytes: int) -> None:
+    def _begin(
+        self, publication: Publication, ways: list[Way], count: int, lists_bytes: int
+    ) -> None:
         now_ms, client, outcome = self._host.clock.wall_ms(), publication.client, self._open
-        if outcome is None or outcome.ways is not ways or outcome.client is not client or len(outcome.copies) >= MQTT_RUN_MAX:
+        if (
+            outcome is None
+            or outcome.ways is not ways
+            or outcome.client is not client
+            or len(outcome.copies) >= MQTT_RUN_MAX
+        ):
             outcome = self._open = _Outcome(
                 client=client,
                 ways=ways,
@@ -201,9 +232,13 @@ class Copies:
             part = parts[0]
             copy = part.outcome.copies[part.next_copy]
             size_bytes = _size_of(copy)
-            count = min(left := len(part.queues) - part.next_queue, room, room_bytes // size_bytes + 1)
+            count = min(
+                left := len(part.queues) - part.next_queue, room, room_bytes // size_bytes + 1
+            )
             if queues := part.queues[part.next_queue : part.next_queue + count]:
-                batch.append((part.outcome.number, replace(copy, queues=queues, pattern=part.pattern)))
+                batch.append(
+                    (part.outcome.number, replace(copy, queues=queues, pattern=part.pattern))
+                )
             room, room_bytes = room - count - _MESSAGE_COPIES, room_bytes - size_bytes * count
             if count < left:
                 part.next_queue += count
@@ -215,9 +250,15 @@ class Copies:
                 lane[account] = parts
         batch.sort(key=itemgetter(0))
         batch_id = b"%x.%x" % (self._host.process, next(self._numbers)) if brokers.node else b""
-        brokers.request(slot, Store(batch_id, [copy for _, copy in batch]), partial(self._on_stored, slot, finished))
+        brokers.request(
+            slot,
+            Store(batch_id, [copy for _, copy in batch]),
+            partial(self._on_stored, slot, finished),
+        )
 
-    def _on_stored(self, slot: int, parts: list[_Part], failure: Mq9Error | None, _: Result) -> None:
+    def _on_stored(
+        self, slot: int, parts: list[_Part], failure: Mq9Error | None, _: Result
+    ) -> None:
         lane = self._lanes[slot]
         if failure is not None:  # later messages must not overtake these
             parts += itertools.chain(*lane.values())

@@ -39,7 +39,9 @@ class Entry(NamedTuple):
 def entries_of(address: bytes, filters: Iterable[tuple[str, Filter | None]]) -> list[Entry]:
     """The changes of the directory for new and removed filters. Mailboxes need no copies."""
     return [
-        Entry(address, pattern, 0, False) if wanted is None else Entry(address, pattern, wanted.qos, wanted.no_local)
+        Entry(address, pattern, 0, False)
+        if wanted is None
+        else Entry(address, pattern, wanted.qos, wanted.no_local)
         for pattern, wanted in filters
         if not is_mailbox_topic(pattern)
     ]
@@ -53,9 +55,13 @@ class _Route:
     def __init__(self, slot: int, entry: Entry) -> None:
         self.slot, self.entry = slot, entry
         group, pattern = split_share(entry.pattern)
-        self.subscriptions = tuple(Subscription(self, each, queue_of(group, pattern), b"") for each in to_subjects(pattern))
+        self.subscriptions = tuple(
+            Subscription(self, each, queue_of(group, pattern), b"") for each in to_subjects(pattern)
+        )
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+    def receive(
+        self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
+    ) -> None:
         """Never called: the subscriptions only serve `match`."""
 
 
@@ -93,7 +99,9 @@ class Targets:
             address, pattern, qos, no_local = route.entry
             if no_local:
                 self.no_local.add(address)
-            is_excluded = (no_local and address == sender) or (needs_name and starts_with_wildcard(pattern))
+            is_excluded = (no_local and address == sender) or (
+                needs_name and starts_with_wildcard(pattern)
+            )
             if not is_excluded and (address not in routes or routes[address].entry.qos < qos):
                 routes[address] = route
 
@@ -159,5 +167,7 @@ class FilterDirectory:
         """The slot has exactly these filters."""
         known = self.slot(slot)
         removed = known.routes.keys() - {entry[:2] for entry in entries} if known.routes else ()
-        self.apply(slot, [*(Entry(address, pattern, 0, False) for address, pattern in removed), *entries])
+        self.apply(
+            slot, [*(Entry(address, pattern, 0, False) for address, pattern in removed), *entries]
+        )
         known.version = version

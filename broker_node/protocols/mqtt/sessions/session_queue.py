@@ -36,7 +36,12 @@ from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, He
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from mq9.access.principal import Author
 from mq9.errors import Forbidden, Mq9Error, StorageError, error
-from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
+from mq9.limits import (
+    DEDUP_WINDOW_S_MIN,
+    HEADERS_BYTES_MAX,
+    MQTT_QUEUE_BYTES_MAX,
+    MQTT_QUEUE_MESSAGES_MAX,
+)
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.broker_headers import other_own_lines
 from mq9.protocol.headers import without_lines
@@ -53,7 +58,9 @@ _STEP: Final = 250  # messages that are read together
 _STEP_BYTES: Final = 1024 * 1024
 
 # The author is the user of the session, which is a subscriber. `copy_of` has cleaned the headers.
-QUEUE: Final = Origin(name="the queue of a session", permits=None, grant="subscribe", policy=None, is_clean=True)
+QUEUE: Final = Origin(
+    name="the queue of a session", permits=None, grant="subscribe", policy=None, is_clean=True
+)
 COLLECTING: Final = Activity("MQTT session")
 
 
@@ -75,13 +82,19 @@ def is_urgent(header: bytes) -> bool:
 
 def is_only_live(reply: bytes, header: bytes) -> bool:
     """Whether no queue gets this message: a consumer of JetStream or a profile delivers it, or its header is too large."""
-    return reply.startswith(JS_ACK_PREFIX) or len(header) > HEADERS_BYTES_MAX or header.startswith(LIVE_START)
+    return (
+        reply.startswith(JS_ACK_PREFIX)
+        or len(header) > HEADERS_BYTES_MAX
+        or header.startswith(LIVE_START)
+    )
 
 
 def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
     """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
     header, options = message.header, NO_OPTIONS
-    if header not in BARE_FLAGS and (b"mq9-" in (lowered := header.lower()) or b"mqtt-expires-at" in lowered):
+    if header not in BARE_FLAGS and (
+        b"mq9-" in (lowered := header.lower()) or b"mqtt-expires-at" in lowered
+    ):
         options = CLIENT.parse(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"
@@ -100,7 +113,9 @@ def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
 class Queues:
     """The only writer of the queues of a slot."""
 
-    def __init__(self, partition: Partition, host: SessionHost, head_of: Callable[[bytes], Head | None]) -> None:
+    def __init__(
+        self, partition: Partition, host: SessionHost, head_of: Callable[[bytes], Head | None]
+    ) -> None:
         self._partition = partition
         self._host = host
         self._head_of = head_of
@@ -114,24 +129,41 @@ class Queues:
             raise error("STORAGE_FULL")
         ids, now_ms = partition.mailboxes.ids, partition.clock.wall_ms()
         addresses = {address for copy in request.copies for address, _ in copy.queues}
-        queues = {address: queue for address in addresses if (queue := self._find(address, request.idempotency_id))}
+        queues = {
+            address: queue
+            for address in addresses
+            if (queue := self._find(address, request.idempotency_id))
+        }
         full = set(filter(self._is_full, {queue.definition.account for queue in queues.values()}))
-        limits = {each: min(each.size_bytes, self._bytes_max) for each in queues.values() if each.definition.account in full}
+        limits = {
+            each: min(each.size_bytes, self._bytes_max)
+            for each in queues.values()
+            if each.definition.account in full
+        }
         with partition.durable.commit.atomic():
             for copy in request.copies:
                 self._stage(copy, queues, now_ms)
             for queue in queues.values():
                 queue.staged_ops += 1
                 if request.idempotency_id:
-                    ids.stage(queue, request.idempotency_id, queue.last_id, now_ms + 1000 * DEDUP_WINDOW_S_MIN)
-            partition.durable.commit.then(self._on_stored, {queue: queue.last_id for queue in queues.values()}, limits, done)
+                    ids.stage(
+                        queue,
+                        request.idempotency_id,
+                        queue.last_id,
+                        now_ms + 1000 * DEDUP_WINDOW_S_MIN,
+                    )
+            partition.durable.commit.then(
+                self._on_stored, {queue: queue.last_id for queue in queues.values()}, limits, done
+            )
 
     def _find(self, address: bytes, idempotency_id: bytes) -> Mailbox | None:
         """A queue that does not have the batch yet."""
         mailboxes = self._partition.mailboxes
         try:
             queue = mailboxes.lookup_hidden(address)
-            if queue is None or (idempotency_id and mailboxes.ids.find(queue, idempotency_id) is not None):
+            if queue is None or (
+                idempotency_id and mailboxes.ids.find(queue, idempotency_id) is not None
+            ):
                 return None
         except StorageError:
             if self._partition.has_intact_replica():
@@ -143,17 +175,28 @@ class Queues:
 
     def _is_full(self, account: str) -> bool:
         """The queues of an account that has no room do not grow."""
-        return account in self._partition.mailboxes.full_accounts or not self._partition.durable.has_room(account, 0)
+        return (
+            account in self._partition.mailboxes.full_accounts
+            or not self._partition.durable.has_room(account, 0)
+        )
 
     def _stage(self, copy: Copy, queues: dict[bytes, Mailbox], now_ms: int) -> None:
         """Stage the copy for each session, unless it has ended, has the copy already, or may not receive it."""
         writer = self._partition.writer
-        once_id = copy.once_id + b"%x" % crc32(copy.pattern.encode()) if copy.once_id and copy.pattern else copy.once_id
+        once_id = (
+            copy.once_id + b"%x" % crc32(copy.pattern.encode())
+            if copy.once_id and copy.pattern
+            else copy.once_id
+        )
         # the result does not depend on the queue
         admitted: dict[tuple[int, Author | None], NewMessage | None] = {}
         for address, qos in copy.queues:
             head = self._head_of(address)
-            if head is None or address not in queues or (once_id and self._find(address, once_id) is None):
+            if (
+                head is None
+                or address not in queues
+                or (once_id and self._find(address, once_id) is None)
+            ):
                 continue
             queue, key = queues[address], (qos, head.author)
             if key not in admitted:
@@ -162,7 +205,13 @@ class Queues:
                 self._on_forbidden(address, head.author, copy.subject)
                 continue
             if message.options is NO_OPTIONS:
-                stage_plain(queue, max(queue.last_ms, now_ms), message.header, message.reply, message.payload)
+                stage_plain(
+                    queue,
+                    max(queue.last_ms, now_ms),
+                    message.header,
+                    message.reply,
+                    message.payload,
+                )
                 queue.staged_ops -= 1  # the whole batch counts as one
             else:
                 writer.stage(queue, message, now_ms)
@@ -170,7 +219,9 @@ class Queues:
                 writer.ids.stage(queue, once_id, queue.last_id, now_ms + writer.dedup_window_ms)
             self._host.copies += 1
 
-    def _new_message(self, queue: Mailbox, copy: Copy, qos: int, author: Author | None) -> NewMessage | None:
+    def _new_message(
+        self, queue: Mailbox, copy: Copy, qos: int, author: Author | None
+    ) -> NewMessage | None:
         if copy.pattern:
             header = b"%b%d+%b\r\n%b%b\r\n%b" % (
                 _START,
@@ -184,9 +235,19 @@ class Queues:
             header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
         # With QoS 2, the expiry of MQTT ends no delivery that has begun. So only the broker of the client applies it.
         ttl_ms = copy.ttl_ms if qos == 1 or b"mq9-ttl" in copy.lines.lower() else 0
-        offer = Offer(QUEUE, queue, queue.address, header=header, reply=copy.reply, payload=copy.payload, author=author)
+        offer = Offer(
+            QUEUE,
+            queue,
+            queue.address,
+            header=header,
+            reply=copy.reply,
+            payload=copy.payload,
+            author=author,
+        )
         offer.subject = copy.subject
-        offer.options = SendOptions(copy.tier, ttl_ms=ttl_ms) if ttl_ms or copy.tier != NORMAL else NO_OPTIONS
+        offer.options = (
+            SendOptions(copy.tier, ttl_ms=ttl_ms) if ttl_ms or copy.tier != NORMAL else NO_OPTIONS
+        )
         try:
             return admit(self._partition.mailboxes, offer)
         except Forbidden:
@@ -197,20 +258,30 @@ class Queues:
         targets = None if self.stop_reason(address) else self._host.directory.match(subject)
         if targets is not None and address in targets.routes:
             needs = [Need("subscribe", targets.routes[address].subscriptions[0].subject)]
-            self._partition.mailboxes.stops.permits(COLLECTING, address, address.decode(), author, needs)
+            self._partition.mailboxes.stops.permits(
+                COLLECTING, address, address.decode(), author, needs
+            )
 
     def stop_reason(self, address: bytes) -> str:
         return self._partition.mailboxes.stops.reason(COLLECTING, address, address.decode())
 
     def _on_stored(
-        self, failure: Mq9Error | None, last_ids: dict[Mailbox, int], limits: dict[Mailbox, int], done: Replied
+        self,
+        failure: Mq9Error | None,
+        last_ids: dict[Mailbox, int],
+        limits: dict[Mailbox, int],
+        done: Replied,
     ) -> None:
         """`limits`: the bytes of the queues that must not grow."""
         on_committed = self._partition.writer.on_committed
         for queue, last_id in last_ids.items():
             queue.staged_ops -= 1
             on_committed(failure, queue, b"", last_id, None)
-            if failure is None and not queue.is_removed and self._is_over(queue, bytes_max := limits.get(queue, self._bytes_max)):
+            if (
+                failure is None
+                and not queue.is_removed
+                and self._is_over(queue, bytes_max := limits.get(queue, self._bytes_max))
+            ):
                 try:
                     self._partition.check_open()
                     self._trim(queue, bytes_max)
@@ -225,8 +296,15 @@ class Queues:
         queue = self._partition.mailboxes.lookup_hidden(address) if msg_ids else None
         if queue is None:
             return
-        keys = [message_key(queue.id, tier, msg_id) for tier in range(TIERS) if queue.counts[tier] for msg_id in msg_ids]
-        rows = zip(keys, queue.backend.store.get_many((Table.MESSAGE, key) for key in keys), strict=True)
+        keys = [
+            message_key(queue.id, tier, msg_id)
+            for tier in range(TIERS)
+            if queue.counts[tier]
+            for msg_id in msg_ids
+        ]
+        rows = zip(
+            keys, queue.backend.store.get_many((Table.MESSAGE, key) for key in keys), strict=True
+        )
         if found := [((key, row), unpack_head(key, row)) for key, row in rows if row is not None]:
             self._remove_rows(queue, found)
 
@@ -244,7 +322,9 @@ class Queues:
 
     def _is_over(self, queue: Mailbox, bytes_max: int) -> bool:
         """One message always has room."""
-        return queue.messages > self._messages_max or (queue.size_bytes > bytes_max and queue.messages > 1)
+        return queue.messages > self._messages_max or (
+            queue.size_bytes > bytes_max and queue.messages > 1
+        )
 
     def _trim(self, queue: Mailbox, bytes_max: int) -> None:
         """Remove the messages that the client has acknowledged, and then the oldest ones of the lowest priority."""
@@ -253,7 +333,9 @@ class Queues:
         for tier in reversed(range(TIERS)):
             after_id = 0
             while queue.counts[tier] and self._is_over(queue, bytes_max):
-                limit = min(max(queue.messages - self._messages_max, 1) + len(queue.staged.deletions), _STEP)
+                limit = min(
+                    max(queue.messages - self._messages_max, 1) + len(queue.staged.deletions), _STEP
+                )
                 start, stop = tier_range(queue.id, tier, after_id, queue.visible_id)
                 rows = queue.backend.store.scan(Table.MESSAGE, start, stop, limit, _STEP_BYTES)
                 if not rows:

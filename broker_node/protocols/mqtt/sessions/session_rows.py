@@ -41,7 +41,12 @@ _PAGE_ROWS: Final = 256
 
 def address_of(user: str, client_id: str) -> bytes:
     """The address of a session."""
-    return HIDDEN_PREFIX + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES).hexdigest().encode()
+    return (
+        HIDDEN_PREFIX
+        + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES)
+        .hexdigest()
+        .encode()
+    )
 
 
 def key_in_usual_slot(key: bytes) -> bytes:
@@ -214,28 +219,46 @@ class Rows:
 
     def _key(self, kind: Kind, address: bytes, end: bytes = b"") -> bytes:
         slot = slot_of(address) if self._slot is None else self._slot
-        return _START.pack(slot, kind) + bytes.fromhex(address.removeprefix(HIDDEN_PREFIX).decode()) + end
+        return (
+            _START.pack(slot, kind)
+            + bytes.fromhex(address.removeprefix(HIDDEN_PREFIX).decode())
+            + end
+        )
 
     def put(self, kind: Kind, address: bytes, value: object, end: bytes = b"") -> None:
         key = self._key(kind, address, end)
-        self._backend.commit.batch.put(Table.MQTT_SESSION, key, seal(key, msgspec.msgpack.encode(value)))
+        self._backend.commit.batch.put(
+            Table.MQTT_SESSION, key, seal(key, msgspec.msgpack.encode(value))
+        )
 
     def delete(self, kind: Kind, address: bytes, end: bytes = b"") -> None:
         self._backend.commit.batch.delete(Table.MQTT_SESSION, self._key(kind, address, end))
 
-    def read(self, kind: Kind, form: type[T], address: bytes = b"", end: bytes = b"") -> Iterator[tuple[bytes, bytes, T]]:
+    def read(
+        self, kind: Kind, form: type[T], address: bytes = b"", end: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes, T]]:
         """The address, the end of the key and the value of stored rows: of all sessions, or of one. Skips damaged rows."""
         slots = range(SLOTS) if self._slot is None else (self._slot,)
-        for start in [self._key(kind, address, end)] if address else [_START.pack(slot, kind) for slot in slots]:
+        for start in (
+            [self._key(kind, address, end)]
+            if address
+            else [_START.pack(slot, kind) for slot in slots]
+        ):
             for key, row in self._scan(start, start + b"\xff" * 33):
                 try:
                     value = msgspec.msgpack.decode(unseal(key, row), type=form)
                 except StorageError as failure:
-                    log.error("damaged record of an MQTT session: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # not a bug
+                    log.error(  # noqa: TRY400  # not a bug
+                        "damaged record of an MQTT session: %s; run `mq9 verify`", failure.text
+                    )
                     self._partition.on_damaged(failure)
                     continue
                 digest = key[_START.size : _START.size + _DIGEST_BYTES]
-                yield HIDDEN_PREFIX + digest.hex().encode(), key[_START.size + _DIGEST_BYTES :], value
+                yield (
+                    HIDDEN_PREFIX + digest.hex().encode(),
+                    key[_START.size + _DIGEST_BYTES :],
+                    value,
+                )
 
     def _scan(self, start: bytes, stop: bytes) -> Iterator[Row]:
         while True:

@@ -18,7 +18,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.core import UNTIL_ACKED, Definition, Done, Mailbox, Owned, Owner, State, Timer, holds, ignore_result
+from broker_node.core import (
+    UNTIL_ACKED,
+    Definition,
+    Done,
+    Mailbox,
+    Owned,
+    Owner,
+    State,
+    Timer,
+    holds,
+    ignore_result,
+)
 from broker_node.protocols.mqtt.pacing import portions
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, entries_of
@@ -127,7 +138,11 @@ class SlotSessions:
                 case Change():
                     self._change(request, done)
                 case Check():
-                    lost = [holder.number for address, holder in request.connections if not self._has(address, holder)]
+                    lost = [
+                        holder.number
+                        for address, holder in request.connections
+                        if not self._has(address, holder)
+                    ]
                     self._commit.then(done, Result(tuple(lost)))
         except Mq9Error as failure:
             done(self._partition.client_error(failure), NO_RESULT)
@@ -164,11 +179,15 @@ class SlotSessions:
         if has_rows:
             yield from self._read(found)
         for address, session in found.items():
-            for portion in portions(entries_of(address, session.filters.items()), attrgetter("pattern")):
+            for portion in portions(
+                entries_of(address, session.filters.items()), attrgetter("pattern")
+            ):
                 outdated.difference_update([entry[:2] for entry in portion])
                 host.directory.apply(self._slot, portion)
                 yield _size_of(entry.pattern for entry in portion) // _LEVEL_BYTES
-        host.directory.apply(self._slot, [Entry(address, pattern, 0, False) for address, pattern in outdated])
+        host.directory.apply(
+            self._slot, [Entry(address, pattern, 0, False) for address, pattern in outdated]
+        )
         known.version = host.next_version(self._slot)
         host.brokers.on_opened(self._slot)
         if has_rows:
@@ -238,7 +257,9 @@ class SlotSessions:
     def _count(self, session: _Session, sign: int) -> None:
         self.stored += sign * session.head.has_queue
         self.offline += sign * (session.head.holder is None)
-        self._host.filter_bytes.add(session.head.account, sign * (session.filter_bytes + session.head.will_bytes))
+        self._host.filter_bytes.add(
+            session.head.account, sign * (session.filter_bytes + session.head.will_bytes)
+        )
 
     def _count_filters(self, session: _Session, size_bytes: int) -> None:
         session.filter_bytes += size_bytes
@@ -260,22 +281,38 @@ class SlotSessions:
         step.waits = old is not None and old.holder is not None
         with self._commit.atomic():
             if old is None or old.holder != request.holder:  # otherwise the request is repeated
-                is_kept = old is not None and queue is not None and old.expiry_s > 0 and not request.is_clean
+                is_kept = (
+                    old is not None
+                    and queue is not None
+                    and old.expiry_s > 0
+                    and not request.is_clean
+                )
                 if not is_kept:
                     self._end(step)
                 if not is_kept and address in self._sessions:
-                    step.done = lambda failure, result: self.run(request, done) if failure is None else done(failure, result)
+                    step.done = lambda failure, result: (
+                        self.run(request, done) if failure is None else done(failure, result)
+                    )
                     self._commit.then(self._on_durable, step)
                     return
                 try:
                     queue = self._begin(request, queue if is_kept else None)
                 except Mq9Error as failure:
                     # a former session that is not kept has ended all the same
-                    step.done, step.stamp = partial(_fail, done, failure), None if is_kept else stamp
+                    step.done, step.stamp = (
+                        partial(_fail, done, failure),
+                        None if is_kept else stamp,
+                    )
             if (session := self._sessions.get(address)) is not None and queue is not None:
                 state = queue.id, session.head.has_existed, tuple(session.filters.values())
                 last_id = queue.last_id if queue.messages else 0
-                step.result = Result((), stamp, *state, stop_reason=self._queues.stop_reason(address), last_id=last_id)
+                step.result = Result(
+                    (),
+                    stamp,
+                    *state,
+                    stop_reason=self._queues.stop_reason(address),
+                    last_id=last_id,
+                )
             else:
                 step.result = Result((), stamp)
             self._commit.then(self._on_durable, step)
@@ -293,12 +330,18 @@ class SlotSessions:
         will_bytes = 0 if will is None else len(msgspec.msgpack.encode(will.packet))
         more = will_bytes - (self._sessions[address].head.will_bytes if has_existed else 0)
         if more > 0 and not self._host.filter_bytes.has_room(account, more):
-            raise error("LIMIT_EXCEEDED", reason="the wills and filters of your sessions need too much room")
+            raise error(
+                "LIMIT_EXCEEDED", reason="the wills and filters of your sessions need too much room"
+            )
         if has_existed:
             self._continue(address)
         elif request.expiry_s:
-            definition = Definition(0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_hidden=True)
-            queue = self._partition.mailboxes.create(address, definition, ignore_result, request.account)
+            definition = Definition(
+                0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_hidden=True
+            )
+            queue = self._partition.mailboxes.create(
+                address, definition, ignore_result, request.account
+            )
         if will is not None:
             self._rows.put(Kind.WILL, address, will, request.holder.key)
         if will is not None or queue is not None:
@@ -312,7 +355,12 @@ class SlotSessions:
                 author=request.author,
                 will_delay_s=delay_s,
             )
-            self._save_head(address, replace(head, user=request.user, client_id=request.client_id, will_bytes=will_bytes))
+            self._save_head(
+                address,
+                replace(
+                    head, user=request.user, client_id=request.client_id, will_bytes=will_bytes
+                ),
+            )
         return queue
 
     # --- Changing -------------------------------------------------------------------------------------------------
@@ -335,15 +383,28 @@ class SlotSessions:
                 self._leave(step, request.end)
             self._commit.then(self._on_durable, step)
 
-    def _change_filters(self, session: _Session, filters: dict[str, Filter | None], step: _Step) -> None:
+    def _change_filters(
+        self, session: _Session, filters: dict[str, Filter | None], step: _Step
+    ) -> None:
         """Raises an Mq9Error before any change."""
         shares, account = self._host.filter_bytes, session.head.account
-        more = _size_of(pattern for pattern, wanted in filters.items() if wanted is not None and pattern not in session.filters)
-        more -= _size_of(pattern for pattern, wanted in filters.items() if wanted is None and pattern in session.filters)
+        more = _size_of(
+            pattern
+            for pattern, wanted in filters.items()
+            if wanted is not None and pattern not in session.filters
+        )
+        more -= _size_of(
+            pattern
+            for pattern, wanted in filters.items()
+            if wanted is None and pattern in session.filters
+        )
         if more > 0 and not self._partition.durable.is_writable:
             raise error("STORAGE_FULL")
         if more > 0 and not shares.has_room(account, more):
-            raise error("LIMIT_EXCEEDED", reason="the filters of your persistent sessions need too much memory")
+            raise error(
+                "LIMIT_EXCEEDED",
+                reason="the filters of your persistent sessions need too much memory",
+            )
         self._count_filters(session, more)
         if None in filters.values():  # the next copy shows whether another filter lacks its grant
             self._partition.mailboxes.stops.forget_mailbox(step.address)
@@ -365,14 +426,22 @@ class SlotSessions:
         address = step.address
         head = self._sessions[address].head
         expiry_s = end.expiry_s if head.has_queue else 0
-        self._leave_will(address, head, is_published=end.keeps_will, delay_s=min(head.will_delay_s or 0, expiry_s))
+        self._leave_will(
+            address,
+            head,
+            is_published=end.keeps_will,
+            delay_s=min(head.will_delay_s or 0, expiry_s),
+        )
         will_bytes = head.will_bytes if end.keeps_will and head.will_delay_s else 0
         self._save_offline(address, replace(head, expiry_s=expiry_s, will_bytes=will_bytes))
         if not expiry_s:
             self._end(step)
 
     def _save_offline(self, address: bytes, head: Head) -> None:
-        self._save_head(address, replace(head, holder=None, will_delay_s=None, left_ms=self._partition.clock.wall_ms()))
+        self._save_head(
+            address,
+            replace(head, holder=None, will_delay_s=None, left_ms=self._partition.clock.wall_ms()),
+        )
 
     def _leave_will(self, address: bytes, head: Head, *, is_published: bool, delay_s: int) -> None:
         if head.holder is None or head.will_delay_s is None:
@@ -385,7 +454,11 @@ class SlotSessions:
     def _end(self, step: _Step) -> None:
         """Remove the session, if there is one, and publish its wills. If filters are left, its timer continues."""
         address, mailboxes = step.address, self._partition.mailboxes
-        queue, session, waits = mailboxes.lookup_hidden(address), self._sessions.get(address), step.waits
+        queue, session, waits = (
+            mailboxes.lookup_hidden(address),
+            self._sessions.get(address),
+            step.waits,
+        )
         if session is not None:
             self._leave_will(address, session.head, is_published=True, delay_s=0)
             self._wills.end_delays(address, is_published=True)
@@ -417,7 +490,9 @@ class SlotSessions:
         return work
 
     def _abandon(self, address: bytes) -> int:
-        self._stage(address, partial(self._leave, end=End(True, self._sessions[address].head.expiry_s)))
+        self._stage(
+            address, partial(self._leave, end=End(True, self._sessions[address].head.expiry_s))
+        )
         return _SESSION_WORK
 
     def on_process_lost(self, process: Process) -> None:
@@ -425,7 +500,9 @@ class SlotSessions:
         for address in self.holders.get(process, ()):
             session = self._sessions[address]
             if session.timer is None or session.timer.call is None:
-                session.timer = self._partition.timers.at(self._partition.clock.monotonic_s(), self._abandon, address)
+                session.timer = self._partition.timers.at(
+                    self._partition.clock.monotonic_s(), self._abandon, address
+                )
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """If an operator has removed a queue, its session ends too."""
@@ -466,7 +543,9 @@ class SlotSessions:
         if step.stamp is None or step.done is ignore_result:  # no new connection waits
             step.done(None, step.result)
         else:
-            self._wills.when_published(step.address, lambda: step.done(_moved() if self._is_closed else None, step.result))
+            self._wills.when_published(
+                step.address, lambda: step.done(_moved() if self._is_closed else None, step.result)
+            )
 
 
 def _fail(done: Replied, failure: Mq9Error, other: Mq9Error | None, _: Result) -> None:

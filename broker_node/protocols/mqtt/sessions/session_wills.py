@@ -11,7 +11,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.core import HIDDEN_PREFIX, Activity, Done, Owned, Owner, State, Timer, ignore_result
+from broker_node.core import (
+    HIDDEN_PREFIX,
+    Activity,
+    Done,
+    Owned,
+    Owner,
+    State,
+    Timer,
+    ignore_result,
+)
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
@@ -132,7 +141,9 @@ class Wills:
     def when_published(self, address: bytes, then: Callable[[], None]) -> None:
         """Call `then` when no will of the session is due: a will must not replace what the next connection publishes."""
         now_ms = self._partition.clock.wall_ms()
-        due = next((due for due in self._of(address) if due.due_ms <= now_ms or due.is_publishing), None)
+        due = next(
+            (due for due in self._of(address) if due.due_ms <= now_ms or due.is_publishing), None
+        )
         if due is None or self._is_closed:
             then()
         else:
@@ -171,12 +182,18 @@ class Wills:
             needs = needs_of(will.packet)
         except Mq9Error:
             return False  # no grant helps a wrong address
-        return not self._partition.mailboxes.stops.permits(*due.stop, will.author, needs, partial(self._start, due, 0.0))
+        return not self._partition.mailboxes.stops.permits(
+            *due.stop, will.author, needs, partial(self._start, due, 0.0)
+        )
 
     def _on_published(self, due: _Due, failure: Mq9Error | None) -> None:
         if not self._is_known(due):
             return
-        if failure is not None and failure.code in ("UNAVAILABLE", "STORAGE_FULL") and not due.waiting:
+        if (
+            failure is not None
+            and failure.code in ("UNAVAILABLE", "STORAGE_FULL")
+            and not due.waiting
+        ):
             due.is_publishing, due.pause_s = False, longer(due.pause_s)
             self._start(due, due.pause_s)
             return

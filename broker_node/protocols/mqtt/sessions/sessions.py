@@ -109,11 +109,19 @@ class MqttSessions:
 
     def __init__(self, broker: Broker) -> None:
         self.turns = broker.parts.add(MqttSteps(broker.clock, broker.hooks))
-        self.host = SessionHost(broker.clock, self.turns, self._publish_will, partial(remove_groups, broker), self._on_taken)
+        self.host = SessionHost(
+            broker.clock,
+            self.turns,
+            self._publish_will,
+            partial(remove_groups, broker),
+            self._on_taken,
+        )
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
         self.directory.on_changed = partial(broker.publisher.use, self)
-        self.copies = broker.publisher.barrier = Copies(self.host, broker.publisher.slowed, broker.core.queue_groups)
+        self.copies = broker.publisher.barrier = Copies(
+            self.host, broker.publisher.slowed, broker.core.queue_groups
+        )
         self.broker = broker
         # By `once_id`: publications with QoS 2 whose connection has ended before the PUBREC, and whether they are stored.
         self.interrupted: OrderedDict[bytes, bool] = OrderedDict()
@@ -173,14 +181,20 @@ class MqttSessions:
         brokers.request(slot, request, partial(self._on_opened, session, done))
 
     def _on_opened(
-        self, session: ConnectedSession, done: Callable[[Session | Mq9Error], None], failure: Mq9Error | None, result: Result
+        self,
+        session: ConnectedSession,
+        done: Callable[[Session | Mq9Error], None],
+        failure: Mq9Error | None,
+        result: Result,
     ) -> None:
         if failure is None:
             session.begin(result, done)
             return
         self.forget(session)
         if failure.code == "UNAVAILABLE":  # the leader may have stored the connection
-            self._end_later(Change(session.address, session.holder, end=End(False, session.expiry_s)))
+            self._end_later(
+                Change(session.address, session.holder, end=End(False, session.expiry_s))
+            )
         done(failure)
 
     def forget(self, session: ConnectedSession) -> None:
@@ -209,7 +223,9 @@ class MqttSessions:
     def send(self, change: Change, done: Replied) -> None:
         def on_replied(failure: Mq9Error | None, result: Result) -> None:
             if change.end is not None and failure is not None and failure.code != "STORAGE_FAILED":
-                self._end_later(Change(change.address, change.holder, {}, change.packet_ids, change.end))
+                self._end_later(
+                    Change(change.address, change.holder, {}, change.packet_ids, change.end)
+                )
             done(failure, result)
 
         self.host.brokers.request(self.host.brokers.slot_of(change.address), change, on_replied)
@@ -245,7 +261,10 @@ class MqttSessions:
 
     def can_keep(self, client: Client) -> bool:
         """Whether the queue of this client takes retained and shared messages."""
-        return self.host.brokers.feature_level >= MQTT_FILTER_COPIES and client.account.name not in self.broker.accounts.full
+        return (
+            self.host.brokers.feature_level >= MQTT_FILTER_COPIES
+            and client.account.name not in self.broker.accounts.full
+        )
 
     def wants(self, subject: bytes) -> bool:
         """With the next three methods, the sessions are a `Sink` of the publisher."""
@@ -258,14 +277,29 @@ class MqttSessions:
         if not self.wants(burst[0].subject):
             return False
         bursts = itertools.groupby(burst, _qos_in)
-        return sum(self.copies.add(Publication(client, list(same), qos, b"", ignore_result)) for qos, same in bursts if qos) > 0
+        return (
+            sum(
+                self.copies.add(Publication(client, list(same), qos, b"", ignore_result))
+                for qos, same in bursts
+                if qos
+            )
+            > 0
+        )
 
     def store(self, client: Client, message: Message, terms: Terms, done: Done | None) -> None:
         if not isinstance(terms, DeviceTerms):
             terms = DeviceTerms(once_id=terms.once_id, qos=_qos_in(message))
         if terms.qos and not is_only_live(message.reply, message.header):
             self.copies.add(
-                Publication(client, (message,), terms.qos, terms.sender, done or ignore_result, terms.once_id), terms.groups
+                Publication(
+                    client,
+                    (message,),
+                    terms.qos,
+                    terms.sender,
+                    done or ignore_result,
+                    terms.once_id,
+                ),
+                terms.groups,
             )
         elif done is not None:
             done(None)

@@ -24,7 +24,9 @@ class ShardSessions(PartitionPart):
     def __init__(self, partition: Partition, host: SessionHost) -> None:
         self._partition = partition
         self._host = host
-        self._slots = {slot: SlotSessions(partition, host, slot) for slot in partition.shard or (0,)}
+        self._slots = {
+            slot: SlotSessions(partition, host, slot) for slot in partition.shard or (0,)
+        }
         self._loading = chain.from_iterable(map(SlotSessions.load, self._slots.values()))
         self._is_closed = False
 
@@ -56,10 +58,18 @@ class ShardSessions(PartitionPart):
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         """Only operators find a queue, by its id."""
         address = mailbox.address
-        return {"mqtt": self._sessions_of(address).describe(address, mailbox)} if mailbox.definition.is_hidden else {}
+        return (
+            {"mqtt": self._sessions_of(address).describe(address, mailbox)}
+            if mailbox.definition.is_hidden
+            else {}
+        )
 
     def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
-        session = self._sessions_of(address).describe(address) if address.startswith(HIDDEN_PREFIX) else {}
+        session = (
+            self._sessions_of(address).describe(address)
+            if address.startswith(HIDDEN_PREFIX)
+            else {}
+        )
         return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
 
     def state_of(self, tenant: Owner) -> State:

@@ -51,7 +51,12 @@ from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX
 _CONNECT: Final = 0x10
 _CONNACK: Final = 0x20
 _PUBLISH: Final = 0x30
-_ACKS: Final = {0x40: AckKind.PUBACK, 0x50: AckKind.PUBREC, 0x62: AckKind.PUBREL, 0x70: AckKind.PUBCOMP}
+_ACKS: Final = {
+    0x40: AckKind.PUBACK,
+    0x50: AckKind.PUBREC,
+    0x62: AckKind.PUBREL,
+    0x70: AckKind.PUBCOMP,
+}
 _SUBSCRIBE: Final = 0x82
 _SUBACK: Final = 0x90
 _UNSUBSCRIBE: Final = 0xA2
@@ -72,13 +77,23 @@ _STRANGERS: Final = {  # by their first byte
 }
 
 # The properties that a client can send in each packet.
-_OF_MESSAGE: Final = frozenset(("payload_format", "message_expiry_s", "content_type", "response_topic", "correlation_data"))
+_OF_MESSAGE: Final = frozenset(
+    ("payload_format", "message_expiry_s", "content_type", "response_topic", "correlation_data")
+)
 _OF_PUBLISH: Final = _OF_MESSAGE | {"topic_alias"}
 _OF_WILL: Final = _OF_MESSAGE | {"will_delay_s"}
-_OF_CONNECT: Final = frozenset((
-    "session_expiry_s", "receive_maximum", "maximum_packet_size", "topic_alias_maximum", "request_response_information",
-    "request_problem_information", "authentication_method", "authentication_data",
-))
+_OF_CONNECT: Final = frozenset(
+    (
+        "session_expiry_s",
+        "receive_maximum",
+        "maximum_packet_size",
+        "topic_alias_maximum",
+        "request_response_information",
+        "request_problem_information",
+        "authentication_method",
+        "authentication_data",
+    )
+)
 _OF_ACK: Final = frozenset(("reason_text",))
 _OF_SUBSCRIBE: Final = frozenset(("subscription_ids",))
 _OF_DISCONNECT: Final = frozenset(("session_expiry_s", "reason_text", "server_reference"))
@@ -99,7 +114,17 @@ _RESULTS_V3: Final = bytes(min(each, Reason.UNSPECIFIED_ERROR) for each in range
 class Parser:
     """The input of one connection. After an error, it must not be used again."""
 
-    __slots__ = ("_bytes_max", "_data", "_is_bridge", "_later", "_missing", "_position", "_steps", "_topic", "version")
+    __slots__ = (
+        "_bytes_max",
+        "_data",
+        "_is_bridge",
+        "_later",
+        "_missing",
+        "_position",
+        "_steps",
+        "_topic",
+        "version",
+    )
 
     def __init__(self, bytes_max: int) -> None:
         """`bytes_max`: the size of the largest packet after the CONNECT."""
@@ -137,7 +162,9 @@ class Parser:
             data, first = self._data, self._position
             start, end = self._find_body()
             if end <= len(data):
-                self._data, self._position, self._missing = (data, end, 0) if end < len(data) else (b"", 0, 0)
+                self._data, self._position, self._missing = (
+                    (data, end, 0) if end < len(data) else (b"", 0, 0)
+                )
                 return self._read(data[first], Reader(data, start, end))
             self._missing = end - len(data)
             self._data, self._position = data[first:], 0
@@ -158,8 +185,15 @@ class Parser:
         if low == 2 and first in _ACKS and (high or last):
             self._position = at + 4
             return Ack(_ACKS[first], high << 8 | last)
-        start, end = (at + 2, at + 2 + low) if low < 0x80 else (at + 3, at + low - 125 + (high << 7))
-        if not _PUBLISH <= first < _PUBLISH + 6 or high >= 0x80 or end >= len(data) or end - at > self._bytes_max:
+        start, end = (
+            (at + 2, at + 2 + low) if low < 0x80 else (at + 3, at + low - 125 + (high << 7))
+        )
+        if (
+            not _PUBLISH <= first < _PUBLISH + 6
+            or high >= 0x80
+            or end >= len(data)
+            or end - at > self._bytes_max
+        ):
             return None
         topic, field = self._topic
         qos, is_v5, after = first >> 1 & 3, self.version == V5, start + len(field)
@@ -176,14 +210,22 @@ class Parser:
         """Where the body of the next packet starts and ends. If its length is incomplete, it ends after the next byte."""
         data, first = self._data, self._position
         if not self.version and first < len(data) and data[first] != _CONNECT:
-            raise protocol_error(f"the first packet is no CONNECT of MQTT{_STRANGERS.get(data[first], '')}")
+            raise protocol_error(
+                f"the first packet is no CONNECT of MQTT{_STRANGERS.get(data[first], '')}"
+            )
         size = 0
         for index, byte in enumerate(data[first + 1 : first + 1 + VARINT_BYTES_MAX]):
             size |= (byte & 0x7F) << 7 * index
             if byte < 0x80:
-                whole, bytes_max = index + 2 + size, self._bytes_max if self.version else MQTT_CONNECT_BYTES_MAX
+                whole, bytes_max = (
+                    index + 2 + size,
+                    self._bytes_max if self.version else MQTT_CONNECT_BYTES_MAX,
+                )
                 if whole > bytes_max:
-                    raise MqttError(Reason.PACKET_TOO_LARGE, f"a packet has {whole} bytes, and may have {bytes_max}")
+                    raise MqttError(
+                        Reason.PACKET_TOO_LARGE,
+                        f"a packet has {whole} bytes, and may have {bytes_max}",
+                    )
                 return first + index + 2, first + whole
         if len(data) > first + VARINT_BYTES_MAX:
             raise malformed("a length has more than four bytes")
@@ -198,7 +240,9 @@ class Parser:
         if first & 0xF0 == _PUBLISH:
             return self._publish(first, body)
         if first in (_SUBSCRIBE, _UNSUBSCRIBE):
-            return self._step(self._subscribe(body) if first == _SUBSCRIBE else self._unsubscribe(body))
+            return self._step(
+                self._subscribe(body) if first == _SUBSCRIBE else self._unsubscribe(body)
+            )
         packet = self._other(first, body)
         if body.has_more:
             raise malformed("a packet is longer than its fields")
@@ -253,17 +297,33 @@ class Parser:
             self._is_bridge, level = True, V3
         if name != b"MQTT" or level not in (V3, V5):
             self.version = V3  # clients of all versions understand this refusal
-            raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, "the broker supports MQTT 3.1.1 and 5.0")
+            raise MqttError(
+                Reason.UNSUPPORTED_PROTOCOL_VERSION, "the broker supports MQTT 3.1.1 and 5.0"
+            )
         self.version = level
         flags, keep_alive_s = body.byte(), body.u16()
-        has_user, has_password, has_will, will_qos = flags & 0x80, flags & 0x40, flags & 0x04, flags >> 3 & 3
-        if flags & 1 or will_qos == 3 or (flags & 0x38 and not has_will) or (level == V3 and has_password and not has_user):
+        has_user, has_password, has_will, will_qos = (
+            flags & 0x80,
+            flags & 0x40,
+            flags & 0x04,
+            flags >> 3 & 3,
+        )
+        if (
+            flags & 1
+            or will_qos == 3
+            or (flags & 0x38 and not has_will)
+            or (level == V3 and has_password and not has_user)
+        ):
             raise malformed("the flags of the CONNECT contradict each other")
         properties = self._properties(body, _OF_CONNECT)
-        packet = Connect(level, body.text(), bool(flags & 0x02), keep_alive_s, properties=properties)
+        packet = Connect(
+            level, body.text(), bool(flags & 0x02), keep_alive_s, properties=properties
+        )
         if has_will:
             of_will = self._properties(body, _OF_WILL)
-            packet.will = Publish(body.text(), body.binary(), will_qos, bool(flags & 0x20), properties=of_will)
+            packet.will = Publish(
+                body.text(), body.binary(), will_qos, bool(flags & 0x20), properties=of_will
+            )
         packet.user = body.text() if has_user else None
         packet.password = body.binary() if has_password else None
         return packet
@@ -281,7 +341,16 @@ class Parser:
             # No Local, or its messages would travel in a circle; and Retain As Published
             if self._is_bridge:
                 options |= 4 * (not pattern.startswith(SHARE_PREFIX)) | 8
-            packet.filters.append(Filter(pattern, qos, bool(options & 4), bool(options & 8), retain_handling, subscription_id))
+            packet.filters.append(
+                Filter(
+                    pattern,
+                    qos,
+                    bool(options & 4),
+                    bool(options & 8),
+                    retain_handling,
+                    subscription_id,
+                )
+            )
             check_count(len(packet.filters), _FILTERS_MAX, "filters")
             if not len(packet.filters) % _STEP_FILTERS:
                 yield Unfinished()
@@ -305,7 +374,9 @@ class Parser:
 def encode(packet: Outgoing, version: int) -> bytes:
     """The bytes of a packet. For 3.1.1, they are without what only 5.0 has; a `Disconnect` has none at all."""
     is_v5 = version == V5
-    if isinstance(packet, Ack) and not (is_v5 and (packet.reason or packet.properties is not NO_PROPERTIES)):
+    if isinstance(packet, Ack) and not (
+        is_v5 and (packet.reason or packet.properties is not NO_PROPERTIES)
+    ):
         return (_ACK_BYTES[packet.kind] << 24 | 2 << 16 | packet.packet_id).to_bytes(4)
     if isinstance(packet, Publish):
         head = packet.topic.encode()
@@ -314,8 +385,15 @@ def encode(packet: Outgoing, version: int) -> bytes:
             head += packet.packet_id.to_bytes(2)
         if is_v5:
             head += write_properties(packet.properties)
-        first = _PUBLISH | (packet.is_duplicate and packet.qos > 0) << 3 | packet.qos << 1 | packet.retain
-        return b"".join((write_byte(first), write_varint(len(head) + len(packet.payload)), head, packet.payload))
+        first = (
+            _PUBLISH
+            | (packet.is_duplicate and packet.qos > 0) << 3
+            | packet.qos << 1
+            | packet.retain
+        )
+        return b"".join(
+            (write_byte(first), write_varint(len(head) + len(packet.payload)), head, packet.payload)
+        )
     if isinstance(packet, Disconnect) and not is_v5:
         return b""
     first, body = _parts_v5(packet) if is_v5 else _parts_v3(packet)
@@ -326,9 +404,13 @@ def _parts_v3(packet: Outgoing) -> tuple[int, bytes]:
     """The first byte and the body of a packet."""
     match packet:
         case ConnAck():
-            return _CONNACK, bytes((packet.has_session, _RETURN_CODES.get(packet.reason, _SERVER_UNAVAILABLE)))
+            return _CONNACK, bytes(
+                (packet.has_session, _RETURN_CODES.get(packet.reason, _SERVER_UNAVAILABLE))
+            )
         case SubAck():
-            return _SUBACK, write_u16(packet.packet_id) + bytes(packet.results).translate(_RESULTS_V3)
+            return _SUBACK, write_u16(packet.packet_id) + bytes(packet.results).translate(
+                _RESULTS_V3
+            )
         case UnsubAck():
             return _UNSUBACK, write_u16(packet.packet_id)
     return _PINGRESP, b""
@@ -341,11 +423,17 @@ def _parts_v5(packet: Outgoing) -> tuple[int, bytes]:
             outcome = write_byte(packet.reason) + write_properties(packet.properties)
             return _ACK_BYTES[packet.kind], write_u16(packet.packet_id) + outcome
         case ConnAck():
-            return _CONNACK, bytes((packet.has_session, packet.reason)) + write_properties(packet.properties)
+            return _CONNACK, bytes((packet.has_session, packet.reason)) + write_properties(
+                packet.properties
+            )
         case SubAck():
-            return _SUBACK, write_u16(packet.packet_id) + write_properties(packet.properties) + bytes(packet.results)
+            return _SUBACK, write_u16(packet.packet_id) + write_properties(
+                packet.properties
+            ) + bytes(packet.results)
         case UnsubAck():
-            return _UNSUBACK, write_u16(packet.packet_id) + write_properties(NO_PROPERTIES) + bytes(packet.results)
+            return _UNSUBACK, write_u16(packet.packet_id) + write_properties(NO_PROPERTIES) + bytes(
+                packet.results
+            )
         case Disconnect():
             return _DISCONNECT, write_byte(packet.reason) + write_properties(packet.properties)
     return _PINGRESP, b""

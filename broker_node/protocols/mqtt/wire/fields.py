@@ -131,7 +131,11 @@ def write_u16(value: int) -> bytes:
 
 def write_varint(value: int) -> bytes:
     """See `Reader.varint`."""
-    return _ONE_BYTE[value] if value < 0x80 else _ONE_BYTE[value & 0x7F | 0x80] + write_varint(value >> 7)
+    return (
+        _ONE_BYTE[value]
+        if value < 0x80
+        else _ONE_BYTE[value & 0x7F | 0x80] + write_varint(value >> 7)
+    )
 
 
 def write_binary(value: bytes) -> bytes:

@@ -34,7 +34,9 @@ Pairs = tuple[tuple[str, str], ...]
 
 _START: Final = b"NATS/1.0\r\nmqtt-qos: "
 _FLAGS: Final = {
-    (qos, retain): b"%b%d\r\n%b" % (_START, qos, b"mqtt-retain: 1\r\n" * retain) for qos in range(3) for retain in (False, True)
+    (qos, retain): b"%b%d\r\n%b" % (_START, qos, b"mqtt-retain: 1\r\n" * retain)
+    for qos in range(3)
+    for retain in (False, True)
 }
 # of messages without properties
 _BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}
@@ -91,7 +93,10 @@ def header_of(packet: Publish, now_ms: int, *, is_for_mailbox: bool = False) -> 
             lines.append(b"mq9-ttl: %b\r\n" % _seconds(1000 * expiry_s))
     header = b"".join(lines) + b"\r\n"
     if len(header) > _OWN_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"the properties need {len(header)} bytes, and may have {_OWN_BYTES_MAX}")
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the properties need {len(header)} bytes, and may have {_OWN_BYTES_MAX}",
+        )
     return header
 
 
@@ -115,7 +120,11 @@ def _user_lines(pairs: Pairs, *, is_for_mailbox: bool) -> list[bytes]:
         is_line = _is_name(name) is not None and not _has_control(value)
         is_option = lower.startswith("mq9-") if is_for_mailbox else lower in _TOPIC_OPTIONS
         if is_option and not is_line:
-            raise error("INVALID_HEADER", name=repr(name), reason="contains a character that is not permitted")
+            raise error(
+                "INVALID_HEADER",
+                name=repr(name),
+                reason="contains a character that is not permitted",
+            )
         if lower == "mq9-ttl":
             header_milliseconds(lower, value.strip().encode(), TTL_S_MAX)
         if is_option or (is_line and not lower.startswith(_RESERVED)):
@@ -147,7 +156,11 @@ def queue_options(header: bytes, now_ms: int) -> bytes:
     priority, expires_at = values.get(b"mq9-priority", b""), values.get(b"mqtt-expires-at", b"")
     lifetimes_ms = [int(expires_at) - now_ms] if _is_time(expires_at) else []
     seconds, _, fraction = values.get(b"mq9-ttl", b"").partition(b".")
-    if _is_time(seconds) and _is_time(fraction or b"0") and (ttl_ms := int(seconds + fraction[:3].ljust(3, b"0"))):
+    if (
+        _is_time(seconds)
+        and _is_time(fraction or b"0")
+        and (ttl_ms := int(seconds + fraction[:3].ljust(3, b"0")))
+    ):
         lifetimes_ms.append(ttl_ms)
     lines = b"mq9-priority: %b\r\n" % priority if priority.isalpha() else b""
     if lifetimes_ms and min(lifetimes_ms) <= 1000 * TTL_S_MAX:
@@ -159,7 +172,13 @@ def queue_options(header: bytes, now_ms: int) -> bytes:
 
 
 def packet_of(
-    topic: str, reply: bytes, header: bytes, payload: bytes, now_ms: int, *, of_mailbox: bool = False
+    topic: str,
+    reply: bytes,
+    header: bytes,
+    payload: bytes,
+    now_ms: int,
+    *,
+    of_mailbox: bool = False,
 ) -> Publish | None:
     """A message with the QoS and the flag RETAIN of its publisher. None: it has expired.
 
@@ -168,7 +187,9 @@ def packet_of(
     flags = BARE_FLAGS.get(header)
     if flags is not None and not reply:
         return Publish(topic, payload, *flags)
-    lines = [(line[1], line[2].strip(b" \t")) for line in islice(_LINES.finditer(header), _LINES_MAX)]
+    lines = [
+        (line[1], line[2].strip(b" \t")) for line in islice(_LINES.finditer(header), _LINES_MAX)
+    ]
     values = {name.lower(): value for name, value in reversed(lines)}
     expiry_s = None
     if _is_time(expires_at := values.get(b"mqtt-expires-at", b"")):
@@ -197,15 +218,21 @@ def with_checked_response(packet: Publish, reply: bytes) -> Publish:
     """The grants of the publisher were checked for its reply subject, but not for a header. An inbox needs none."""
     stated = packet.properties.response_topic
     if stated is not None and not stated.startswith("_INBOX/"):
-        packet.properties = msgspec.structs.replace(packet.properties, response_topic=_response_topic(None, reply))
+        packet.properties = msgspec.structs.replace(
+            packet.properties, response_topic=_response_topic(None, reply)
+        )
     return packet
 
 
-def with_delivery(packet: Publish, qos: int, *, retain: bool, subscription_ids: Sequence[int] = ()) -> Publish:
+def with_delivery(
+    packet: Publish, qos: int, *, retain: bool, subscription_ids: Sequence[int] = ()
+) -> Publish:
     """A copy of a packet for one client. Subscription ids that are 0 are left out."""
     properties = packet.properties
     if any(subscription_ids):
-        properties = msgspec.structs.replace(properties, subscription_ids=tuple(filter(None, subscription_ids)))
+        properties = msgspec.structs.replace(
+            properties, subscription_ids=tuple(filter(None, subscription_ids))
+        )
     return Publish(packet.topic, packet.payload, qos, retain, properties=properties)
 
 
@@ -222,7 +249,9 @@ def _response_topic(stated: bytes | None, reply: bytes) -> str | None:
     return topic if topic and "+" not in topic and "#" not in topic else None
 
 
-def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, of_mailbox: bool) -> Pairs:
+def _user_properties(
+    lines: list[tuple[bytes, bytes]], exact: bytes | None, *, of_mailbox: bool
+) -> Pairs:
     pairs = _exact_pairs(exact) if exact is not None else None
     found = [pair for pair in pairs or () if not _is_forged(pair[0], of_mailbox=of_mailbox)]
     for name, value in lines:
@@ -230,7 +259,11 @@ def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, o
             # `_text` leaves out wrong bytes, which can make it another name
             is_shown = of_mailbox and name.isascii()
         else:
-            is_shown = pairs is None and name[:5].lower() != b"mqtt-" and not _is_forged(_text(name), of_mailbox=of_mailbox)
+            is_shown = (
+                pairs is None
+                and name[:5].lower() != b"mqtt-"
+                and not _is_forged(_text(name), of_mailbox=of_mailbox)
+            )
         if is_shown and max(len(name), len(value)) <= _FIELD_BYTES_MAX:
             found.append((_text(name), _text(value)))
     return tuple(found)
@@ -238,7 +271,10 @@ def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, o
 
 def _is_forged(name: str, *, of_mailbox: bool) -> bool:
     """Whether a client could take this property of a sender for a header that the broker has written or checked."""
-    return bool(broker_headers.looks_like_own(name) and (of_mailbox or broker_headers.LINES.match(f"\r\n{name}:".encode())))
+    return bool(
+        broker_headers.looks_like_own(name)
+        and (of_mailbox or broker_headers.LINES.match(f"\r\n{name}:".encode()))
+    )
 
 
 def _exact_pairs(text: bytes) -> Pairs | None:
@@ -246,4 +282,10 @@ def _exact_pairs(text: bytes) -> Pairs | None:
         pairs = _PAIRS.decode(text) if len(text) <= _FIELD_BYTES_MAX else None
     except (msgspec.DecodeError, UnicodeError):
         return None
-    return None if pairs is None or len(pairs) > _LINES_MAX or any("\0" in name + value for name, value in pairs) else pairs
+    return (
+        None
+        if pairs is None
+        or len(pairs) > _LINES_MAX
+        or any("\0" in name + value for name, value in pairs)
+        else pairs
+    )

@@ -23,7 +23,9 @@ A2A_PREFIX: Final = "$a2a/"  # of the profile A2A over MQTT
 BRIDGE_PREFIX: Final = "$SYS/broker/connection/"  # a bridge of mosquitto publishes its state here
 
 _INBOX: Final = "_INBOX"
-_CHARACTERS: Final = {".": "//", " ": "/_"} | {chr(code): f"/{code:02x}" for code in (*range(1, 0x20), 0x7F)}
+_CHARACTERS: Final = {".": "//", " ": "/_"} | {
+    chr(code): f"/{code:02x}" for code in (*range(1, 0x20), 0x7F)
+}
 _ESCAPE: Final = str.maketrans(_CHARACTERS)
 _UNESCAPE: Final = {escaped: character for character, escaped in _CHARACTERS.items()}
 _TOKENS: Final = {"": "/", "*": "/*", ">": "/>"}  # of whole levels
@@ -43,7 +45,9 @@ def to_subject(topic: str) -> bytes:
         return _limited(topic.replace("/", "."), Reason.TOPIC_NAME_INVALID)
     _limited(topic, Reason.TOPIC_NAME_INVALID)
     if not topic or "+" in topic or "#" in topic or "\0" in topic:
-        raise MqttError(Reason.TOPIC_NAME_INVALID, "a topic must not be empty, and must not contain + or #")
+        raise MqttError(
+            Reason.TOPIC_NAME_INVALID, "a topic must not be empty, and must not contain + or #"
+        )
     return _limited(".".join(map(_token, topic.split("/"))), Reason.TOPIC_NAME_INVALID)
 
 
@@ -69,9 +73,14 @@ def to_subjects(pattern: str) -> list[bytes]:
         return [subject, subject[:-2]] if pattern[-1] == "#" else [subject]
     _limited(pattern, Reason.TOPIC_FILTER_INVALID)
     levels = pattern.split("/")
-    has_wildcard_in_level = any(len(level) > 1 and ("+" in level or "#" in level) for level in levels)
+    has_wildcard_in_level = any(
+        len(level) > 1 and ("+" in level or "#" in level) for level in levels
+    )
     if not pattern or "\0" in pattern or has_wildcard_in_level or "#" in levels[:-1]:
-        raise MqttError(Reason.TOPIC_FILTER_INVALID, "a filter must not be empty; + must be a whole level, and # the last one")
+        raise MqttError(
+            Reason.TOPIC_FILTER_INVALID,
+            "a filter must not be empty; + must be a whole level, and # the last one",
+        )
     tokens = [_WILDCARDS.get(level) or _token(level) for level in levels]
     subject = _limited(".".join(tokens), Reason.TOPIC_FILTER_INVALID)
     return [subject, subject[:-2]] if levels[-1] == "#" and len(levels) > 1 else [subject]
@@ -83,14 +92,20 @@ def split_share(pattern: str) -> tuple[str, str]:
         return "", pattern
     group, _, rest = pattern.removeprefix(SHARE_PREFIX).partition("/")
     if not group or not rest or "+" in group or "#" in group:
-        raise MqttError(Reason.TOPIC_FILTER_INVALID, "a shared subscription is $share/GROUP/FILTER, without + or # in GROUP")
+        raise MqttError(
+            Reason.TOPIC_FILTER_INVALID,
+            "a shared subscription is $share/GROUP/FILTER, without + or # in GROUP",
+        )
     return group, rest
 
 
 def queue_of(group: str, pattern: str) -> bytes:
     """The queue group of a shared subscription, or nothing. NATS would join those with one name whose filters overlap."""
     if group and has_wildcard(pattern):
-        return b"%b/%b" % (to_subject(group), blake2b(pattern.encode(), digest_size=8).hexdigest().encode())
+        return b"%b/%b" % (
+            to_subject(group),
+            blake2b(pattern.encode(), digest_size=8).hexdigest().encode(),
+        )
     return to_subject(group) if group else b""
 
 
@@ -101,7 +116,9 @@ def has_wildcard(pattern: str) -> bool:
 
 def is_reserved(topic: str) -> bool:
     """Whether no client may publish to this topic."""
-    return topic.startswith("$") and not topic.startswith((MAILBOX_PREFIX, A2A_PREFIX, BRIDGE_PREFIX))
+    return topic.startswith("$") and not topic.startswith(
+        (MAILBOX_PREFIX, A2A_PREFIX, BRIDGE_PREFIX)
+    )
 
 
 def starts_with_wildcard(pattern: str) -> bool:
@@ -122,7 +139,9 @@ def matches(pattern: str, topic: str) -> bool:
     if wanted[-1] == "#":
         del wanted[-1]
         del levels[len(wanted) :]
-    return len(wanted) == len(levels) and all(each in ("+", level) for each, level in zip(wanted, levels, strict=True))
+    return len(wanted) == len(levels) and all(
+        each in ("+", level) for each, level in zip(wanted, levels, strict=True)
+    )
 
 
 def _token(level: str) -> str:
@@ -131,11 +150,18 @@ def _token(level: str) -> str:
 
 def _level(token: str) -> str:
     level = _LEVELS.get(token)
-    return level if level is not None else _ESCAPED.sub(lambda found: _UNESCAPE.get(found[0], found[0]), token)
+    return (
+        level
+        if level is not None
+        else _ESCAPED.sub(lambda found: _UNESCAPE.get(found[0], found[0]), token)
+    )
 
 
 def _limited(text: str, reason: Reason) -> bytes:
     subject = text.encode()
     if len(subject) > MQTT_SUBJECT_BYTES_MAX:
-        raise MqttError(reason, f"a topic or a filter may have {MQTT_SUBJECT_BYTES_MAX} bytes; dots and spaces count twice")
+        raise MqttError(
+            reason,
+            f"a topic or a filter may have {MQTT_SUBJECT_BYTES_MAX} bytes; dots and spaces count twice",
+        )
     return subject

@@ -19,7 +19,11 @@ class Site:
 
     def __init__(self, cluster: InProcessCluster | None = None, **settings: Any) -> None:
         self.cluster = cluster
-        self.hosts = [cluster["a"], cluster["b"]] if cluster else [InProcessBroker(embedding="none", **settings)]
+        self.hosts = (
+            [cluster["a"], cluster["b"]]
+            if cluster
+            else [InProcessBroker(embedding="none", **settings)]
+        )
         # these brokers do not search together
         self.hosts[0].broker.agents = self.hosts[-1].broker.agents
         self.move("b")
@@ -47,7 +51,10 @@ class Site:
         return self.boss.decode(reply)
 
     def statuses(self) -> dict[str, str]:
-        return {each["name"]: each["status"] for each in self.command("AGENT.DISCOVER", status="any")["agents"]}
+        return {
+            each["name"]: each["status"]
+            for each in self.command("AGENT.DISCOVER", status="any")["agents"]
+        }
 
     def submit(self, payload: bytes = b"bonjour", **headers: Any) -> str:
         return f"{NAME}.{self.boss.send(NAME, payload, task='new', **headers)['task']}"
@@ -74,7 +81,11 @@ class Service:
         site.advance(0.5)
         endpoint = {"name": "prompt", "subject": f"agents.prompt.{NAME}", "metadata": declared}
         for request in self.nats.take():
-            info = {"description": "Translates", "metadata": {"protocol_version": "0.3"}, "endpoints": [endpoint]}
+            info = {
+                "description": "Translates",
+                "metadata": {"protocol_version": "0.3"},
+                "endpoints": [endpoint],
+            }
             self.nats.publish(request.reply.decode(), info)
         site.advance()
 
@@ -84,7 +95,9 @@ class Service:
     def take(self) -> list[str]:
         """New prompts and answers. The next chunks belong to the first prompt."""
         messages = self.nats.take()
-        self.reply_to = next((each.reply.decode() for each in messages if each.reply), self.reply_to)
+        self.reply_to = next(
+            (each.reply.decode() for each in messages if each.reply), self.reply_to
+        )
         return [json.loads(each.payload)["prompt"] for each in messages]
 
     def send(self, data: Any, kind: str = "response") -> None:
@@ -99,7 +112,9 @@ class Service:
 
     def fail(self, code: int) -> None:
         self.nats.publish(
-            self.reply_to, header=b"NATS/1.0\r\nNats-Service-Error-Code: %d\r\nNats-Service-Error: no\r\n\r\n" % code
+            self.reply_to,
+            header=b"NATS/1.0\r\nNats-Service-Error-Code: %d\r\nNats-Service-Error: no\r\n\r\n"
+            % code,
         )
         self.nats.publish(self.reply_to)
 

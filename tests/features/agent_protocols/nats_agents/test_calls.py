@@ -23,7 +23,9 @@ def call(site: Site, payload: bytes = b"bonjour", tag: str = "offer:nats") -> Na
 
 
 def fetch(site: Site, payload: str = "bonjour") -> tuple[str, str]:
-    [message] = site.command(f"MSG.FETCH.{NAME}", group_name="g", config={"fence": True})["messages"]
+    [message] = site.command(f"MSG.FETCH.{NAME}", group_name="g", config={"fence": True})[
+        "messages"
+    ]
     assert message["payload"] == payload
     return f"{NAME}.{message['task']}", message["fence"]
 
@@ -38,7 +40,9 @@ def test_agent_is_a_service_while_it_has_the_tag(site: Site) -> None:
     assert caller.request(info["endpoints"][1]["subject"]) == beat
     site.advance(31)
     assert len(watcher.take()) == 1
-    assert caller.request("$SRV.PING")["id"] == caller.request("$SRV.STATS.agents")["id"] == info["id"]
+    assert (
+        caller.request("$SRV.PING")["id"] == caller.request("$SRV.STATS.agents")["id"] == info["id"]
+    )
     site.command("AGENT.REGISTER", name=NAME)
     site.advance(31)
     assert not watcher.take()
@@ -47,7 +51,11 @@ def test_agent_is_a_service_while_it_has_the_tag(site: Site) -> None:
 
 @pytest.mark.parametrize(
     ("end", "rest"),
-    [({"result": "hello"}, ["lo"]), ({"result": [1]}, ["\n", "[1]"]), ({"state": "failed", "reason": "a\r\nb"}, [500])],
+    [
+        ({"result": "hello"}, ["lo"]),
+        ({"result": [1]}, ["\n", "[1]"]),
+        ({"state": "failed", "reason": "a\r\nb"}, [500]),
+    ],
 )
 def test_prompt_is_a_task(site: Site, end: dict[str, Any], rest: list[Any]) -> None:
     caller = call(site, b' {"prompt": "bonjour"}')
@@ -63,7 +71,13 @@ def test_prompt_is_a_task(site: Site, end: dict[str, Any], rest: list[Any]) -> N
 def test_question_comes_again_until_the_answer_fits(site: Site) -> None:
     caller = call(site)
     task, fence = fetch(site)
-    site.command(f"TASK.UPDATE.{task}", fence=fence, state="input-required", event="Formal?", ask={"type": "boolean"})
+    site.command(
+        f"TASK.UPDATE.{task}",
+        fence=fence,
+        state="input-required",
+        event="Formal?",
+        ask={"type": "boolean"},
+    )
     for answer in (b"perhaps", b"Yes\r\n"):
         query = chunks(caller)[-1]
         assert query["prompt"].endswith("Formal?")

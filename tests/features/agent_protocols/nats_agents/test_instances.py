@@ -14,7 +14,13 @@ from tests.policy.samples import AWS_KEY
 from tests.support.nats_in_process import Listener
 
 DONE: Final = ("completed", "hello")
-RIGHTS: Final = ("publish, subscribe >", "subscribe $SRV.>", f"manage {NAME}", f"manage $agents.{NAME}", f"receive {NAME}")
+RIGHTS: Final = (
+    "publish, subscribe >",
+    "subscribe $SRV.>",
+    f"manage {NAME}",
+    f"manage $agents.{NAME}",
+    f"receive {NAME}",
+)
 
 
 def begin(site: Site) -> tuple[Service, str]:
@@ -35,15 +41,21 @@ def test_chunks_are_live_output_and_the_result(site: Site) -> None:
     site.move("a")
     site.advance(40)  # longer than the lease
     service.finish("lo")
-    assert (site.outcome(task), site.statuses(), service.take(), other.take()) == (DONE, {NAME: "online"}, [], [])
+    assert (site.outcome(task), site.statuses(), service.take(), other.take()) == (
+        DONE,
+        {NAME: "online"},
+        [],
+        [],
+    )
 
 
 @pytest.mark.parametrize("how", ["crash", "unsubscribe", "silence"])
 def test_task_waits_while_the_agent_is_offline(site: Site, how: str) -> None:
     service, task = begin(site)
-    {"crash": service.crash, "unsubscribe": lambda: service.nats.write(b"UNSUB 2\r\nUNSUB 3\r\n")}.get(
-        how, lambda: service.beat(1)
-    )()
+    {
+        "crash": service.crash,
+        "unsubscribe": lambda: service.nats.write(b"UNSUB 2\r\nUNSUB 3\r\n"),
+    }.get(how, lambda: service.beat(1))()
     site.advance(6)
     assert (site.statuses(), site.outcome(task)[0]) == ({NAME: "offline"}, "submitted")
     if how == "silence":
@@ -69,8 +81,15 @@ def test_errors_are_repeated_up_to_the_limit(site: Site) -> None:
 def test_cleanup_is_not_taken_for_new_work(site: Site) -> None:
     site.command("MAILBOX.CREATE", name=NAME)
     task = site.submit()
-    [message] = site.command(f"MSG.FETCH.{NAME}", group_name="default", config={"fence": True})["messages"]
-    site.command(f"TASK.UPDATE.{task}", fence=message["fence"], state="failed", steps=[{"kind": "cleanup", "name": "undo"}])
+    [message] = site.command(f"MSG.FETCH.{NAME}", group_name="default", config={"fence": True})[
+        "messages"
+    ]
+    site.command(
+        f"TASK.UPDATE.{task}",
+        fence=message["fence"],
+        state="failed",
+        steps=[{"kind": "cleanup", "name": "undo"}],
+    )
     service = Service(site)
     site.advance(3)
     cleanup = site.command(f"TASK.GET.{task}", details=True)["cleanup"]
@@ -138,7 +157,9 @@ def test_answer_passes_waiting_tasks(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("question", "answers"), [("Formal?", ["yes"]), ("Delete all?", [])])
-def test_late_answer_fits_only_the_same_question(site: Site, question: str, answers: list[str]) -> None:
+def test_late_answer_fits_only_the_same_question(
+    site: Site, question: str, answers: list[str]
+) -> None:
     service, task = begin(site)
     service.ask("Formal?")
     service.fail(500)

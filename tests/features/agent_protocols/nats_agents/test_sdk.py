@@ -36,7 +36,13 @@ async def _both_directions(urls: list[str], interrupt: Callable[[], object]) -> 
         client = await stack.enter_async_context(mq9.connect(urls[-1], timeout_s=30))
         connection = await nats.connect(urls, dont_randomize=True)
         stack.push_async_callback(connection.close)
-        service = AgentService(agent="demo", owner="acme", session_name="one", nc=connection, description="Translates French")
+        service = AgentService(
+            agent="demo",
+            owner="acme",
+            session_name="one",
+            nc=connection,
+            description="Translates French",
+        )
         service.on_prompt(_translate)
         await service.start()
         stack.push_async_callback(service.stop)
@@ -49,7 +55,9 @@ async def _both_directions(urls: list[str], interrupt: Callable[[], object]) -> 
                 await task.answer("Anna")
         assert await task.result() == "hello, Anna"
 
-        me = await stack.enter_async_context(client.agent("Front Desk", "Greets", card={"tags": ["offer:nats"]}))
+        me = await stack.enter_async_context(
+            client.agent("Front Desk", "Greets", card={"tags": ["offer:nats"]})
+        )
         await stack.enter_async_context(me.work(_greet))
         agents, text = Agents(nc=connection), ""
         stack.push_async_callback(agents.close)
@@ -72,4 +80,7 @@ async def test_leader_is_killed(tmp_path: Path, has_agent: bool) -> None:
     async with Cluster(tmp_path, metas=1) as cluster:
         leader = await cluster.owner(NAME)
         urls = [broker.url for name, broker in cluster.brokers.items() if name != leader]
-        await _both_directions([cluster.brokers[leader].url, *urls] if has_agent else urls, lambda: cluster.kill(leader))
+        await _both_directions(
+            [cluster.brokers[leader].url, *urls] if has_agent else urls,
+            lambda: cluster.kill(leader),
+        )

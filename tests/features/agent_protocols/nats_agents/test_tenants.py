@@ -30,7 +30,9 @@ def test_each_tenant_has_its_own_agent(site: Site) -> None:
     services = {name: Service(site, key=key_of(name)) for name in TENANTS}
     for name, other in (TENANTS, TENANTS[::-1]):
         caller = site.listener.connect(key_of(name))
-        task = caller.request(f"$mq9.AI.MSG.SEND.{NAME}", name.encode(), b"NATS/1.0\r\nmq9-task: new\r\n\r\n")["task"]
+        task = caller.request(
+            f"$mq9.AI.MSG.SEND.{NAME}", name.encode(), b"NATS/1.0\r\nmq9-task: new\r\n\r\n"
+        )["task"]
         site.advance()
         assert (services[name].take(), services[other].take()) == ([name], [])
         services[name].finish(f"for {name}")
@@ -51,7 +53,10 @@ def test_an_agent_of_mq9_is_a_service_only_in_its_tenant(site: Site) -> None:
         watcher.subscribe("agents.hb.>")
     command(site, own, "AGENT.REGISTER", {"name": NAME, "tags": ["offer:nats"]})
     site.advance(1)
-    assert [[each.subject for each in watcher.take()] for watcher in watchers] == [[b"agents.hb.mq9.default.demo_acme_one"], []]
+    assert [[each.subject for each in watcher.take()] for watcher in watchers] == [
+        [b"agents.hb.mq9.default.demo_acme_one"],
+        [],
+    ]
     assert own.request("$SRV.PING")["metadata"]["mq9_name"] == NAME
     for caller, expected in ((own, ["ack"]), (other, [404, None])):
         caller.publish("agents.prompt.mq9.default.demo_acme_one", b"bonjour", caller.inbox)
@@ -62,7 +67,11 @@ def test_a_grant_decides_instead(site: Site) -> None:
     add_tenants(site)
     listener, sender = (site.listener.connect(key_of(name)) for name in TENANTS)
     listener.subscribe("agents.news")
-    for lines, count in (((), 0), ([f"{name} may publish, subscribe agents.news" for name in TENANTS], 1), ((), 0)):
+    for lines, count in (
+        ((), 0),
+        ([f"{name} may publish, subscribe agents.news" for name in TENANTS], 1),
+        ((), 0),
+    ):
         add_tenants(site, *lines)
         sender.publish("agents.news")
         assert len(listener.take()) == count

@@ -30,8 +30,13 @@ class Chat:
 
     def __init__(self, seed: int) -> None:
         self.seed, chance = seed, random.Random(seed)
-        self.prompts = [f"Turn {number} is about {chance.choice(_WORDS)}." for number in range(chance.randint(2, 3))]
-        self.has_guardrail, self.has_hook, self.is_sync = (bool(seed >> bit & 1) for bit in range(3))
+        self.prompts = [
+            f"Turn {number} is about {chance.choice(_WORDS)}."
+            for number in range(chance.randint(2, 3))
+        ]
+        self.has_guardrail, self.has_hook, self.is_sync = (
+            bool(seed >> bit & 1) for bit in range(3)
+        )
         self.effects: Counter[tuple[str, str]] = Counter()
         self.questions: Counter[str] = Counter()
 
@@ -64,10 +69,21 @@ def items_of(request: dict[str, Any]) -> list[Item]:
             items.append(Item("call", f"{each['name']} {each['arguments']}", each["call_id"]))
             continue
         content = each.get("content") or each.get("output") or ""
-        text = content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
-        items.append(Item(each.get("role", "tool"), text, each.get("tool_call_id") or each.get("call_id", "")))
+        text = (
+            content
+            if isinstance(content, str)
+            else "".join(part.get("text", "") for part in content)
+        )
+        items.append(
+            Item(
+                each.get("role", "tool"), text, each.get("tool_call_id") or each.get("call_id", "")
+            )
+        )
         calls = each.get("tool_calls") or ()
-        items += [Item("call", f"{call['function']['name']} {call['function']['arguments']}", call["id"]) for call in calls]
+        items += [
+            Item("call", f"{call['function']['name']} {call['function']['arguments']}", call["id"])
+            for call in calls
+        ]
     return items
 
 
@@ -86,15 +102,23 @@ class SeededModel(ModelServer):
     def turn_of(self, request: dict[str, Any]) -> Turn:
         items, tools = items_of(request), _tools_of(request)
         chance = random.Random(f"{self.seed} {items}")
-        start = max((index for index, each in enumerate(items) if each.text.startswith("Turn ")), default=0)
+        start = max(
+            (index for index, each in enumerate(items) if each.text.startswith("Turn ")), default=0
+        )
         results = sum(each.role == "tool" for each in items[start:])
         words = [f"{chance.choice(_WORDS)} " for _ in range(3)] + [f"{chance.randrange(1000)}."]
         if not tools or chance.random() < results / min(_RESULTS_MAX, 2 * len(tools)):
             may_leak = "send" in tools and not any(SECRET in each.text for each in items[start:])
-            return Turn("model", [f"{SECRET} ", *words] if may_leak and chance.random() < 0.5 else words, [])
+            return Turn(
+                "model", [f"{SECRET} ", *words] if may_leak and chance.random() < 0.5 else words, []
+            )
         names = _next_tools(chance, tools)
         calls = [
-            {"id": f"call_{chance.getrandbits(48):x}", "name": name, "arguments": json.dumps({"text": text})}
+            {
+                "id": f"call_{chance.getrandbits(48):x}",
+                "name": name,
+                "arguments": json.dumps({"text": text}),
+            }
             for name, text in zip(names, chance.sample(_WORDS, len(names)), strict=True)
         ]
         return Turn("model", words, calls)

@@ -37,7 +37,9 @@ def worker(client: mq9.Client, address: str, new_subject: Callable[[], Any]) -> 
     return client.work(address, new_subject().work)
 
 
-async def finish(task: mq9.Task, chat: Chat, new_worker: Callable[[], Any], *, is_cold: bool) -> str:
+async def finish(
+    task: mq9.Task, chat: Chat, new_worker: Callable[[], Any], *, is_cold: bool
+) -> str:
     """Answer all questions. Returns the text that a reader has seen."""
     page: list[str] = []
     while True:
@@ -51,7 +53,9 @@ async def finish(task: mq9.Task, chat: Chat, new_worker: Callable[[], Any], *, i
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("module", SUBJECTS)
-async def test_chat_is_the_same_as_without_mq9(module: str, seed: int, shared_server: ServerProcess) -> None:
+async def test_chat_is_the_same_as_without_mq9(
+    module: str, seed: int, shared_server: ServerProcess
+) -> None:
     subject = import_module(f"{__package__}.{module}").Subject
     with SeededModel() as model:
         model.seed, right = seed, Chat(seed)

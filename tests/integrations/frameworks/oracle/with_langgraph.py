@@ -5,7 +5,13 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired
 
 from langchain.agents import AgentState, create_agent
-from langchain.agents.middleware import PIIMiddleware, SummarizationMiddleware, dynamic_prompt, wrap_model_call, wrap_tool_call
+from langchain.agents.middleware import (
+    PIIMiddleware,
+    SummarizationMiddleware,
+    dynamic_prompt,
+    wrap_model_call,
+    wrap_tool_call,
+)
 from langchain.tools import ToolRuntime
 from langchain_core.messages import ToolMessage
 from langchain_openai import ChatOpenAI
@@ -71,7 +77,10 @@ def _tools(chat: Chat, model: ChatOpenAI) -> list[Any]:
     def transfer_to_billing(text: str, runtime: ToolRuntime[Context]) -> Command:
         """Hands off."""
         return Command(
-            update={"active": f"billing of {text}", "messages": [ToolMessage("ok", tool_call_id=runtime.tool_call_id)]}
+            update={
+                "active": f"billing of {text}",
+                "messages": [ToolMessage("ok", tool_call_id=runtime.tool_call_id)],
+            }
         )
 
     helper = create_agent(model, [look, publish], name="helper")
@@ -83,21 +92,35 @@ class Subject:
         model = ChatOpenAI(model="small", base_url=url, api_key="none", stream_usage=True)
         middleware = [instructions, polite, passing] if chat.is_sync else [instructions]
         if chat.has_guardrail:
-            middleware.append(PIIMiddleware("card", detector=SECRET, apply_to_input=False, apply_to_output=True))
+            middleware.append(
+                PIIMiddleware("card", detector=SECRET, apply_to_input=False, apply_to_output=True)
+            )
         if chat.has_hook:
-            middleware.append(SummarizationMiddleware(model, trigger=("messages", 14), keep=("messages", 8)))
+            middleware.append(
+                SummarizationMiddleware(model, trigger=("messages", 14), keep=("messages", 8))
+            )
         self.chat = chat
-        self.graph = create_agent(model, _tools(chat, model), middleware=middleware, state_schema=State, context_schema=Context)
+        self.graph = create_agent(
+            model,
+            _tools(chat, model),
+            middleware=middleware,
+            state_schema=State,
+            context_schema=Context,
+        )
         self.alone = self.graph.copy({"checkpointer": InMemorySaver()})
 
     async def plain(self, prompt: str) -> str:
         next_input, context = {"messages": [prompt]}, Context()
         while True:
-            output = await asyncio.to_thread(self.alone.invoke, next_input, {"configurable": {"thread_id": "1"}}, context=context)
+            output = await asyncio.to_thread(
+                self.alone.invoke, next_input, {"configurable": {"thread_id": "1"}}, context=context
+            )
             if "__interrupt__" not in output:
                 return output["messages"][-1].text
             texts = {each.id: each.value["arguments"]["text"] for each in output["__interrupt__"]}
-            next_input = Command(resume={question: self.chat.approves(text) for question, text in texts.items()})
+            next_input = Command(
+                resume={question: self.chat.approves(text) for question, text in texts.items()}
+            )
 
     async def work(self, prompt: str, task: mq9.RunningTask) -> str:
         return await graph_worker(self.graph, context=Context())(prompt, task)

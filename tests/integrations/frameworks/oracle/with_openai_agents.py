@@ -32,11 +32,15 @@ class Hooks(agents.AgentHooks[Context]):
     writer: Agent[Any]
 
     async def on_start(self, context: Any, agent: Agent[Context]) -> None:
-        context.context.notes.append((await Runner.run(self.writer, f"Greet {agent.name}.")).final_output)
+        context.context.notes.append(
+            (await Runner.run(self.writer, f"Greet {agent.name}.")).final_output
+        )
 
 
 def instructions(run: RunContextWrapper[Context], agent: Agent[Context]) -> str:
-    return f"You are {agent.name}, and know {run.context.notes} after {run.usage.requests} requests."
+    return (
+        f"You are {agent.name}, and know {run.context.notes} after {run.usage.requests} requests."
+    )
 
 
 @agents.output_guardrail
@@ -50,8 +54,14 @@ class Subject:
         api = agents.OpenAIChatCompletionsModel if chat.seed % 3 else agents.OpenAIResponsesModel
         model = api("small", AsyncOpenAI(base_url=url, api_key="none"))
         look = function_tool(self.look)
-        helper = Agent("helper", model=model, tools=[look, function_tool(self.publish, needs_approval=True)])
-        send = function_tool(self.send, needs_approval=True, tool_input_guardrails=[agents.ToolInputGuardrail(self.only_once)])
+        helper = Agent(
+            "helper", model=model, tools=[look, function_tool(self.publish, needs_approval=True)]
+        )
+        send = function_tool(
+            self.send,
+            needs_approval=True,
+            tool_input_guardrails=[agents.ToolInputGuardrail(self.only_once)],
+        )
         note = function_tool(self.note, is_enabled=lambda *_: not chat.is_done("note", "tea"))
         billing = Agent(
             "billing",
@@ -61,7 +71,9 @@ class Subject:
             output_guardrails=[has_secret] * chat.has_guardrail,
             hooks=Hooks(Agent("writer", model=model)) if chat.has_hook else None,
         )
-        self.agent = billing.clone(name="support", handoffs=[agents.handoff(billing, on_handoff=self.on_handoff)])
+        self.agent = billing.clone(
+            name="support", handoffs=[agents.handoff(billing, on_handoff=self.on_handoff)]
+        )
         self.active = self.agent
 
     def look(self, text: str) -> str:
@@ -82,7 +94,11 @@ class Subject:
 
     def only_once(self, data: Any) -> ToolGuardrailFunctionOutput:
         is_done = self.chat.is_done("send", json.loads(data.context.tool_arguments)["text"])
-        return ToolGuardrailFunctionOutput.reject_content("not twice") if is_done else ToolGuardrailFunctionOutput.allow()
+        return (
+            ToolGuardrailFunctionOutput.reject_content("not twice")
+            if is_done
+            else ToolGuardrailFunctionOutput.allow()
+        )
 
     async def plain(self, prompt: str) -> str:
         sent = []
@@ -92,9 +108,15 @@ class Subject:
                 sent[:] = data.model_data.input, data.agent
             return data.model_data
 
-        options = {"context": Context(), "max_turns": None, "run_config": agents.RunConfig(call_model_input_filter=remember)}
+        options = {
+            "context": Context(),
+            "max_turns": None,
+            "run_config": agents.RunConfig(call_model_input_filter=remember),
+        }
         try:
-            result = await Runner.run(self.active, [*self.history, {"role": "user", "content": prompt}], **options)
+            result = await Runner.run(
+                self.active, [*self.history, {"role": "user", "content": prompt}], **options
+            )
             while result.interruptions:
                 result = await Runner.run(self.active, self.decided(result), **options)
         except agents.OutputGuardrailTripwireTriggered:
@@ -114,6 +136,8 @@ class Subject:
 
     async def work(self, prompt: str) -> str:
         try:
-            return (await run_agent(self.agent, prompt, context=Context(), max_turns=None)).final_output
+            return (
+                await run_agent(self.agent, prompt, context=Context(), max_turns=None)
+            ).final_output
         except agents.OutputGuardrailTripwireTriggered:
             return "blocked"

@@ -29,14 +29,20 @@ class Subject:
         self.chat, self.history = chat, []
         api = OpenAIChatModel if chat.seed % 3 else OpenAIResponsesModel
         model = api("small", provider=OpenAIProvider(base_url=url, api_key="none"))
-        self.helper, self.writer = Agent(model, name="helper", tools=[self.look]), Agent(model, name="writer")
+        self.helper, self.writer = (
+            Agent(model, name="helper", tools=[self.look]),
+            Agent(model, name="writer"),
+        )
         self.agent = Agent(
             model,
             name="support",
             instructions=self.instructions,
             tools=[self.look, self.note, Tool(self.send, requires_approval=True), self.delegate],
             output_type=[str, ToolOutput(self.billing, name="transfer_to_billing")],
-            capabilities=[Hooks(before_tool_execute=self.only_once), *[ProcessHistory(self.summarize)] * chat.has_hook],
+            capabilities=[
+                Hooks(before_tool_execute=self.only_once),
+                *[ProcessHistory(self.summarize)] * chat.has_hook,
+            ],
         )
         if chat.has_guardrail:
             self.agent.output_validator(self.validate)
@@ -80,11 +86,17 @@ class Subject:
 
     def decide(self, _: Any, requests: Any) -> Any:
         texts = {each.tool_call_id: each.args_as_dict()["text"] for each in requests.approvals}
-        approvals = {call_id: self.chat.approves(text) or ToolDenied(REFUSAL) for call_id, text in texts.items()}
+        approvals = {
+            call_id: self.chat.approves(text) or ToolDenied(REFUSAL)
+            for call_id, text in texts.items()
+        }
         return requests.build_results(approvals=approvals)
 
     async def plain(self, prompt: str) -> str:
-        options = {"message_history": self.history, "capabilities": [HandleDeferredToolCalls(self.decide)]}
+        options = {
+            "message_history": self.history,
+            "capabilities": [HandleDeferredToolCalls(self.decide)],
+        }
         result = await self.agent.run(prompt, deps=Context(), usage_limits=_LIMITS, **options)
         self.history = result.all_messages()
         return result.output

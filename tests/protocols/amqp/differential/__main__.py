@@ -32,8 +32,16 @@ def compare(port: int, seeds: range, *, is_verbose: bool) -> dict[int, str | Non
                 expected, found = Sequence(first, seed).run(), Sequence(second, seed).run()
             digests[seed] = digest_of(expected) if expected == found else None
             if expected != found:
-                step = next(index for index, pair in enumerate(zip(expected, found, strict=False)) if pair[0] != pair[1])
-                lines = [*(expected[:step] if is_verbose else ()), f"RabbitMQ {expected[step]}", f"mq9      {found[step]}"]
+                step = next(
+                    index
+                    for index, pair in enumerate(zip(expected, found, strict=False))
+                    if pair[0] != pair[1]
+                )
+                lines = [
+                    *(expected[:step] if is_verbose else ()),
+                    f"RabbitMQ {expected[step]}",
+                    f"mq9      {found[step]}",
+                ]
                 sys.stdout.write("\n  ".join([f"seed {seed}, step {step}", *lines]) + "\n")
     return digests
 
@@ -50,7 +58,9 @@ def main() -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         port = options.port or stack.enter_context(rabbitmq.started(directory))[0].amqp_port
         for start in range(0, len(seeds), RUNS_PER_BROKER):
-            digests |= compare(port, seeds[start : start + RUNS_PER_BROKER], is_verbose=len(seeds) == 1)
+            digests |= compare(
+                port, seeds[start : start + RUNS_PER_BROKER], is_verbose=len(seeds) == 1
+            )
     differing = [seed for seed, digest in digests.items() if digest is None]
     sys.stdout.write(f"{len(differing)} of {len(seeds)} sequences differ\n")
     if options.record and not differing:

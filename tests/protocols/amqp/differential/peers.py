@@ -44,10 +44,15 @@ class Peer(ABC):
     def call(self, channel: int, method: Any, *replies: str) -> Any:
         """Returns the reply, and takes it out of `arrived`. The end of the channel stays there."""
         self.send(channel, method)
-        items, names = self.arrived[channel], (*(replies or method.valid_responses), "Channel.Close")
+        items, names = (
+            self.arrived[channel],
+            (*(replies or method.valid_responses), "Channel.Close"),
+        )
         while True:
             for item in items:
-                if (name := item.method.name if isinstance(item, Message) else item.name) in names and self._is_whole(item):
+                if (
+                    name := item.method.name if isinstance(item, Message) else item.name
+                ) in names and self._is_whole(item):
                     if name != "Channel.Close":
                         items.remove(item)
                     return item
@@ -59,7 +64,9 @@ class Peer(ABC):
 
     def _parse(self, data: bytes) -> None:
         self._data += data
-        while len(self._data) >= 8 and len(self._data) >= (size := int.from_bytes(self._data[3:7]) + 8):
+        while len(self._data) >= 8 and len(self._data) >= (
+            size := int.from_bytes(self._data[3:7]) + 8
+        ):
             _, channel, item = frame.unmarshal(bytes(self._data[:size]))
             del self._data[:size]
             items = self.arrived[channel]
@@ -75,7 +82,9 @@ class Peer(ABC):
         about: Any = {"capabilities": {"consumer_cancel_notify": True}}
         self.write(GREETING)
         self._parse(self.read())
-        self.call(0, commands.Connection.StartOk(about, response="\0guest\0guest"), "Connection.Tune")
+        self.call(
+            0, commands.Connection.StartOk(about, response="\0guest\0guest"), "Connection.Tune"
+        )
         self.send(0, commands.Connection.TuneOk(2047, 131072, 0))
         self.call(0, commands.Connection.Open())
         self.call(OBSERVER, Channel.Open())

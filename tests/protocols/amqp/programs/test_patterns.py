@@ -78,7 +78,9 @@ event one@Shop
 
 def output_of(*command: str) -> str:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        done = subprocess.run(
+            command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
     except subprocess.TimeoutExpired as error:
         pytest.fail(f"the program waits after {error.stdout!r}; its errors: {error.stderr!r}")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -21,7 +21,9 @@ async def test_exclusive_queue_and_delayed_messages_outlast_kills(tmp_path: Path
     inbox: asyncio.Queue[AbstractIncomingMessage] = asyncio.Queue()
     async with (
         Cluster(tmp_path, metas=1, amqp_port=0) as cluster,
-        await connect_robust(f"amqp://{HOST}:{cluster.running[0].amqp_port}/?reconnect_interval=0.2") as connection,
+        await connect_robust(
+            f"amqp://{HOST}:{cluster.running[0].amqp_port}/?reconnect_interval=0.2"
+        ) as connection,
     ):
 
         async def arrival(text: str) -> None:
@@ -30,13 +32,20 @@ async def test_exclusive_queue_and_delayed_messages_outlast_kills(tmp_path: Path
                 pass
 
         channel = await connection.channel()
-        await channel.declare_queue("waiting", durable=True, arguments={"x-dead-letter-exchange": "amq.direct"})
+        await channel.declare_queue(
+            "waiting", durable=True, arguments={"x-dead-letter-exchange": "amq.direct"}
+        )
         exchange = await channel.get_exchange("amq.direct")
-        for key, queue in (("waiting", await channel.declare_queue("due")), ("own", await channel.declare_queue(exclusive=True))):
+        for key, queue in (
+            ("waiting", await channel.declare_queue("due")),
+            ("own", await channel.declare_queue(exclusive=True)),
+        ):
             await queue.bind(exchange, key)
             await queue.consume(inbox.put)
         for name in cluster.names:
-            await channel.default_exchange.publish(Message(f"before {name}".encode(), expiration=0.5), "waiting")
+            await channel.default_exchange.publish(
+                Message(f"before {name}".encode(), expiration=0.5), "waiting"
+            )
             cluster.kill(name)
             await cluster.settled()
             cluster.start(name)

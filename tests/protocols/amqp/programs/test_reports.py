@@ -15,7 +15,10 @@ from pika import BasicProperties
 
 from bench.systems import attempts
 
-pytestmark = [pytest.mark.interop, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
+pytestmark = [
+    pytest.mark.interop,
+    pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated"),
+]
 Channel = Any  # pika.adapters.blocking_connection.BlockingChannel
 WAIT_S = 15
 REPLY_TO = "amq.rabbitmq.reply-to"
@@ -44,7 +47,11 @@ def other(urls: list[str]) -> Iterator[Channel]:
 def new_queue(channel: Channel, bodies: str = "", name: str = "", **arguments: object) -> str:
     """A durable queue with a message for each character."""
     name = name or uuid.uuid4().hex
-    channel.queue_declare(name, durable=True, arguments={f"x-{key.replace('_', '-')}": value for key, value in arguments.items()})
+    channel.queue_declare(
+        name,
+        durable=True,
+        arguments={f"x-{key.replace('_', '-')}": value for key, value in arguments.items()},
+    )
     for body in bodies:
         channel.basic_publish("", name, body)
     return name
@@ -62,7 +69,9 @@ def take(channel: Channel, queue: str) -> Any:
 
 
 def drain(channel: Channel, queue: str) -> str:
-    return "".join(body.decode() for body in iter(lambda: channel.basic_get(queue, auto_ack=True)[2], None))
+    return "".join(
+        body.decode() for body in iter(lambda: channel.basic_get(queue, auto_ack=True)[2], None)
+    )
 
 
 def refused(code: int) -> AbstractContextManager[object]:
@@ -99,7 +108,9 @@ def test_tag_zero_acknowledges_all_deliveries(one: Channel, other: Channel) -> N
     assert drain(other, queue) == "c"
 
 
-def test_late_answers_do_not_touch_a_new_queue_of_the_same_name(one: Channel, other: Channel) -> None:
+def test_late_answers_do_not_touch_a_new_queue_of_the_same_name(
+    one: Channel, other: Channel
+) -> None:
     """mosquito/aio-pika 630"""
     queue = new_queue(one, "ab")
     assert [other.basic_get(queue)[2] for _ in range(2)] == [b"a", b"b"]
@@ -117,7 +128,10 @@ def test_retries_through_a_waiting_queue_are_counted(one: Channel, other: Channe
     new_queue(one, "a", work, **dying_to(waiting))
     for _ in range(3):
         other.basic_reject(take(other, work)[0].delivery_tag, requeue=False)
-    deaths = [(each["queue"], each["reason"], each["count"]) for each in take(other, work)[1].headers["x-death"]]
+    deaths = [
+        (each["queue"], each["reason"], each["count"])
+        for each in take(other, work)[1].headers["x-death"]
+    ]
     assert deaths == [(waiting, "expired", 3), (work, "rejected", 3)]
 
 
@@ -129,7 +143,10 @@ def test_dead_letter_can_be_published_again_with_its_headers(one: Channel, other
         properties.expiration = "20"
         one.basic_publish("", queue, "a", properties)
         properties = take(other, dead)[1]
-        assert (properties.expiration, [each["count"] for each in properties.headers["x-death"]]) == (None, [count])
+        assert (
+            properties.expiration,
+            [each["count"] for each in properties.headers["x-death"]],
+        ) == (None, [count])
 
 
 def test_message_of_high_priority_expires_before_an_older_one(one: Channel, other: Channel) -> None:
@@ -144,7 +161,9 @@ def test_message_of_high_priority_expires_before_an_older_one(one: Channel, othe
     assert (body, properties.priority, drain(one, queue)) == (b"b", 9, "a")
 
 
-def test_exclusive_queue_is_locked_until_its_connection_ends(urls: list[str], other: Channel) -> None:
+def test_exclusive_queue_is_locked_until_its_connection_ends(
+    urls: list[str], other: Channel
+) -> None:
     """ruby-amqp/bunny 694, MeowWolf/node-red-contrib-amqp 45"""
     for url in urls * 3:
         with connect(url) as connection:
@@ -185,7 +204,11 @@ def test_reply_to_an_invented_address_is_dropped(one: Channel) -> None:
 def test_publisher_without_confirms_learns_of_missing_targets(other: Channel) -> None:
     """alanxz/rabbitmq-c 304"""
     returned = []
-    other.add_on_return_callback(lambda _, method, properties, body: returned.append((method.routing_key, properties.type, body)))
+    other.add_on_return_callback(
+        lambda _, method, properties, body: returned.append(
+            (method.routing_key, properties.type, body)
+        )
+    )
     other.basic_publish("", "No such queue", b"", BasicProperties(type="order"), mandatory=True)
     for _ in attempts("the returned message", WAIT_S):
         other.connection.process_data_events()
@@ -199,9 +222,21 @@ def test_publisher_without_confirms_learns_of_missing_targets(other: Channel) ->
 
 def test_unusual_properties_arrive_unchanged_as_a_dead_letter(one: Channel, other: Channel) -> None:
     """rabbitmq/rabbitmq-server 4831, rabbitmq/rabbitmq-event-exchange 8, gmr/rabbitpy 48"""
-    headers = {"void": None, "list": [None, {"a": -(2**40)}], "bytes": b"\xff\0", "a: b": " two\r\nlines ", "empty": ""}
-    headers |= {"price": Decimal("1.25"), "time": dt.datetime(2020, 1, 1, tzinfo=dt.UTC), "trace": "é\n" * 2000}
-    sent = BasicProperties(headers=headers, timestamp=1_700_000_000_000_000, correlation_id=b"\xfe\0", content_type="")
+    headers = {
+        "void": None,
+        "list": [None, {"a": -(2**40)}],
+        "bytes": b"\xff\0",
+        "a: b": " two\r\nlines ",
+        "empty": "",
+    }
+    headers |= {
+        "price": Decimal("1.25"),
+        "time": dt.datetime(2020, 1, 1, tzinfo=dt.UTC),
+        "trace": "é\n" * 2000,
+    }
+    sent = BasicProperties(
+        headers=headers, timestamp=1_700_000_000_000_000, correlation_id=b"\xfe\0", content_type=""
+    )
     dead = new_queue(one)
     queue = new_queue(one, **dying_to(dead))
     one.basic_publish("", queue, b"", sent)
@@ -211,7 +246,9 @@ def test_unusual_properties_arrive_unchanged_as_a_dead_letter(one: Channel, othe
     assert (vars(got), body) == (vars(sent), b"")
 
 
-def test_restarts_of_consumers_neither_copy_nor_keep_messages(urls: list[str], one: Channel) -> None:
+def test_restarts_of_consumers_neither_copy_nor_keep_messages(
+    urls: list[str], one: Channel
+) -> None:
     """rabbitmq/rabbitmq-server 3064, rabbitmq/rabbitmq-website 2207"""
     queue = new_queue(one)
     for url, body in zip(urls * 6, "abcdefghijkl", strict=True):

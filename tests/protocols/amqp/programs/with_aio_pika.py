@@ -11,7 +11,9 @@ from aio_pika.exceptions import PublishError
 name = sys.argv[3]
 
 
-async def consume(channel: AbstractChannel, queue: str, *, no_ack: bool) -> asyncio.Queue[AbstractIncomingMessage]:
+async def consume(
+    channel: AbstractChannel, queue: str, *, no_ack: bool
+) -> asyncio.Queue[AbstractIncomingMessage]:
     inbox: asyncio.Queue[AbstractIncomingMessage] = asyncio.Queue()
     await (await channel.get_queue(queue, ensure=False)).consume(inbox.put, no_ack=no_ack)
     return inbox
@@ -27,7 +29,9 @@ async def hello(out: AbstractChannel, receiver: AbstractConnection) -> None:
 async def work(out: AbstractChannel, receiver: AbstractConnection) -> None:
     queue = await out.declare_queue(f"{name}_work", durable=True)
     for body in (b"1", b"2", b"3"):
-        await out.default_exchange.publish(Message(body, delivery_mode=DeliveryMode.PERSISTENT), queue.name)
+        await out.default_exchange.publish(
+            Message(body, delivery_mode=DeliveryMode.PERSISTENT), queue.name
+        )
     stuck, busy = await receiver.channel(), await receiver.channel()
     for channel in (stuck, busy):
         await channel.set_qos(prefetch_count=1)
@@ -40,8 +44,14 @@ async def work(out: AbstractChannel, receiver: AbstractConnection) -> None:
             print("work", job.body.decode(), str(job.redelivered).lower())
 
 
-async def route(out: AbstractChannel, receiver: AbstractConnection, kind: str, *subscribers: list[str]) -> None:
-    exchange, channel, inboxes = await out.declare_exchange(f"{name}_{kind}", kind), await receiver.channel(), []
+async def route(
+    out: AbstractChannel, receiver: AbstractConnection, kind: str, *subscribers: list[str]
+) -> None:
+    exchange, channel, inboxes = (
+        await out.declare_exchange(f"{name}_{kind}", kind),
+        await receiver.channel(),
+        [],
+    )
     for keys in subscribers:
         queue = await channel.declare_queue(exclusive=True)
         for key in (*keys, "end"):
@@ -59,8 +69,13 @@ async def route(out: AbstractChannel, receiver: AbstractConnection, kind: str, *
 async def rpc(out: AbstractChannel, receiver: AbstractConnection, reply_to: str) -> None:
     async with receiver.channel() as server:
         queue = await server.declare_queue(f"{name}_rpc")
-        requests, replies = await consume(server, queue.name, no_ack=False), await consume(out, reply_to, no_ack=True)
-        await out.default_exchange.publish(Message(b"ping", reply_to=reply_to, correlation_id="7"), queue.name)
+        requests, replies = (
+            await consume(server, queue.name, no_ack=False),
+            await consume(out, reply_to, no_ack=True),
+        )
+        await out.default_exchange.publish(
+            Message(b"ping", reply_to=reply_to, correlation_id="7"), queue.name
+        )
         async with (await requests.get()).process() as asked:
             answer = Message(asked.body.upper(), correlation_id=asked.correlation_id)
             await server.default_exchange.publish(answer, str(asked.reply_to))
@@ -69,8 +84,16 @@ async def rpc(out: AbstractChannel, receiver: AbstractConnection, reply_to: str)
 
 
 async def confirms(out: AbstractChannel) -> None:
-    queue, publish = await out.declare_queue(f"{name}_confirms", durable=True), out.default_exchange.publish
-    await asyncio.gather(*(publish(Message(b"order", delivery_mode=DeliveryMode.PERSISTENT), queue.name) for _ in range(100)))
+    queue, publish = (
+        await out.declare_queue(f"{name}_confirms", durable=True),
+        out.default_exchange.publish,
+    )
+    await asyncio.gather(
+        *(
+            publish(Message(b"order", delivery_mode=DeliveryMode.PERSISTENT), queue.name)
+            for _ in range(100)
+        )
+    )
     print("confirmed", (await queue.delete(if_empty=False)).message_count)
     try:
         await publish(Message(b"order"), queue.name)
@@ -79,7 +102,10 @@ async def confirms(out: AbstractChannel) -> None:
 
 
 async def main() -> None:
-    async with await connect_robust(sys.argv[1]) as sender, await connect_robust(sys.argv[2]) as receiver:
+    async with (
+        await connect_robust(sys.argv[1]) as sender,
+        await connect_robust(sys.argv[2]) as receiver,
+    ):
         out = await sender.channel(on_return_raises=True)
         await hello(out, receiver)
         await work(out, receiver)

@@ -31,5 +31,7 @@ else:
     app.control.add_consumer("Other_Queue", reply=True, limit=1, timeout=60)
     print("queue", add.apply_async((5,), queue="Other_Queue").get())
     with app.connection() as connection:
-        app.events.Receiver(connection, {"*": lambda event: print("event", event["hostname"])}).capture(limit=1)
+        app.events.Receiver(
+            connection, {"*": lambda event: print("event", event["hostname"])}
+        ).capture(limit=1)
     app.control.shutdown()

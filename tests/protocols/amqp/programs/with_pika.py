@@ -19,7 +19,9 @@ def hello() -> None:
 
 
 def work() -> None:
-    queue = out.queue_declare(f"{name}_work", durable=True, arguments={"x-queue-type": "quorum"}).method.queue
+    queue = out.queue_declare(
+        f"{name}_work", durable=True, arguments={"x-queue-type": "quorum"}
+    ).method.queue
     for body in "123":
         out.basic_publish("", queue, body, PERSISTENT)
     stuck, busy = receiver.channel(), receiver.channel()
@@ -46,21 +48,33 @@ def route(kind: str, *subscribers: list[str]) -> None:
     for key in ("eu", "eu.paid", "us.paid", "us.paid.late", "end"):
         out.basic_publish(exchange, key, b"order")
     for inbox in inboxes:
-        print(kind, *takewhile(lambda key: key != "end", (method.routing_key for method, _, _ in inbox)))
+        print(
+            kind,
+            *takewhile(lambda key: key != "end", (method.routing_key for method, _, _ in inbox)),
+        )
 
 
 def rpc(reply_to: str) -> None:
     with sender.channel() as client, receiver.channel() as server:
         queue = server.queue_declare(f"{name}_rpc").method.queue
 
-        def on_reply(_channel: object, _method: object, properties: pika.BasicProperties, body: bytes) -> None:
+        def on_reply(
+            _channel: object, _method: object, properties: pika.BasicProperties, body: bytes
+        ) -> None:
             print("rpc", properties.correlation_id, body.decode())
             client.stop_consuming()
 
         client.basic_consume(reply_to, on_reply, auto_ack=True)
-        client.basic_publish("", queue, b"ping", pika.BasicProperties(reply_to=reply_to, correlation_id="7"))
+        client.basic_publish(
+            "", queue, b"ping", pika.BasicProperties(reply_to=reply_to, correlation_id="7")
+        )
         method, asked, body = next(server.consume(queue))
-        server.basic_publish("", asked.reply_to, body.upper(), pika.BasicProperties(correlation_id=asked.correlation_id))
+        server.basic_publish(
+            "",
+            asked.reply_to,
+            body.upper(),
+            pika.BasicProperties(correlation_id=asked.correlation_id),
+        )
         server.basic_ack(method.delivery_tag)
         client.start_consuming()
 

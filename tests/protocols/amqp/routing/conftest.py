@@ -28,7 +28,10 @@ _numbers = itertools.count(1000)
 
 def deaths_of(item):
     table = b64decode(header_dict(item.message.header)["amqp-headers"])
-    return [(each["queue"], each["reason"], each["count"]) for each in field_table(len(table).to_bytes(4) + table)[1]["x-death"]]
+    return [
+        (each["queue"], each["reason"], each["count"])
+        for each in field_table(len(table).to_bytes(4) + table)[1]["x-death"]
+    ]
 
 
 class Connection:
@@ -55,7 +58,11 @@ class Connection:
         return reply if isinstance(reply, int) else tuple(value for _, value in reply)
 
     def declare(self, queue, **options):
-        arguments = {name.replace("_", "-"): options.pop(name) for name in list(options) if name.startswith("x_")}
+        arguments = {
+            name.replace("_", "-"): options.pop(name)
+            for name in list(options)
+            if name.startswith("x_")
+        }
         return self.run(Queue.Declare, queue=queue, arguments=arguments, **options)
 
     def exchange(self, name, kind="fanout", **flags):
@@ -65,12 +72,20 @@ class Connection:
         return self.run(Queue.Bind, queue=queue, exchange=exchange, routing_key=key)
 
     def publish(self, exchange, key, payload=b"m", header=b""):
-        return self.call(lambda done: self.routing.publish(exchange, key, [(Publish(b"", b"", header, payload), done)]))
+        return self.call(
+            lambda done: self.routing.publish(
+                exchange, key, [(Publish(b"", b"", header, payload), done)]
+            )
+        )
 
     def burst(self, messages):
         results = {}
         for index, (exchange, key) in enumerate(messages):
-            self.routing.publish(exchange, key, [(Publish(b"", b"", b"", b"%d" % index), partial(results.__setitem__, index))])
+            self.routing.publish(
+                exchange,
+                key,
+                [(Publish(b"", b"", b"", b"%d" % index), partial(results.__setitem__, index))],
+            )
         self.host.advance(0)
         return [results[index] is True for index in range(len(messages))]
 
@@ -82,7 +97,9 @@ class Connection:
         reader = self.port.reader(source.address, source.group)
         items = self.call(reader.fetch, FeedFetch(tiers=ALL_TIERS, limit=limit))
         if items and outcome:
-            assert self.call(reader.report, [each.msg_id for each in items], outcome=outcome) is None
+            assert (
+                self.call(reader.report, [each.msg_id for each in items], outcome=outcome) is None
+            )
         return items
 
     def bodies(self, queue):
@@ -97,7 +114,11 @@ class Connection:
 class World:
     def __init__(self, directory, **settings):
         self.cluster = None if directory else InProcessCluster("abc", **settings)
-        self.hosts = [self.cluster[name] for name in "abc"] if self.cluster else [InProcessBroker(directory, **settings)]
+        self.hosts = (
+            [self.cluster[name] for name in "abc"]
+            if self.cluster
+            else [InProcessBroker(directory, **settings)]
+        )
         self.advance = self.hosts[0].advance
         self.connections = []
         self._next = itertools.cycle(self.hosts)

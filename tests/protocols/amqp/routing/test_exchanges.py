@@ -29,11 +29,18 @@ def bind_all(connection, exchange="amq.fanout", key=""):
 def matches(pattern, words):
     if pattern[:1] == ("#",):
         return any(matches(pattern[1:], words[start:]) for start in range(len(words) + 1))
-    return pattern[0] in ("*", words[0]) and matches(pattern[1:], words[1:]) if pattern and words else pattern == words
+    return (
+        pattern[0] in ("*", words[0]) and matches(pattern[1:], words[1:])
+        if pattern and words
+        else pattern == words
+    )
 
 
 def test_topic_patterns_match_like_the_definition():
-    table, patterns = Bindings(Declared({"type": "topic"})), [each for size in range(4) for each in product("ab*#", repeat=size)]
+    table, patterns = (
+        Bindings(Declared({"type": "topic"})),
+        [each for size in range(4) for each in product("ab*#", repeat=size)],
+    )
     for pattern in patterns:
         table.add(Binding(b"q", key=".".join(pattern)))
     for removed in ([], patterns[::2], patterns[1::2]):
@@ -59,8 +66,19 @@ def test_deleted_queue_loses_hundreds_of_bindings(one):
 
 def test_exchanges_refuse_what_they_cannot_do(one):
     one.declare("q")
-    assert one.exchange("x", passive=True) == one.publish("x", "") == one.bind("q", "x") == one.bind("no", "amq.topic") == 404
-    assert one.exchange("amq.x") == one.bind("q", "") == one.run(Exchange.Delete, exchange="amq.topic") == 403
+    assert (
+        one.exchange("x", passive=True)
+        == one.publish("x", "")
+        == one.bind("q", "x")
+        == one.bind("no", "amq.topic")
+        == 404
+    )
+    assert (
+        one.exchange("amq.x")
+        == one.bind("q", "")
+        == one.run(Exchange.Delete, exchange="amq.topic")
+        == 403
+    )
     assert (one.exchange("x", "x-delayed-message"), one.run(Exchange.Bind)) == (503, 403)
     assert one.exchange("x", internal=True, auto_delete=True) == one.bind("q", "x") == ()
     assert one.exchange("x") == one.exchange("y", arguments={"x-delayed-type": "topic"}) == 406
@@ -87,7 +105,11 @@ def test_bindings_are_durable_and_end_with_their_queue(world, one):
 def test_each_way_to_a_queue_keeps_the_order(one):
     bind_all(one, "amq.topic", "all")
     one.bind("q1", "amq.topic", "#")
-    assert all(one.burst([("amq.topic", "all"), ("", "q1"), ("amq.topic", "one"), ("amq.topic", "all")] * 5))
+    assert all(
+        one.burst(
+            [("amq.topic", "all"), ("", "q1"), ("amq.topic", "one"), ("amq.topic", "all")] * 5
+        )
+    )
     assert one.bodies("q1") == [b"%d" % number for number in range(20)]
 
 
@@ -103,12 +125,28 @@ def test_full_queue_keeps_no_message_from_the_others(one):
 
 
 def test_an_exchange_lends_no_rights(world):
-    lines = ["bob may subscribe amq.fanout", "bob may manage, receive *", "ann may publish amq.fanout", "ann may send q1"]
+    lines = [
+        "bob may subscribe amq.fanout",
+        "bob may manage, receive *",
+        "ann may publish amq.fanout",
+        "ann may send q1",
+    ]
     world.grant(*lines, "eve may send, manage *")
     ann, bob, eve = map(world.connect, ("ann", "bob", "eve"))
     bind_all(bob)
-    assert ann.publish("amq.fanout", "") == eve.publish("amq.fanout", "") == eve.bind("q1", "amq.fanout") == 403
-    assert ann.declare("new") == ann.declare("q2") == ann.consume("q1") == ann.run(Queue.Purge, queue="q1") == 403
+    assert (
+        ann.publish("amq.fanout", "")
+        == eve.publish("amq.fanout", "")
+        == eve.bind("q1", "amq.fanout")
+        == 403
+    )
+    assert (
+        ann.declare("new")
+        == ann.declare("q2")
+        == ann.consume("q1")
+        == ann.run(Queue.Purge, queue="q1")
+        == 403
+    )
     world.grant(*lines, "ann may send *")
     assert ann.publish("amq.fanout", "") is True
     assert (ann.declare("q1"), bob.declare("q1")) == (("q1", 0, 0), ("q1", 1, 0))
@@ -119,14 +157,21 @@ def test_an_exchange_lends_no_rights(world):
 def test_tenants_have_their_own_queues_and_exchanges(world):
     acme, beta = world.connect(prefix="acme."), world.connect(prefix="beta.")
     bind_all(acme)
-    assert (acme.publish("amq.fanout", ""), beta.publish("amq.fanout", ""), beta.publish("", "q1")) == (True, False, False)
+    assert (
+        acme.publish("amq.fanout", ""),
+        beta.publish("amq.fanout", ""),
+        beta.publish("", "q1"),
+    ) == (True, False, False)
     assert world.connect().bodies("acme.q1") == [b"m"]
 
 
 def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     world = World(tmp_path, audit_retention_s=3600)
     world.grant(
-        "ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 card=reject", "bob may send >"
+        "ann may manage, send, receive, publish, subscribe >",
+        "ann may receive $audit",
+        "check q2 card=reject",
+        "bob may send >",
     )
     ann = world.connect("ann")
     bind_all(ann)
@@ -138,21 +183,36 @@ def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     bob.close()
     world.advance(1)
     events = ann.call(ann.port.call, b"AUDIT.READ.0", {}, dict)["events"]
-    assert [each["result"] for each in events if each["command"] == "AMQP.PUBLISH"] == ["POLICY_VIOLATION", "ok"]
-    assert [(each["user"], each["mailbox"]) for each in events if each["command"] == "TRANSFER"] == [("ann", q) for q in QUEUES]
-    assert [(each["user"], each["subject"]) for each in events if each["command"] == "PUB"] == [("bob", "amq.fanout")]
+    assert [each["result"] for each in events if each["command"] == "AMQP.PUBLISH"] == [
+        "POLICY_VIOLATION",
+        "ok",
+    ]
+    assert [
+        (each["user"], each["mailbox"]) for each in events if each["command"] == "TRANSFER"
+    ] == [("ann", q) for q in QUEUES]
+    assert [(each["user"], each["subject"]) for each in events if each["command"] == "PUB"] == [
+        ("bob", "amq.fanout")
+    ]
     ann.close()
     world.close()
 
 
 def test_bindings_of_exchanges_lend_no_rights(world):
-    lines = ["bob may subscribe, publish, manage, receive >", "ann may publish first", "ann may send q1", "eve may manage own"]
+    lines = [
+        "bob may subscribe, publish, manage, receive >",
+        "ann may publish first",
+        "ann may send q1",
+        "eve may manage own",
+    ]
     world.grant(*lines)
     ann, bob, eve = map(world.connect, ("ann", "bob", "eve"))
     bob.exchange("first")
     bind_all(bob)
     assert eve.exchange("own", arguments={"alternate-exchange": "first"}) == 403
-    assert (eve.exchange("own"), eve.run(Exchange.Bind, destination="own", source="first")) == ((), 403)
+    assert (eve.exchange("own"), eve.run(Exchange.Bind, destination="own", source="first")) == (
+        (),
+        403,
+    )
     assert bob.run(Exchange.Bind, destination="amq.fanout", source="first") == ()
     assert ann.publish("first", "") == 403
     world.grant(*lines, "ann may send *")
@@ -173,11 +233,22 @@ def test_alternate_exchange_is_in_the_tenant_of_its_owner(world):
 def test_new_queue_inherits_no_binding_after_a_crash(world, one):
     """The crash came before the exchange has removed the binding."""
     bind_all(one)
-    exchange, port = model.exchange_address(Names(""), "amq.fanout"), one.host.broker.parts[RoutingExtension].own_port
-    (bindings,) = one.call(spawn, model.call(port, "ROUTE", exchange, Ask("amq.fanout", keys=[""]), list[list[Binding]]))
+    exchange, port = (
+        model.exchange_address(Names(""), "amq.fanout"),
+        one.host.broker.parts[RoutingExtension].own_port,
+    )
+    (bindings,) = one.call(
+        spawn,
+        model.call(port, "ROUTE", exchange, Ask("amq.fanout", keys=[""]), list[list[Binding]]),
+    )
     one.run(Queue.Delete, queue="q1")
     stale = next(each for each in bindings if each.queue == b"q1")
-    assert not isinstance(one.call(spawn, model.call(port, "ADD", exchange, Ask("amq.fanout", binding=stale), object)), int)
+    assert not isinstance(
+        one.call(
+            spawn, model.call(port, "ADD", exchange, Ask("amq.fanout", binding=stale), object)
+        ),
+        int,
+    )
     world.reopen()
     one = world.connect()
     one.declare("q1")
@@ -191,4 +262,6 @@ def test_many_bindings_are_loaded_in_steps(world, one):
     for number in range(1100):
         one.bind("q", "amq.direct", str(number))
     world.reopen()
-    assert world.connect().burst([("amq.direct", key) for key in ("0", "499", "500", "1099", "1100")]) == [True] * 4 + [False]
+    assert world.connect().burst(
+        [("amq.direct", key) for key in ("0", "499", "500", "1099", "1100")]
+    ) == [True] * 4 + [False]

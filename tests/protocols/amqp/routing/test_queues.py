@@ -17,7 +17,19 @@ TO_DEAD = {"x_dead_letter_exchange": "", "x_dead_letter_routing_key": "dead"}
 
 
 def test_each_name_is_a_queue_of_its_own(one):
-    names = ["task_queue", "celery@host.celery.pidbox", "a b", "a%20b", "..", "$js.x", "*", "a~b", "ü", " " * 255, " " * 254]
+    names = [
+        "task_queue",
+        "celery@host.celery.pidbox",
+        "a b",
+        "a%20b",
+        "..",
+        "$js.x",
+        "*",
+        "a~b",
+        "ü",
+        " " * 255,
+        " " * 254,
+    ]
     for name in names:
         assert one.declare(name) == (name, 0, 0)
         assert one.publish("", name, name.encode()) is True
@@ -32,7 +44,12 @@ def test_declarations_must_be_equivalent_and_supported(world, one):
     one = world.connect()
     assert one.declare("q", durable=True, x_max_priority=5, x_queue_type="classic") == ("q", 0, 0)
     assert one.declare("q", durable=True) == one.declare("q", x_max_priority=5) == 406
-    for wrong in ({"x_other": 1}, {"x_message_ttl": "1"}, {"x_expires": 0}, {"x_dead_letter_routing_key": "k"}):
+    for wrong in (
+        {"x_other": 1},
+        {"x_message_ttl": "1"},
+        {"x_expires": 0},
+        {"x_dead_letter_routing_key": "k"},
+    ):
         assert one.declare("new", **wrong) == 406
     assert one.declare("amq.mine") == 403
 
@@ -43,7 +60,12 @@ def test_mailboxes_and_agents_are_queues(one):
     public = private.partition("~")[0]
     assert one.publish("", public) is True
     assert one.declare(public, durable=True) == (public, 0, 0)
-    assert one.consume(public) == one.run(Queue.Delete, queue=public) == one.bind(public, "amq.fanout") == 404
+    assert (
+        one.consume(public)
+        == one.run(Queue.Delete, queue=public)
+        == one.bind(public, "amq.fanout")
+        == 404
+    )
     assert one.declare(private, auto_delete=True) == 406
     assert one.bodies(private) == [b"m"]
     client.command("AGENT.REGISTER", {"name": "Support Triage", "mailbox": "triage.in"})
@@ -60,7 +82,11 @@ def test_counts_and_purge_leave_out_unacknowledged_messages(world, one):
     other.take("q", None, 2)
     one.take("q", limit=3)
     assert one.declare("q") == ("q", 135, 1)
-    assert one.run(Queue.Delete, queue="q", if_unused=True) == one.run(Queue.Delete, queue="q", if_empty=True) == 406
+    assert (
+        one.run(Queue.Delete, queue="q", if_unused=True)
+        == one.run(Queue.Delete, queue="q", if_empty=True)
+        == 406
+    )
     assert one.run(Queue.Purge, queue="q") == (135,)
     other.close()
     assert one.declare("q") == ("q", 2, 0)
@@ -70,7 +96,12 @@ def test_counts_and_purge_leave_out_unacknowledged_messages(world, one):
 def test_exclusive_queue_ends_with_its_connection(world, one):
     name, other = one.declare("", exclusive=True)[0], world.connect()
     world.advance(AMQP_OWNER_WAIT_S + 2)
-    assert other.declare(name, passive=True) == other.consume(name) == other.run(Queue.Delete, queue=name) == 405
+    assert (
+        other.declare(name, passive=True)
+        == other.consume(name)
+        == other.run(Queue.Delete, queue=name)
+        == 405
+    )
     assert other.publish("", name) is True
     one.close()
     assert other.publish("", name) is False
@@ -122,7 +153,9 @@ def test_length_limits_apply_to_each_protocol(one):
     one.declare("drops", x_max_length=2, **TO_DEAD)
     one.declare("rejects", x_max_length=2, x_overflow="reject-publish")
     assert one.burst([("", "drops")] * 4 + [("", "rejects")] * 3) == [True] * 6 + [False]
-    replies = one.host.client().send_mixed([(name, b"", b"n") for name in ("drops", "rejects", "rejects")])
+    replies = one.host.client().send_mixed(
+        [(name, b"", b"n") for name in ("drops", "rejects", "rejects")]
+    )
     assert [each.get("code") for each in replies] == [None, "MAILBOX_FULL", "MAILBOX_FULL"]
     assert one.bodies("drops") == [b"3", b"n"]
     assert [(each.message.payload, *deaths_of(each)) for each in one.take("dead")] == [
@@ -178,7 +211,10 @@ def test_delivery_limit_and_tasks(world, one):
     expired = client.send("q", b"2", task="new")["task"]
     world.advance(1)
     assert [deaths_of(each)[0][1] for each in one.take("dead")] == ["delivery_limit", "expired"]
-    assert [client.command(f"TASK.GET.q.{task}", {})["state"] for task in (failed, expired)] == ["failed", "canceled"]
+    assert [client.command(f"TASK.GET.q.{task}", {})["state"] for task in (failed, expired)] == [
+        "failed",
+        "canceled",
+    ]
     assert client.command("MAILBOX.INFO.q")["messages"] == 0
 
 
@@ -205,7 +241,9 @@ def test_priorities_are_relative_to_the_maximum_of_each_queue(one, exchange):
         one.declare(name, x_max_priority=maximum)
         one.bind(name, "amq.fanout")
     for priority in (b"0", b"1", b"2"):
-        one.publish(exchange, "small", priority, b"NATS/1.0\r\namqp-priority: %b\r\n\r\n" % priority)
+        one.publish(
+            exchange, "small", priority, b"NATS/1.0\r\namqp-priority: %b\r\n\r\n" % priority
+        )
     assert one.bodies("small") == [b"2", b"1", b"0"]
     assert one.bodies("large") == ([b"0", b"1", b"2"] if exchange else [])
 
@@ -213,7 +251,9 @@ def test_priorities_are_relative_to_the_maximum_of_each_queue(one, exchange):
 def test_a_waiting_consumer_gets_a_burst_above_the_length(world, one):
     one.declare("q", x_max_length=2, x_queue_leader_locator="client-local")
     source = one.consume("q")
-    one.port.reader(source.address, source.group).fetch(FeedFetch(1, tiers=ALL_TIERS, waits=True, room=5), lambda _: None)
+    one.port.reader(source.address, source.group).fetch(
+        FeedFetch(1, tiers=ALL_TIERS, waits=True, room=5), lambda _: None
+    )
     world.advance(0)
     one.burst([("", "q")] * 10)
     assert len(one.take("q", limit=5)) == 5

@@ -25,7 +25,9 @@ def _observe(scene: Scene) -> Running:
 
 def _push_consumer(scene: Scene) -> Running:
     running = _observe(scene)
-    assert "error" not in create(scene.log_in(JsClient(scene.host)), deliver_subject="out", idle_heartbeat=SECOND)
+    assert "error" not in create(
+        scene.log_in(JsClient(scene.host)), deliver_subject="out", idle_heartbeat=SECOND
+    )
     return running
 
 
@@ -39,4 +41,7 @@ def _pull_request(scene: Scene) -> Running:
 
 
 _NEEDS = ("receive $js.S", "publish out")
-SITUATIONS = [Situation(PUSH_CONSUMER, _push_consumer, _NEEDS), Situation(PULL_REQUEST, _pull_request, _NEEDS)]
+SITUATIONS = [
+    Situation(PUSH_CONSUMER, _push_consumer, _NEEDS),
+    Situation(PULL_REQUEST, _pull_request, _NEEDS),
+]

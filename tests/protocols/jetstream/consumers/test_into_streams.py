@@ -41,5 +41,8 @@ def test_with_grants_no_stream_gets_deliveries(world: World) -> None:
     make_stream(boss := world.js("boss"), "a")
     create(boss, deliver_subject="archive")
     boss.api("STREAM.CREATE.T", TARGET)
-    assert create(boss, "D", deliver_subject="archive")["error"]["description"] == info(boss)["stopped"]
+    assert (
+        create(boss, "D", deliver_subject="archive")["error"]["description"]
+        == info(boss)["stopped"]
+    )
     assert (archived(boss), info(boss)["num_pending"]) == (0, 1)

@@ -31,7 +31,9 @@ def fields(events: list[Message], *names: str) -> list[tuple[Any, ...]]:
 
 
 @pytest.mark.parametrize(("answer", "left_s"), [(b"+ACK", 5), (b"+WPI", 35), (b"-NAK 60s", 65)])
-def test_consumer_stays_while_its_worker_has_a_job(world: World, answer: bytes, left_s: int) -> None:
+def test_consumer_stays_while_its_worker_has_a_job(
+    world: World, answer: bytes, left_s: int
+) -> None:
     make_stream(js := world.js(), retention="interest")
     create(js, durable_name="")
     publish(js, "a a a")
@@ -47,8 +49,12 @@ def test_consumer_stays_while_its_worker_has_a_job(world: World, answer: bytes, 
 
 
 @pytest.mark.parametrize("is_reloaded", [False, True])
-@pytest.mark.parametrize(("change", "wait_s"), [({"ack_wait": 5 * SECOND}, 5), ({"backoff": [40 * SECOND]}, 40)])
-def test_new_time_applies_to_messages_that_are_out(world: World, change: dict[str, Any], wait_s: int, is_reloaded: bool) -> None:
+@pytest.mark.parametrize(
+    ("change", "wait_s"), [({"ack_wait": 5 * SECOND}, 5), ({"backoff": [40 * SECOND]}, 40)]
+)
+def test_new_time_applies_to_messages_that_are_out(
+    world: World, change: dict[str, Any], wait_s: int, is_reloaded: bool
+) -> None:
     make_stream(js := world.js(), "a a")
     create(js)
     ack(js, take(js)[1], b"-NAK 50s")
@@ -107,8 +113,18 @@ def test_advisories_name_the_delivery_and_the_lost_job(world: World) -> None:
         ack(js, job, b"-NAK")
     ack(js, take(js)[1])
     world.host.advance(5)
-    assert [each.subject.split(".")[4] for each in events] == ["MSG_NAKED", "MSG_NAKED", "ACK", "MSG_TERMINATED"]
-    assert fields(events, "stream_seq", "consumer_seq", "deliveries") == [(1, 1, 1), (2, 2, 1), (2, 4, 2), (1, 1, 2)]
+    assert [each.subject.split(".")[4] for each in events] == [
+        "MSG_NAKED",
+        "MSG_NAKED",
+        "ACK",
+        "MSG_TERMINATED",
+    ]
+    assert fields(events, "stream_seq", "consumer_seq", "deliveries") == [
+        (1, 1, 1),
+        (2, 2, 1),
+        (2, 4, 2),
+        (1, 1, 2),
+    ]
 
 
 def test_start_and_end_of_a_pause_are_reported(world: World) -> None:
@@ -123,10 +139,21 @@ def test_unknown_fields_are_refused(js: JsClient) -> None:
     make_stream(js, "a")
     assert "error" not in create(js, direct=False)
     replies = [create(js, "D", filter_subjcet="s.b"), create(js, "D", direct=True)]
-    calls = ("CREATE.S.C", "PAUSE.S.C", "RESET.S.C", "UNPIN.S.C", "NAMES.S", "LIST.S", "INFO.S.C", "DELETE.S.C")
+    calls = (
+        "CREATE.S.C",
+        "PAUSE.S.C",
+        "RESET.S.C",
+        "UNPIN.S.C",
+        "NAMES.S",
+        "LIST.S",
+        "INFO.S.C",
+        "DELETE.S.C",
+    )
     replies += [js.api(f"CONSUMER.{call}", {"wrong": 1}) for call in calls]
     assert [each["error"]["err_code"] for each in replies] == [10025] * 8 + [10038] * 2
-    assert statuses(pull(js, "C", **{"ba\r\nch": 5})) == ['400 Bad Request - invalid JSON: unknown field "ba ch"']
+    assert statuses(pull(js, "C", **{"ba\r\nch": 5})) == [
+        '400 Bad Request - invalid JSON: unknown field "ba ch"'
+    ]
     assert seqs(pull(js, later=0)) == [1]
 
 

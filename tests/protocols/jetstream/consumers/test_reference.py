@@ -15,7 +15,15 @@ from tests.meta.cluster import until
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consumers.conftest import World
 from tests.protocols.jetstream.consuming import SECOND
-from tests.protocols.jetstream.test_streams_reference import Step, api, create, put, puts, reference_url, update
+from tests.protocols.jetstream.test_streams_reference import (
+    Step,
+    api,
+    create,
+    put,
+    puts,
+    reference_url,
+    update,
+)
 
 __all__ = ["reference_url"]
 pytestmark = pytest.mark.slow
@@ -26,8 +34,15 @@ STATE = ("delivered", "ack_floor", "num_ack_pending", "num_redelivered", "num_pe
 
 
 def consumer(name: str, **config: Any) -> Step:
-    config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": FILTERS.get(name, "S.none"), **config}
-    return api(f"CONSUMER.CREATE.S.{name}", stream_name="S", config=config | {"ack_wait": 600 * SECOND})
+    config = {
+        "durable_name": name,
+        "ack_policy": "explicit",
+        "filter_subject": FILTERS.get(name, "S.none"),
+        **config,
+    }
+    return api(
+        f"CONSUMER.CREATE.S.{name}", stream_name="S", config=config | {"ack_wait": 600 * SECOND}
+    )
 
 
 def pulls(name: str, count: int) -> list[Step]:
@@ -39,8 +54,15 @@ def answer(seq: int, body: bytes) -> Step:
 
 
 START = [
-    *map(consumer, FILTERS), *puts("S", "abababab"), *pulls("all", 5), *pulls("a", 2), *pulls("b", 1),
-    answer(1, b"+ACK"), answer(4, b"+TERM why"), answer(3, b"-NAK"), *pulls("all", 1),
+    *map(consumer, FILTERS),
+    *puts("S", "abababab"),
+    *pulls("all", 5),
+    *pulls("a", 2),
+    *pulls("b", 1),
+    answer(1, b"+ACK"),
+    answer(4, b"+TERM why"),
+    answer(3, b"-NAK"),
+    *pulls("all", 1),
 ]
 SCRIPTS: dict[str, list[Step]] = {
     "delete": [api("STREAM.MSG.DELETE.S", seq=seq) for seq in (2, 7)],
@@ -58,8 +80,17 @@ SCRIPTS: dict[str, list[Step]] = {
     "rollup": [put("S.a", {"Nats-Rollup": "sub"})],
     "rollup of all": [put("S.a", {"Nats-Rollup": "all"})],
     "filter": [consumer("all", filter_subject="S.a"), answer(2, b"-NAK"), *pulls("all", 2)],
-    "max_deliver": [answer(5, b"-NAK"), consumer("all", max_deliver=1), *pulls("all", 1), answer(3, b"+ACK")],
-    "start": [api("CONSUMER.DELETE.S.idle"), consumer("idle", deliver_policy="new"), api("CONSUMER.RESET.S.b")],
+    "max_deliver": [
+        answer(5, b"-NAK"),
+        consumer("all", max_deliver=1),
+        *pulls("all", 1),
+        answer(3, b"+ACK"),
+    ],
+    "start": [
+        api("CONSUMER.DELETE.S.idle"),
+        consumer("idle", deliver_policy="new"),
+        api("CONSUMER.RESET.S.b"),
+    ],
 }
 # After a purge with a filter, nats-server can still count a removed message, or move the floor past one that is open.
 DIFFERENT = {
@@ -72,12 +103,18 @@ DIFFERENT = {
 def state(infos: list[bytes], events: list[bytes]) -> dict[str, Any]:
     """nats-server counts one delivery too few for a message that was deleted, so `deliveries` is left out."""
     found = {
-        f"{info['name']} {name}": (each["consumer_seq"], each["stream_seq"]) if isinstance(each := info[name], dict) else each
+        f"{info['name']} {name}": (each["consumer_seq"], each["stream_seq"])
+        if isinstance(each := info[name], dict)
+        else each
         for info in map(json.loads, infos)
         for name in STATE
     }
     fields = ("type", "consumer", "stream_seq", "consumer_seq", "reason")
-    return found | {"events": sorted(tuple(map(each.get, fields)) for each in map(json.loads, events) if "stream_seq" in each)}
+    return found | {
+        "events": sorted(
+            tuple(map(each.get, fields)) for each in map(json.loads, events) if "stream_seq" in each
+        )
+    }
 
 
 def state_of_mq9(js: JsClient, steps: list[Step]) -> dict[str, Any]:
@@ -89,22 +126,37 @@ def state_of_mq9(js: JsClient, steps: list[Step]) -> dict[str, Any]:
     return state(infos, [each.payload for each in events])
 
 
-async def state_of_reference(url: str, steps: list[Step], expected: dict[str, Any]) -> dict[str, Any]:
+async def state_of_reference(
+    url: str, steps: list[Step], expected: dict[str, Any]
+) -> dict[str, Any]:
     async with await nats.connect(url, allow_reconnect=False) as client:
         await client.request("$JS.API.STREAM.DELETE.S", b"", 30)
-        advisories, replies = await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.>"), await client.subscribe("replies")
+        advisories, replies = (
+            await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.>"),
+            await client.subscribe("replies"),
+        )
         for subject, body, headers in steps:
             await client.publish(
-                subject, body if isinstance(body, bytes) else json.dumps(body).encode(), "replies", headers or None
+                subject,
+                body if isinstance(body, bytes) else json.dumps(body).encode(),
+                "replies",
+                headers or None,
             )
             await replies.next_msg(30)
         events: list[bytes] = []
         found: dict[str, Any] = {}
 
         async def is_equal() -> bool:
-            infos = [(await client.request(f"$JS.API.CONSUMER.INFO.S.{name}", b"", 30)).data for name in FILTERS]
-            events.extend([(await advisories.next_msg(30)).data for _ in range(advisories.pending_msgs)])
-            found.update({key: value for key, value in state(infos, events).items() if key in expected})
+            infos = [
+                (await client.request(f"$JS.API.CONSUMER.INFO.S.{name}", b"", 30)).data
+                for name in FILTERS
+            ]
+            events.extend(
+                [(await advisories.next_msg(30)).data for _ in range(advisories.pending_msgs)]
+            )
+            found.update(
+                {key: value for key, value in state(infos, events).items() if key in expected}
+            )
             return found == expected
 
         with suppress(AssertionError):  # the caller shows the difference

@@ -34,7 +34,12 @@ from tests.protocols.jetstream.consuming import (
 )
 
 LARGE = pytest.mark.parametrize(
-    "world", [pytest.param("server", marks=pytest.mark.slow), pytest.param("cluster", marks=pytest.mark.long)], indirect=True
+    "world",
+    [
+        pytest.param("server", marks=pytest.mark.slow),
+        pytest.param("cluster", marks=pytest.mark.long),
+    ],
+    indirect=True,
 )
 
 
@@ -66,7 +71,11 @@ def test_filters_and_their_tree_agree_with_single_patterns() -> None:
         tree.remove(owners.pop())
     for asked in patterns:
         for search, fits in ((tree.overlapping, overlap), (tree.including, matches)):
-            expected = {owner for owner in owners if any(fits(each, asked) for each in owner.filter.patterns)}
+            expected = {
+                owner
+                for owner in owners
+                if any(fits(each, asked) for each in owner.filter.patterns)
+            }
             assert {owner for node in search(asked) for owner in node.consumers} == expected
         assert {owner for owner in owners if owner.filter.matches(asked)} == expected
 
@@ -77,7 +86,9 @@ def test_publication_does_not_pay_for_other_filters(world: World) -> None:
     for count in (1, 256):
         for number in range(FEW_CONSUMERS + 1):
             with short_turns(js):
-                assert "error" not in create(js, f"c{number}", filter_subjects=subjects(f"s.*.{number}-{{}}", count).split())
+                assert "error" not in create(
+                    js, f"c{number}", filter_subjects=subjects(f"s.*.{number}-{{}}", count).split()
+                )
         with short_turns(js) as work:
             publish(js, subjects("{}.0-0", 50))
         costs.append(work.total)
@@ -116,19 +127,32 @@ def test_different_filters_that_all_match(world: World, room: int) -> None:
         publish(js, subjects("a.a.a.a.a.a.a.{}", 50) + " unwanted")
     for items in shares:
         items.add("$changes", room - SUBJECTS_MAX)
-    assert {each["num_pending"] for each in js.api("CONSUMER.LIST.S")["consumers"]} == {stored(js)} == {50}
+    assert (
+        {each["num_pending"] for each in js.api("CONSUMER.LIST.S")["consumers"]}
+        == {stored(js)}
+        == {50}
+    )
 
 
 @pytest.mark.parametrize(
     ("world", "count"),
-    [pytest.param("server", 800, marks=pytest.mark.slow), pytest.param("cluster", 5000, marks=pytest.mark.long)],
+    [
+        pytest.param("server", 800, marks=pytest.mark.slow),
+        pytest.param("cluster", 5000, marks=pytest.mark.long),
+    ],
     indirect=["world"],
 )
 def test_life_of_many_consumers(world: World, count: int) -> None:
     js = world.js()
     make_stream(js, retention="interest")
     for number in range(count):
-        create(js, f"c{number}", deliver_subject="out", max_ack_pending=1, inactive_threshold=number % 2 * 100 * SECOND)
+        create(
+            js,
+            f"c{number}",
+            deliver_subject="out",
+            max_ack_pending=1,
+            inactive_threshold=number % 2 * 100 * SECOND,
+        )
     with short_turns(js):
         publish(js, subjects("{}", 100))
         if len(world.brokers) > 1:
@@ -175,7 +199,10 @@ def test_work_queue_compares_filters_in_turns(world: World) -> None:
     js = world.js()
     make_stream(js, retention="workqueue")
     create(js, filter_subjects=subjects("s.{}.x", 256).split())
-    body = {"stream_name": "S", "config": {"ack_policy": "explicit", "filter_subjects": subjects("s.*.{}", 50).split()}}
+    body = {
+        "stream_name": "S",
+        "config": {"ack_policy": "explicit", "filter_subjects": subjects("s.*.{}", 50).split()},
+    }
     with short_turns(js):
         replies = [world.js().begin("$JS.API.CONSUMER.CREATE.S", body) for _ in range(2)]
     assert sorted(b'"err_code":10100' in each[0].payload for each in replies) == [False, True]
@@ -202,7 +229,9 @@ def test_many_requests_end_together(world: World, end: str) -> None:
     create(js, max_waiting=4096)
     got = js.listen("_INBOX.own.*")
     for number in range(4096):
-        js.post("$JS.API.CONSUMER.MSG.NEXT.S.C", {"expires": 9 * SECOND}, reply=f"_INBOX.own.{number}")
+        js.post(
+            "$JS.API.CONSUMER.MSG.NEXT.S.C", {"expires": 9 * SECOND}, reply=f"_INBOX.own.{number}"
+        )
         js.broker.loop.run()
     with short_turns(js):
         if end == "deleted":

@@ -9,7 +9,17 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.pubsub.sublist import Subscription
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consumers.conftest import World
-from tests.protocols.jetstream.consuming import SECOND, create, info, make_stream, publish, pull, seqs, statuses, take
+from tests.protocols.jetstream.consuming import (
+    SECOND,
+    create,
+    info,
+    make_stream,
+    publish,
+    pull,
+    seqs,
+    statuses,
+    take,
+)
 
 READER = "eve may receive $js.S"
 AUTHOR = (READER, "eve may publish out")
@@ -69,7 +79,11 @@ def test_stopped_request_hinders_nobody_and_expires(world: World) -> None:
     assert seqs(pull(boss, batch=2, no_wait=True)) == [1, 2]
     world.host.advance(2)
     assert [each.status for each in stopped] == ["408 Request Timeout"]
-    assert not any(len(part.mailboxes.stops) for each in world.brokers for part in each.broker.cluster.partitions())
+    assert not any(
+        len(part.mailboxes.stops)
+        for each in world.brokers
+        for part in each.broker.cluster.partitions()
+    )
 
 
 def test_reader_leaves_consumers_to_the_owner(world: World) -> None:
@@ -121,7 +135,9 @@ class _Faulty(list[bytes]):
         raise ValueError
 
 
-def test_one_receiver_does_not_fail_the_others(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_one_receiver_does_not_fail_the_others(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     js, slow, port, faulty = world.js(), world.js(), Port(world.host.broker, "other"), _Faulty()
     make_stream(js, "a")
     port.subscribe(Subscription(port, b"out", b"", b""), faulty)

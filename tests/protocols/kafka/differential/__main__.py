@@ -41,9 +41,16 @@ def main() -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         address = stack.enter_context(real_kafka.started(directory, BYTES_MAX))
         # librdkafka waits until Kafka has started, has created the topic, and has ids for producers.
-        assert write(address, TOPIC, records(b"first"), {"enable.idempotence": True, "log_level": 0}) == [0]
-        real, own = stack.enter_context(RawKafka(address)), stack.enter_context(own_broker(directory))
-        digests = [compare(real, own, seed) for seed in range(options.seed, options.seed + options.runs)]
+        assert write(
+            address, TOPIC, records(b"first"), {"enable.idempotence": True, "log_level": 0}
+        ) == [0]
+        real, own = (
+            stack.enter_context(RawKafka(address)),
+            stack.enter_context(own_broker(directory)),
+        )
+        digests = [
+            compare(real, own, seed) for seed in range(options.seed, options.seed + options.runs)
+        ]
     sys.stdout.write(f"{digests.count(None)} of {len(digests)} sequences differ\n")
     if options.record and None not in digests:
         RECORDED.write_text("".join(f"{digest}\n" for digest in digests))

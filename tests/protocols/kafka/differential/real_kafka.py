@@ -36,11 +36,29 @@ message.max.bytes={batch_bytes}
 @contextmanager
 def started(directory: Path, batch_bytes: int) -> Iterator[str]:
     """One node on the loopback address. It needs some seconds until it listens at the returned address."""
-    java, config, (port, controller) = prepare(SERVER), directory / "kafka.properties", free_ports(2)
-    config.write_text(CONFIG.format(port=port, controller=controller, data=directory / "kafka", batch_bytes=batch_bytes))
-    formatting = [*java, "kafka.tools.StorageTool", "format", "--cluster-id", CLUSTER_ID, "--config", str(config)]
+    java, config, (port, controller) = (
+        prepare(SERVER),
+        directory / "kafka.properties",
+        free_ports(2),
+    )
+    config.write_text(
+        CONFIG.format(
+            port=port, controller=controller, data=directory / "kafka", batch_bytes=batch_bytes
+        )
+    )
+    formatting = [
+        *java,
+        "kafka.tools.StorageTool",
+        "format",
+        "--cluster-id",
+        CLUSTER_ID,
+        "--config",
+        str(config),
+    ]
     subprocess.run(formatting, check=True, capture_output=True, timeout=FORMAT_S)
-    process = Process([*java, "kafka.Kafka", str(config)], directory / "kafka.log", dict(os.environ))
+    process = Process(
+        [*java, "kafka.Kafka", str(config)], directory / "kafka.log", dict(os.environ)
+    )
     process.spawn()
     try:
         process.drain_output()

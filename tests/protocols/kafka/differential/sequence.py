@@ -31,7 +31,13 @@ GZIP = 1
 OUT_OF_ORDER_SEQUENCE_NUMBER = 45
 KEYS = (None, b"", b"key", b"\xff\r\n%")
 VALUES = (b"", b"text", b"\0\xff", b"x" * 300)
-HEADERS = ((), (("a", b"1"),), (("a", b"1"), ("a", b"2")), (("null", None), ("bytes", b"\0\r\n")), (("é", b" x "),))
+HEADERS = (
+    (),
+    (("a", b"1"),),
+    (("a", b"1"), ("a", b"2")),
+    (("null", None), ("bytes", b"\0\r\n")),
+    (("é", b" x "),),
+)
 WEIGHTS = {
     "plain": 3,
     "next": 8,
@@ -64,18 +70,25 @@ class Sequence:
 
     def run(self) -> list[str]:
         names = self.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS)
-        replies = [f"{name}: {getattr(self, name)(self.random.choice(self.producers))}" for name in names]
+        replies = [
+            f"{name}: {getattr(self, name)(self.random.choice(self.producers))}" for name in names
+        ]
         return replies + [f"{each.key!r} {each.value!r} {each.headers}" for each in self._stored()]
 
     def _new_id(self) -> int:
         self.client.send(InitProducerIdRequest(None, 60_000), 1)
-        reply: InitProducerIdResponse = decode(InitProducerIdResponse, 1, Input(self.client.receive()[4:]))
+        reply: InitProducerIdResponse = decode(
+            InitProducerIdResponse, 1, Input(self.client.receive()[4:])
+        )
         assert not reply.error
         return reply.producer
 
     def _records(self, count: int = 0) -> list[Record]:
         choose = self.random.choice
-        return [Record(index, 0, choose(KEYS), choose(VALUES), choose(HEADERS)) for index in range(count or choose((1, 2, 5)))]
+        return [
+            Record(index, 0, choose(KEYS), choose(VALUES), choose(HEADERS))
+            for index in range(count or choose((1, 2, 5)))
+        ]
 
     def _batch(self, producer: Producer, records: list[Record], skipped: int = 0) -> bytes:
         return batch_of(records, producer.id, producer.sequence + skipped, epoch=producer.epoch)
@@ -89,7 +102,13 @@ class Sequence:
     def _stored(self) -> list[Record]:
         wanted = FetchTopic(self.topic, [FetchPartition(0, self.start, FETCH_BYTES)])
         self.client.send(FetchRequest(-1, 0, 0, FETCH_BYTES, 0, [wanted]), 4)
-        data, records = decode(FetchResponse, 4, Input(self.client.receive()[4:])).topics[0].partitions[0].records, []
+        data, records = (
+            decode(FetchResponse, 4, Input(self.client.receive()[4:]))
+            .topics[0]
+            .partitions[0]
+            .records,
+            [],
+        )
         while data:
             # behind the first offset, a batch has the size of its rest
             size = 12 + int.from_bytes(data[8:12])
@@ -103,7 +122,11 @@ class Sequence:
         records = self._records()
         if self.random.random() < 0.5:
             return self._send(batch_of(records))
-        return self._send(batch_of(records, attributes=GZIP, content=gzip.compress(encode_batch(records)[HEAD_BYTES:])))
+        return self._send(
+            batch_of(
+                records, attributes=GZIP, content=gzip.compress(encode_batch(records)[HEAD_BYTES:])
+            )
+        )
 
     def next(self, producer: Producer) -> str:
         records = self._records()
@@ -112,16 +135,26 @@ class Sequence:
         return self._send(producer.stored[-1])
 
     def repeat(self, producer: Producer) -> str:
-        return self._send(self.random.choice(producer.stored[-KNOWN_BATCHES:])) if producer.stored else "nothing"
+        return (
+            self._send(self.random.choice(producer.stored[-KNOWN_BATCHES:]))
+            if producer.stored
+            else "nothing"
+        )
 
     def early(self, producer: Producer) -> str:
         """Kafka accepts any first sequence of a producer that it does not know."""
-        return self._send(self._batch(producer, self._records(), skipped=3)) if producer.stored else "nothing"
+        return (
+            self._send(self._batch(producer, self._records(), skipped=3))
+            if producer.stored
+            else "nothing"
+        )
 
     def large(self, producer: Producer) -> str:
         """The producer then uses the same sequences for other records."""
         first = self._records()
-        return self._send(self._batch(producer, [*first, Record(len(first), 0, None, bytes(2 * BYTES_MAX))]))
+        return self._send(
+            self._batch(producer, [*first, Record(len(first), 0, None, bytes(2 * BYTES_MAX))])
+        )
 
     def damaged(self, producer: Producer) -> str:
         batch = self._batch(producer, self._records())
