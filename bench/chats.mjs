@@ -29,7 +29,14 @@ async function alone(prompt) {
     const result = await agent.generate({ messages });
     messages.push(...result.responseMessages);
     const asked = result.finalStep.content.filter((part) => part.type === "tool-approval-request");
-    next = { role: "tool", content: asked.map(({ approvalId }) => ({ type: "tool-approval-response", approvalId, approved: true })) };
+    next = {
+      role: "tool",
+      content: asked.map(({ approvalId }) => ({
+        type: "tool-approval-response",
+        approvalId,
+        approved: true,
+      })),
+    };
   }
 }
 

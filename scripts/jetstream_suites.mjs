@@ -27,4 +27,7 @@ const limited = (run) => (context) => {
 };
 
 const test = Deno.test;
-Deno.test = Object.assign((...parts) => test(...parts.map((part) => (typeof part === "function" ? limited(part) : part))), test);
+Deno.test = Object.assign(
+  (...parts) => test(...parts.map((part) => (typeof part === "function" ? limited(part) : part))),
+  test,
+);

@@ -39,7 +39,7 @@ const PAGES = {
 
 /** Send a message to the worker, as a page does, and return the data of its reply. */
 async function ask(type, data, expected) {
-  const reply = await new Promise(resolve => {
+  const reply = await new Promise((resolve) => {
     self.postMessage = resolve;
     self.onmessage({ data: { type, data } });
   });
@@ -48,7 +48,7 @@ async function ask(type, data, expected) {
 }
 
 const index = JSON.parse(readFileSync(new URL("search.json", SITE), "utf8"));
-const worker = readdirSync(WORKERS).find(name => /^search.*\.js$/.test(name));
+const worker = readdirSync(WORKERS).find((name) => /^search.*\.js$/.test(name));
 globalThis.self = globalThis;
 runInThisContext(readFileSync(new URL(worker, WORKERS), "utf8"));
 await ask(SETUP, index, READY);
@@ -56,7 +56,10 @@ await ask(SETUP, index, READY);
 for (const [term, page] of Object.entries(PAGES)) {
   test(`"${term}" finds ${page}`, async () => {
     const { items } = await ask(QUERY, { input: term }, RESULT);
-    const found = items.slice(0, RESULTS).map(item => index.items[item.id].location);
-    assert.ok(found.some(location => location.split("#")[0] === `${page}.html`), `the first results are ${found.join(", ")}`);
+    const found = items.slice(0, RESULTS).map((item) => index.items[item.id].location);
+    assert.ok(
+      found.some((location) => location.split("#")[0] === `${page}.html`),
+      `the first results are ${found.join(", ")}`,
+    );
   });
 }

@@ -10,7 +10,8 @@ function startExchange(sender, receiver, name) {
   const onArrived = []; // by loop
 
   async function consume(loop) {
-    for await (const message of receiver.consume(`${name}.${loop}`, { groupName: "agents" })) onArrived[loop](message.text);
+    for await (const message of receiver.consume(`${name}.${loop}`, { groupName: "agents" }))
+      onArrived[loop](message.text);
   }
 
   for (let loop = 0; loop < TOGETHER; loop++) void consume(loop);

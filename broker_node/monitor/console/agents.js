@@ -7,17 +7,31 @@ const PAGE = 20;
 
 export async function agents({ parts: [text = "", number = "1"] }) {
   const search = text ? { semantic: text, explain: true } : {};
-  const found = await client.request("AGENT.DISCOVER", { ...search, status: "any", limit: PAGE, page: Number(number) });
+  const found = await client.request("AGENT.DISCOVER", {
+    ...search,
+    status: "any",
+    limit: PAGE,
+    page: Number(number),
+  });
   return [
     h("h1", plural(found.total, "agent"), text && ` for “${text}”`),
-    h("div.bar", searchForm("agents", "What should the agent do?", "Find", text), agentViews("agents")),
+    h(
+      "div.bar",
+      searchForm("agents", "What should the agent do?", "Find", text),
+      agentViews("agents"),
+    ),
     found.partial && h("p.hint", "Some brokers did not respond, so agents may be missing."),
-    !found.total && h("p.empty", text ? "No agent matches. Try another description." : "No agent has registered yet."),
+    !found.total &&
+      h(
+        "p.empty",
+        text ? "No agent matches. Try another description." : "No agent has registered yet.",
+      ),
     h(
       "ul.agents",
-      found.agents.map(agent => agentView(agent, text)),
+      found.agents.map((agent) => agentView(agent, text)),
     ),
-    number * PAGE < found.total && link("Next page", ["agents", text, Number(number) + 1], "button"),
+    number * PAGE < found.total &&
+      link("Next page", ["agents", text, Number(number) + 1], "button"),
   ];
 }
 
@@ -28,7 +42,13 @@ function agentView(agent, text) {
   const { skill, sentence, words = [] } = agent.match ?? {};
   return h(
     "li",
-    h("h2", agent.name, " ", badge(agent.status), text && h("span.score", meter, `${count(Math.round(agent.score * 100))} %`)),
+    h(
+      "h2",
+      agent.name,
+      " ",
+      badge(agent.status),
+      text && h("span.score", meter, `${count(Math.round(agent.score * 100))} %`),
+    ),
     h("p", String(agent.description || "No description.").slice(0, 600)),
     agent.verified === true && h("p.signer", "Signed by ", h("b", agent.signer)),
     sentence && h("p.match", "Matched ", skill && h("b", skill, ": "), h("q", sentence)),

@@ -14,7 +14,16 @@ import { button, h, linkTo } from "./ui.js";
 
 const POLL_MS = 5000;
 const OF_MAILBOXES = { mailboxes, mailbox, search, schedules, streams, devices, device, offsets };
-const PAGES = { __proto__: null, "": overview, ...OF_MAILBOXES, tasks, task, agents, flows, brokers };
+const PAGES = {
+  __proto__: null,
+  "": overview,
+  ...OF_MAILBOXES,
+  tasks,
+  task,
+  agents,
+  flows,
+  brokers,
+};
 const SECTIONS = { __proto__: null, task: "tasks", flows: "agents" };
 for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
 
@@ -36,7 +45,8 @@ function decoded(part) {
 }
 
 const route = (hash = location.hash) => hash.replace(/^#\/?/, "").split("/").map(decoded);
-const pageOf = name => (client.tenant && name === "brokers" ? overview : (PAGES[name] ?? overview));
+const pageOf = (name) =>
+  client.tenant && name === "brokers" ? overview : (PAGES[name] ?? overview);
 const isOverview = () => pageOf(route()[0]) === overview; // it is drawn again with each new state
 
 function showUser() {
@@ -58,7 +68,8 @@ async function show() {
     if (refusal) throw refusal;
     content = await render({ state, parts, refresh: show, isShown: () => number === shown });
   } catch (failure) {
-    const [title, action] = failure.code === "LOGIN" ? ["Log in", () => askLogin(reload)] : ["Try again", reload];
+    const [title, action] =
+      failure.code === "LOGIN" ? ["Log in", () => askLogin(reload)] : ["Try again", reload];
     content = h(
       "section.verdict.bad",
       h("h1", "This page cannot be shown"),
@@ -80,14 +91,19 @@ async function readState() {
   hasTenants = found.has_tenants ?? hasTenants;
   if (hasTenants) await client.identify();
   if (client.tenant) return isOverview() ? ownState() : { now_ms: Date.now() };
-  return page("backlogz").catch(() => ({ ...state, cluster: null, isSilent: true, problem: "The broker is not responding." }));
+  return page("backlogz").catch(() => ({
+    ...state,
+    cluster: null,
+    isSilent: true,
+    problem: "The broker is not responding.",
+  }));
 }
 
 async function update() {
   const { credentials } = client;
   const result = await readState().then(
-    found => [found, null],
-    failure => [{}, failure],
+    (found) => [found, null],
+    (failure) => [{}, failure],
   );
   if (credentials === client.credentials) [state, refusal] = result; // otherwise it is that of another user
 }
@@ -114,11 +130,12 @@ function setTheme(theme) {
 }
 if (localStorage.theme) setTheme(localStorage.theme);
 document.getElementById("theme").onclick = () => {
-  const theme = localStorage.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light");
+  const theme =
+    localStorage.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light");
   setTheme(theme === "dark" ? "light" : "dark");
 };
 
-document.querySelector(".skip").onclick = event => {
+document.querySelector(".skip").onclick = (event) => {
   event.preventDefault(); // the URL selects the page
   main.focus();
 };
@@ -144,7 +161,7 @@ addEventListener("hashchange", async ({ oldURL }) => {
   scrollTo(0, 0);
   main.focus({ preventScroll: true });
 });
-main.onpointermove = event => event.target.closest("svg") && (pointedMs = performance.now());
+main.onpointermove = (event) => event.target.closest("svg") && (pointedMs = performance.now());
 document.addEventListener("visibilitychange", poll);
 await reload();
 setInterval(poll, POLL_MS);

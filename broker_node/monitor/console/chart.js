@@ -5,12 +5,15 @@ const WIDTH = 1000; // of the drawing, which the browser stretches. The labels a
 const HEIGHT = 100;
 const TICK_S = { 600: 120, 3600: 900, 21600: 7200, 86400: 21600 }; // between two labels of the time, for each span
 
-const short = number => number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
-const timeOf = (seconds, style = "short") => new Date(seconds * 1000).toLocaleTimeString("en-GB", { timeStyle: style });
+const short = (number) =>
+  number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+const timeOf = (seconds, style = "short") =>
+  new Date(seconds * 1000).toLocaleTimeString("en-GB", { timeStyle: style });
 
 function svg(name, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
-  for (const [attribute, value] of Object.entries(attributes)) element.setAttribute(attribute, value);
+  for (const [attribute, value] of Object.entries(attributes))
+    element.setAttribute(attribute, value);
   element.append(...children);
   return element;
 }
@@ -18,23 +21,26 @@ function svg(name, attributes, ...children) {
 /** A round number that is at least `value`, and whose half is round too. */
 function top(value) {
   const power = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
-  return [2, 4, 6, 8, 10].map(factor => factor * power).find(each => each >= value);
+  return [2, 4, 6, 8, 10].map((factor) => factor * power).find((each) => each >= value);
 }
 
 /** The round times of the local clock between `start` and `end`. */
 function ticks(start, end, stepS) {
   const zoneS = new Date(end * 1000).getTimezoneOffset() * 60;
   const first = Math.ceil((start - zoneS) / stepS) * stepS + zoneS;
-  return Array.from({ length: Math.floor((end - first) / stepS) + 1 }, (_, index) => first + index * stepS);
+  return Array.from(
+    { length: Math.floor((end - first) / stepS) + 1 },
+    (_, index) => first + index * stepS,
+  );
 }
 
 /** `series`: the label of each line, by the name of its field in the points. Where no broker ran, the lines have a gap. */
 export function chart(title, { now, span_s: spanS, step_s: stepS, points }, series) {
   const names = Object.keys(series);
-  const highest = top(Math.max(0, ...points.flatMap(point => names.map(name => point[name]))));
+  const highest = top(Math.max(0, ...points.flatMap((point) => names.map((name) => point[name]))));
   const start = now - spanS;
-  const middle = point => Math.min(now, Math.max(start, point.time + stepS / 2));
-  const share = time => (time - start) / spanS;
+  const middle = (point) => Math.min(now, Math.max(start, point.time + stepS / 2));
+  const share = (time) => (time - start) / spanS;
   const lines = names.map((name, number) => {
     const steps = points.map((point, index) => {
       const place = `${(share(middle(point)) * WIDTH).toFixed(1)},${(HEIGHT * (1 - point[name] / highest)).toFixed(1)}`;
@@ -44,10 +50,17 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   });
   const times = ticks(start, now, TICK_S[spanS]);
   const grid = [0, 0.5, 1]
-    .map(part => `M0,${part * HEIGHT}H${WIDTH}`)
-    .concat(times.map(time => `M${share(time) * WIDTH},0V${HEIGHT}`));
-  const peaks = names.map(name => `${series[name]}: at most ${rounded(Math.max(0, ...points.map(point => point[name])))}`);
-  const attributes = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img" };
+    .map((part) => `M0,${part * HEIGHT}H${WIDTH}`)
+    .concat(times.map((time) => `M${share(time) * WIDTH},0V${HEIGHT}`));
+  const peaks = names.map(
+    (name) =>
+      `${series[name]}: at most ${rounded(Math.max(0, ...points.map((point) => point[name])))}`,
+  );
+  const attributes = {
+    viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
+    preserveAspectRatio: "none",
+    role: "img",
+  };
   const drawing = svg(
     "svg",
     { ...attributes, "aria-label": peaks.join(", ") },
@@ -58,12 +71,21 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   const legend = h("span.legend");
   const showValues = (point, time) => {
     const values = names.map((name, number) =>
-      h(`span.series${number}.${name}`, series[name], " ", h("b", point ? rounded(point[name]) : "–")),
+      h(
+        `span.series${number}.${name}`,
+        series[name],
+        " ",
+        h("b", point ? rounded(point[name]) : "–"),
+      ),
     );
-    legend.replaceChildren(h("span", time ? timeOf(time, stepS < 60 ? "medium" : "short") : "latest"), ...values);
+    legend.replaceChildren(
+      h("span", time ? timeOf(time, stepS < 60 ? "medium" : "short") : "latest"),
+      ...values,
+    );
   };
-  const pointAt = time => points.findLast(point => Math.abs(middle(point) - time) <= 2 * stepS && point.time <= time);
-  const onpointermove = event => {
+  const pointAt = (time) =>
+    points.findLast((point) => Math.abs(middle(point) - time) <= 2 * stepS && point.time <= time);
+  const onpointermove = (event) => {
     const box = drawing.getBoundingClientRect();
     const time = start + (spanS * (event.clientX - box.left)) / box.width;
     showValues(pointAt(time), pointAt(time)?.time ?? time);
@@ -72,12 +94,12 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   set(drawing, { onpointermove, onpointerleave });
   onpointerleave();
 
-  const timeLabels = times.map(time => {
+  const timeLabels = times.map((time) => {
     const label = h("span", timeOf(time));
     label.style.left = `${share(time) * 100}%`;
     return label;
   });
-  const valueLabels = [highest, highest / 2, 0].map(value => h("span", short(value)));
+  const valueLabels = [highest, highest / 2, 0].map((value) => h("span", short(value)));
   return h(
     "figure",
     h("figcaption", h("b", title), legend),

@@ -6,21 +6,30 @@ const SCHEDULES_MAX = 250;
 const MAILBOXES_MAX = 200; // with schedules, and with webhooks
 const TASKS_MAX = 1000; // whose keys are counted
 const KEYS_MAX = 20;
-const seconds = value => elapsed(1000 * value);
+const seconds = (value) => elapsed(1000 * value);
 // The options of a mailbox: the label, and the text for a value.
 const LIMITS = {
-  key_limit: ["Per fair key", value => `${count(value)} at a time`],
-  rate_limit: ["Rate limit", value => `${value} per second`],
-  overtake_limit: ["Overtaken by at most", value => plural(value, "message")],
-  max_deliver: ["Attempts", value => `at most ${count(value)}`],
+  key_limit: ["Per fair key", (value) => `${count(value)} at a time`],
+  rate_limit: ["Rate limit", (value) => `${value} per second`],
+  overtake_limit: ["Overtaken by at most", (value) => plural(value, "message")],
+  max_deliver: ["Attempts", (value) => `at most ${count(value)}`],
   attempt_timeout: ["Attempt timeout", seconds],
-  retry_delay: ["Retry backoff", values => values.map(seconds).join(", ")],
+  retry_delay: ["Retry backoff", (values) => values.map(seconds).join(", ")],
   ack_wait: ["Lease", seconds],
   task_keep: ["Task retention", seconds],
-  dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["search", value]))], // it may not exist yet
+  dead_letter: [
+    "Dead letters",
+    (value) => (value === "(hidden)" ? value : link(value, ["search", value])),
+  ], // it may not exist yet
 };
 const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];
-const ifAny = unless("FORBIDDEN", "UNKNOWN_COMMAND", "WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");
+const ifAny = unless(
+  "FORBIDDEN",
+  "UNKNOWN_COMMAND",
+  "WEBHOOK_NOT_FOUND",
+  "INVALID_REQUEST",
+  "INVALID_ADDRESS",
+);
 
 /** The sections for the page of a mailbox, as far as it has these things and the user may see them. */
 export async function deliverySections(address, box, refresh) {
@@ -29,25 +38,44 @@ export async function deliverySections(address, box, refresh) {
     client.request(`SCHEDULE.LIST.${address}`, { limit: SCHEDULES_MAX }).catch(ifAny),
     collect(`TASK.LIST.${address}`, { state: "open", why: true }, "tasks", TASKS_MAX).catch(ifAny),
   ]);
-  const limits = Object.entries(LIMITS).map(([name, [label, text]]) => [label, box[name] && text(box[name])]);
-  const schedules = planned?.schedules.map(each => ({ ...each, mail_address: address })) ?? [];
+  const limits = Object.entries(LIMITS).map(([name, [label, text]]) => [
+    label,
+    box[name] && text(box[name]),
+  ]);
+  const schedules = planned?.schedules.map((each) => ({ ...each, mail_address: address })) ?? [];
   return [
-    box.stopped?.map(each => h("p.problem", `Stopped (${each.kind}): ${each.reason}`)),
+    box.stopped?.map((each) => h("p.problem", `Stopped (${each.kind}): ${each.reason}`)),
     limits.some(([, value]) => value) && section("Limits", facts(limits)),
     hook && section("Webhook", table(WEBHOOK_COLUMNS, [webhookRow(hook.webhook)])),
-    schedules.length > 0 && section(planned.next ? "Schedules (first page)" : "Schedules", scheduleTable(schedules, refresh)),
-    open?.some(each => each.key) && section("Fair keys", keyTable(address, open)),
+    schedules.length > 0 &&
+      section(
+        planned.next ? "Schedules (first page)" : "Schedules",
+        scheduleTable(schedules, refresh),
+      ),
+    open?.some((each) => each.key) && section("Fair keys", keyTable(address, open)),
   ];
 }
 
 /** The schedules and webhooks of all mailboxes. */
 export async function allSchedules(refresh) {
-  const having = async field => (await findMailboxes({ having: field }, MAILBOXES_MAX))?.filter(box => box[field]);
+  const having = async (field) =>
+    (await findMailboxes({ having: field }, MAILBOXES_MAX))?.filter((box) => box[field]);
   const [planned, hooked] = await Promise.all([having("schedules"), having("webhook")]);
-  if (!planned) return h("p.hint", "Only operators can list these for all mailboxes. Open a mailbox to see its own.");
-  const schedules = planned.flatMap(box => box.schedules.schedules.map(each => ({ ...each, mail_address: box.mail_address })));
-  const hooks = hooked.map(box => [link(box.mail_address, ["mailbox", box.mail_address], "name"), ...webhookRow(box.webhook)]);
-  const isCut = Math.max(planned.length, hooked.length) >= MAILBOXES_MAX || planned.some(box => box.schedules.next);
+  if (!planned)
+    return h(
+      "p.hint",
+      "Only operators can list these for all mailboxes. Open a mailbox to see its own.",
+    );
+  const schedules = planned.flatMap((box) =>
+    box.schedules.schedules.map((each) => ({ ...each, mail_address: box.mail_address })),
+  );
+  const hooks = hooked.map((box) => [
+    link(box.mail_address, ["mailbox", box.mail_address], "name"),
+    ...webhookRow(box.webhook),
+  ]);
+  const isCut =
+    Math.max(planned.length, hooked.length) >= MAILBOXES_MAX ||
+    planned.some((box) => box.schedules.next);
   return [
     isCut && h("p.hint", "This list is truncated. Open a mailbox to see more."),
     section("Schedules", scheduleTable(schedules, refresh, true)),
@@ -65,15 +93,17 @@ const webhookRow = ({ url, calls, failures, last_ms: lastMs, problem }) => [
 ];
 
 function keyTable(address, open) {
-  const keys = [...Map.groupBy(open, each => each.key)].filter(([key]) => key);
+  const keys = [...Map.groupBy(open, (each) => each.key)].filter(([key]) => key);
   const largest = keys.sort(([, one], [, other]) => other.length - one.length).slice(0, KEYS_MAX);
   const rows = largest.map(([key, tasks]) => [
     link(key, ["tasks", address, "open", new URLSearchParams({ key })]),
-    count(tasks.filter(each => each.state === "working").length),
-    count(tasks.filter(each => each.state !== "working").length),
+    count(tasks.filter((each) => each.state === "working").length),
+    count(tasks.filter((each) => each.state !== "working").length),
   ]);
   const isCut = keys.length > KEYS_MAX || open.length >= TASKS_MAX;
-  const hint = isCut && h("p.hint", `The most frequent keys of the latest ${plural(open.length, "open task")}.`);
+  const hint =
+    isCut &&
+    h("p.hint", `The most frequent keys of the latest ${plural(open.length, "open task")}.`);
   return [hint, table(["Key", "#Running tasks", "#Waiting tasks"], rows)];
 }
 
@@ -94,11 +124,25 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
       count(each.runs),
       h(
         "div.actions",
-        action("Run now", `“${name}” sends its message once, in addition to its scheduled runs.`, "RUN"),
-        action(paused ? "Resume" : "Pause", `While paused, “${name}” sends no messages.`, "PAUSE", { paused: !paused }),
+        action(
+          "Run now",
+          `“${name}” sends its message once, in addition to its scheduled runs.`,
+          "RUN",
+        ),
+        action(paused ? "Resume" : "Pause", `While paused, “${name}” sends no messages.`, "PAUSE", {
+          paused: !paused,
+        }),
       ),
     ];
   });
-  const columns = ["Name", ...(withMailbox ? ["Mailbox"] : []), "When", "Next run", "#Last run", "#Runs", ""];
+  const columns = [
+    "Name",
+    ...(withMailbox ? ["Mailbox"] : []),
+    "When",
+    "Next run",
+    "#Last run",
+    "#Runs",
+    "",
+  ];
   return table(columns, rows, "No schedules.");
 }

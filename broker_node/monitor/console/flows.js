@@ -2,25 +2,36 @@
 import { client } from "./session.js";
 import { choice, count, h, link, plural, rounded, table } from "./ui.js";
 
-const COLUMNS = ["From", "To", "#Per minute", "#Submitted", "#Completed", "#Failed", "#Rejected", "#Canceled"];
+const COLUMNS = [
+  "From",
+  "To",
+  "#Per minute",
+  "#Submitted",
+  "#Completed",
+  "#Failed",
+  "#Rejected",
+  "#Canceled",
+];
 const VIEWS = [
   ["Agents", ["agents"]],
   ["Who sends work to whom", ["flows"]],
 ];
 
-export const agentViews = current => !client.tenant && choice("View", [current], VIEWS);
+export const agentViews = (current) => !client.tenant && choice("View", [current], VIEWS);
 
 export async function flows() {
   const found = await client.request("TASK.FLOWS");
   const rows = found.flows
     .toSorted((one, other) => other.failed - one.failed || other.submitted - one.submitted)
-    .map(each => [
+    .map((each) => [
       endView(each.from),
       h("span", "→ ", endView(each.to)),
       rounded(each.per_minute),
       count(each.submitted),
       count(each.completed),
-      each.failed ? link(count(each.failed), ["tasks", each.to.mail_address, "failed"], "problem") : "0",
+      each.failed
+        ? link(count(each.failed), ["tasks", each.to.mail_address, "failed"], "problem")
+        : "0",
       count(each.rejected),
       count(each.canceled),
     ]);

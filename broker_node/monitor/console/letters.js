@@ -7,37 +7,45 @@ const DEAD = "mq9-dead-letter-";
 export const REDRIVE_GROUP = "mq9-redrive"; // the same as in `mq9 dlq redrive`
 const BATCH = 100;
 
-export const sourceOf = message => message.headers[`${DEAD}from`]; // of a dead letter, or of a message in a quarantine
-export const isHeld = message => message.headers[`${DEAD}reason`] === "policy"; // it waits for a review
-export const isDead = message => Boolean(sourceOf(message)) && !isHeld(message);
+export const sourceOf = (message) => message.headers[`${DEAD}from`]; // of a dead letter, or of a message in a quarantine
+export const isHeld = (message) => message.headers[`${DEAD}reason`] === "policy"; // it waits for a review
+export const isDead = (message) => Boolean(sourceOf(message)) && !isHeld(message);
 
 /** Why a message is not in the mailbox to which it was sent. */
 export function reasonOf(message) {
-  const { [`${DEAD}error`]: error, [`${DEAD}reason`]: reason, [`${DEAD}deliveries`]: deliveries } = message.headers;
+  const {
+    [`${DEAD}error`]: error,
+    [`${DEAD}reason`]: reason,
+    [`${DEAD}deliveries`]: deliveries,
+  } = message.headers;
   if (isHeld(message))
     return `${error} found in a message of ${message.headers[`${DEAD}sender`] || "a client"} to ${sourceOf(message)}`;
   const otherwise =
-    reason === "dead" ? "rejected by an agent" : `delivered ${plural(Number(deliveries), "time")}, and never acknowledged`;
+    reason === "dead"
+      ? "rejected by an agent"
+      : `delivered ${plural(Number(deliveries), "time")}, and never acknowledged`;
   return `${sourceOf(message)}: ${error || otherwise}`;
 }
 
 export async function read(address, from_id, limit) {
-  return (await client.request(`MSG.QUERY.${address}`, { from_id, limit, encoding: "base64" })).messages;
+  return (await client.request(`MSG.QUERY.${address}`, { from_id, limit, encoding: "base64" }))
+    .messages;
 }
 
 /** The messages up to the id `last` that are `wanted`, in lists of limited length. */
 export async function* allOf(address, last, wanted = () => true) {
-  for (let from = 1; from <= last;) {
+  for (let from = 1; from <= last; ) {
     const messages = await read(address, from, BATCH);
     if (!messages.length) return;
-    yield messages.filter(each => each.msg_id <= last && wanted(each));
+    yield messages.filter((each) => each.msg_id <= last && wanted(each));
     from = messages.at(-1).msg_id + 1;
   }
 }
 
 async function forAll(lists, action) {
   const outcome = new Outcome();
-  for await (const messages of lists) await forEach(messages, each => outcome.add(() => action(each)));
+  for await (const messages of lists)
+    await forEach(messages, (each) => outcome.add(() => action(each)));
   return outcome;
 }
 
@@ -49,18 +57,24 @@ async function remove(address, { msg_id: id }) {
   }
 }
 
-const NOT_RETURNED = /^mq9-(dead-letter-.*|priority|tags|msg-id|key|delay|context|attempt-timeout|rate-limit)$/i;
-const isNew = letter => ["policy", "refused"].includes(letter.headers[`${DEAD}reason`]); // it has never arrived
-const headerOf = (letter, name) => Object.entries(letter.headers).find(([each]) => each.toLowerCase() === name)?.[1];
+const NOT_RETURNED =
+  /^mq9-(dead-letter-.*|priority|tags|msg-id|key|delay|context|attempt-timeout|rate-limit)$/i;
+const isNew = (letter) => ["policy", "refused"].includes(letter.headers[`${DEAD}reason`]); // it has never arrived
+const headerOf = (letter, name) =>
+  Object.entries(letter.headers).find(([each]) => each.toLowerCase() === name)?.[1];
 
 /** The headers with which a message goes back, as in mq9/cli/redrive.py. With the same id, a repeated request stores it once. */
 function headersOf(address, letter) {
-  const headers = Object.fromEntries(Object.entries(letter.headers).filter(([name]) => !NOT_RETURNED.test(name)));
+  const headers = Object.fromEntries(
+    Object.entries(letter.headers).filter(([name]) => !NOT_RETURNED.test(name)),
+  );
   headers["mq9-priority"] = letter.priority;
-  headers["mq9-msg-id"] = `returned-${address.split("~")[0].slice(-60)}-${letter.msg_id}-${letter.create_time_ms}`;
+  headers["mq9-msg-id"] =
+    `returned-${address.split("~")[0].slice(-60)}-${letter.msg_id}-${letter.create_time_ms}`;
   if (letter.tags?.length) headers["mq9-tags"] = letter.tags.join(",");
   if (letter.headers[`${DEAD}task`]) headers["mq9-task"] = "new";
-  if (letter.headers[`${DEAD}attempt-timeout`]) headers["mq9-attempt-timeout"] = letter.headers[`${DEAD}attempt-timeout`];
+  if (letter.headers[`${DEAD}attempt-timeout`])
+    headers["mq9-attempt-timeout"] = letter.headers[`${DEAD}attempt-timeout`];
   if (headerOf(letter, "mq9-context")) headers["mq9-context"] = "{}";
   const waited = isHeld(letter) ? 0 : Math.max(Date.now() - letter.create_time_ms, 0) / 1000;
   const delay = Number(headerOf(letter, "mq9-delay")) - waited;
@@ -74,10 +88,16 @@ async function freeKey(address, letter, returned) {
   if (!key) return {};
   if (isNew(letter)) return { "mq9-key": key };
   const source = [sourceOf(letter), ...address.split("~").slice(1)].join("~");
-  const found = await client.request(`MSG.QUERY.${source}`, { key, encoding: "base64" }).catch(() => null);
+  const found = await client
+    .request(`MSG.QUERY.${source}`, { key, encoding: "base64" })
+    .catch(() => null);
   const place = `${source} ${key}`;
   const earlier = returned.get(place);
-  if (earlier?.msg_id > letter.msg_id || !found?.messages.every(each => each.payload === earlier?.payload)) return {};
+  if (
+    earlier?.msg_id > letter.msg_id ||
+    !found?.messages.every((each) => each.payload === earlier?.payload)
+  )
+    return {};
   returned.set(place, letter);
   return { "mq9-key": key };
 }
@@ -104,7 +124,7 @@ async function resume(address, letter, allowsNew) {
 
 // Each of the next functions gets lists of messages, and returns an Outcome.
 
-export const removeAll = (address, lists) => forAll(lists, each => remove(address, each));
+export const removeAll = (address, lists) => forAll(lists, (each) => remove(address, each));
 
 /**
  * Send dead letters to their mailboxes, or release messages from a quarantine. Each is sent with its acknowledgement, as in
@@ -116,16 +136,20 @@ export async function returnAll(address, lists, { allow_new: allowsNew } = {}) {
   for await (const messages of lists) for (const each of messages) wanted.add(each.msg_id);
   const outcome = new Outcome();
   const staying = []; // the group gets them again later
-  const ack = fields => client.request(`MSG.ACK.${address}`, { group_name: REDRIVE_GROUP, ...fields });
-  const sendBack = async message => {
+  const ack = (fields) =>
+    client.request(`MSG.ACK.${address}`, { group_name: REDRIVE_GROUP, ...fields });
+  const sendBack = async (message) => {
     if (await resume(address, message, allowsNew)) return;
     const { msg_id, fence, payload, payload_encoding: encoding } = message;
-    const headers = { ...headersOf(address, message), ...(await freeKey(address, message, returned)) };
+    const headers = {
+      ...headersOf(address, message),
+      ...(await freeKey(address, message, returned)),
+    };
     const sends = [{ to: sourceOf(message), headers, payload, encoding }];
     await ack({ msg_id, fence, sends, allow_new: Boolean(allowsNew) });
   };
-  const release = async message => {
-    await sendBack(message).catch(failure => {
+  const release = async (message) => {
+    await sendBack(message).catch((failure) => {
       staying.push(message);
       throw failure;
     });
@@ -141,12 +165,15 @@ export async function returnAll(address, lists, { allow_new: allowsNew } = {}) {
         config,
       });
       if (!messages.length) break;
-      await forEach(messages, each => (wanted.delete(each.msg_id) ? outcome.add(() => release(each)) : staying.push(each)));
+      await forEach(messages, (each) =>
+        wanted.delete(each.msg_id) ? outcome.add(() => release(each)) : staying.push(each),
+      );
     }
   } finally {
-    for (const [fence, messages] of Map.groupBy(staying, each => each.fence))
-      await ack({ msg_ids: messages.map(each => each.msg_id), fence, outcome: "release" });
+    for (const [fence, messages] of Map.groupBy(staying, (each) => each.fence))
+      await ack({ msg_ids: messages.map((each) => each.msg_id), fence, outcome: "release" });
   }
-  if (wanted.size) outcome.fail("somebody else has returned or deleted it, or is doing so", wanted.size);
+  if (wanted.size)
+    outcome.fail("somebody else has returned or deleted it, or is doing so", wanted.size);
   return outcome;
 }

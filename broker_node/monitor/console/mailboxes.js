@@ -1,9 +1,28 @@
 // Mailboxes, their consumer groups and messages.
 import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
-import { allOf, isDead, isHeld, read, reasonOf, REDRIVE_GROUP, removeAll, returnAll, sourceOf } from "./letters.js";
+import {
+  allOf,
+  isDead,
+  isHeld,
+  read,
+  reasonOf,
+  REDRIVE_GROUP,
+  removeAll,
+  returnAll,
+  sourceOf,
+} from "./letters.js";
 import { Selection } from "./selection.js";
-import { ask, askButton, client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
+import {
+  ask,
+  askButton,
+  client,
+  collect,
+  findMailboxes,
+  mailboxLink,
+  missingHint,
+  namesHint,
+} from "./session.js";
 import { notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { ownMailboxes } from "./tenant.js";
@@ -25,7 +44,11 @@ const ORDERS = [
 const orders = () => ORDERS.filter(([, [target]]) => !client.tenant || target !== "devices"); // only operators list sessions
 
 const bar = (current, text = "") =>
-  h("div.bar", searchForm("search", "Part of a name", "Search", text), choice("Order", current, orders()));
+  h(
+    "div.bar",
+    searchForm("search", "Part of a name", "Search", text),
+    choice("Order", current, orders()),
+  );
 
 /** The fields of /mailz for the tenant of the user. */
 async function largestOwn(order) {
@@ -36,18 +59,25 @@ async function largestOwn(order) {
 
 export async function mailboxes({ parts: [wanted] }) {
   const order = wanted === "bytes" ? wanted : "messages";
-  const found = await (client.tenant ? largestOwn(order) : page(`mailz?all=1&sort=${order}&limit=${PAGE}`));
+  const found = await (client.tenant
+    ? largestOwn(order)
+    : page(`mailz?all=1&sort=${order}&limit=${PAGE}`));
   return [
     h("h1", plural(found.mailboxes_total, "mailbox")),
     bar(["mailboxes", order]),
     missingHint(found),
     namesHint(found.mailboxes),
     mailboxTable(found.mailboxes, "No mailboxes yet."),
-    found.mailboxes_total > PAGE && h("p.hint", `These are the first ${PAGE}. Search to find the others.`),
+    found.mailboxes_total > PAGE &&
+      h("p.hint", `These are the first ${PAGE}. Search to find the others.`),
   ];
 }
 
-export const streams = async () => [h("h1", "Streams and buckets"), bar(["streams"]), await streamList()];
+export const streams = async () => [
+  h("h1", "Streams and buckets"),
+  bar(["streams"]),
+  await streamList(),
+];
 
 export const schedules = async ({ refresh }) => [
   h("h1", "Schedules and webhooks"),
@@ -63,11 +93,18 @@ export async function search({ parts: [text = "", shown = PAGE] }) {
   const limit = Number(shown) || PAGE;
   const all = await findMailboxes({ contains: text.split("~")[0] }, limit + 1);
   const found = text.includes("~") ? await known(text) : (all ?? (await known(text)));
-  const first = found.slice(0, limit).toSorted((one, other) => one.mail_address.localeCompare(other.mail_address));
+  const first = found
+    .slice(0, limit)
+    .toSorted((one, other) => one.mail_address.localeCompare(other.mail_address));
   const hint =
     "You can find public mailboxes, and others only by their full address. Operators can find all: see “mq9 console”.";
   return [
-    h("h1", found.length > limit && "More than ", plural(first.length, "mailbox"), text && ` with “${text.split("~")[0]}”`),
+    h(
+      "h1",
+      found.length > limit && "More than ",
+      plural(first.length, "mailbox"),
+      text && ` with “${text.split("~")[0]}”`,
+    ),
     bar(["search", text], text),
     !all && h("p.hint", hint),
     mailboxTable(first, "No matching mailboxes."),
@@ -80,31 +117,41 @@ export async function search({ parts: [text = "", shown = PAGE] }) {
       describe(address),
       collect("MAILBOX.LS", { contains: address }, "mailboxes", limit + 1),
     ]);
-    return [...(exact.value ? [exact.value] : []), ...(listed.value ?? []).filter(each => each.mail_address !== address)];
+    return [
+      ...(exact.value ? [exact.value] : []),
+      ...(listed.value ?? []).filter((each) => each.mail_address !== address),
+    ];
   }
 }
 
 function mailboxTable(list, empty) {
-  const hasAges = list.some(each => "oldest_age_s" in each);
-  const rows = list.map(each => {
+  const hasAges = list.some((each) => "oldest_age_s" in each);
+  const rows = list.map((each) => {
     const age = hasAges ? [each.messages ? duration(each.oldest_age_s) : "–"] : [];
     const numbers = each.isPartial ? ["–", "–"] : [count(each.messages), size(each.bytes)];
     return [mailboxLink(each), ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
   });
   return table(
-    ["Mailbox", "#Messages", "#Size", ...(hasAges ? ["#Oldest"] : []), "Consumer lag", "Description"],
+    [
+      "Mailbox",
+      "#Messages",
+      "#Size",
+      ...(hasAges ? ["#Oldest"] : []),
+      "Consumer lag",
+      "Description",
+    ],
     rows,
     empty,
   );
 }
 
-const agentGroups = ({ groups }) => groups.filter(group => group.name !== REDRIVE_GROUP);
+const agentGroups = ({ groups }) => groups.filter((group) => group.name !== REDRIVE_GROUP);
 
 function groupsOf(box) {
   const groups = agentGroups(box);
   const largest = groups.toSorted((one, other) => other.lag - one.lag).slice(0, GROUPS_MAX);
   const more = groups.length > GROUPS_MAX ? `, and ${groups.length - GROUPS_MAX} more` : "";
-  return (largest.map(group => `${group.name}: ${count(group.lag)}`).join(", ") || "–") + more;
+  return (largest.map((group) => `${group.name}: ${count(group.lag)}`).join(", ") || "–") + more;
 }
 
 /** The reply of MAILBOX.INFO. A user who may only read the mailbox, such as a reviewer, does not get its numbers and groups. */
@@ -125,7 +172,11 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
   let messages = await read(address, first, PAGE);
   if (!messages.length && !from) messages = await read(address, (first = 1), PAGE); // the newest ones were deleted
   const last = messages.at(-1)?.msg_id ?? newest;
-  const groups = agentGroups(box).map(group => [group.name, count(group.lag), count(group.unacked)]);
+  const groups = agentGroups(box).map((group) => [
+    group.name,
+    count(group.lag),
+    count(group.unacked),
+  ]);
   const columns = ["Group", "#Lag", "#In flight"];
   const to = (text, id, isPossible) => isPossible && link(text, ["mailbox", address, id], "button");
   const hasNewer = box.isPartial ? messages.length === PAGE : last < newest && messages.length > 0;
@@ -135,22 +186,33 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
     return [
       h("h1", address),
       await streamFacts(address),
-      section(box.isPartial ? "Messages" : plural(box.messages, "message"), messages.toReversed().map(streamMessageView)),
+      section(
+        box.isPartial ? "Messages" : plural(box.messages, "message"),
+        messages.toReversed().map(streamMessageView),
+      ),
       h("div.bar", pages),
     ];
   const selection = new Selection();
   const dialogs = dialogsOf(address, refresh);
-  const views = messages.toReversed().map(each => messageView(address, each, selection, dialogs));
+  const views = messages.toReversed().map((each) => messageView(address, each, selection, dialogs));
   for (const [verb, suitable, kind] of ACTIONS)
-    selection.action(verb, chosen => dialogs[verb](plural(chosen.length, "message"), () => [chosen]), { suitable, kind });
-  const hint = "The content policy quarantined these messages. Release a message to deliver it, or reject it to delete it.";
+    selection.action(
+      verb,
+      (chosen) => dialogs[verb](plural(chosen.length, "message"), () => [chosen]),
+      { suitable, kind },
+    );
+  const hint =
+    "The content policy quarantined these messages. Release a message to deliver it, or reject it to delete it.";
   return [
     h("h1", address.split("~")[0]),
     h("p", messages.some(isHeld) ? hint : box.desc),
     actions(address, box, messages, dialogs, refresh),
     await deliverySections(address, box, refresh),
     (groups.length > 0 || !(box.isPartial || messages.some(sourceOf))) &&
-      section("Consumer groups", table(columns, groups, "No consumer group has read this mailbox yet.")),
+      section(
+        "Consumer groups",
+        table(columns, groups, "No consumer group has read this mailbox yet."),
+      ),
     section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),
     !messages.length && h("p.empty", "No messages here."),
     h("div.bar", pages),
@@ -162,7 +224,7 @@ const ACTIONS = [
   ["Release", isHeld, "primary"],
   ["Reject", isHeld, "dangerous"],
   ["Return", isDead, "primary"],
-  ["Delete", message => !isHeld(message), "dangerous"],
+  ["Delete", (message) => !isHeld(message), "dangerous"],
 ];
 
 const IF_NOT_RESUMABLE = {
@@ -177,13 +239,26 @@ const IF_NOT_RESUMABLE = {
 
 /** For each action, a function that returns the arguments of `ask`. `what` names the messages, and `lists()` returns them. */
 function dialogsOf(address, refresh) {
-  const dialog = (verb, participle, text, action, fields = []) => (what, lists) => {
-    const run = async values => (await action(address, lists(), values).finally(refresh)).report("message", participle);
-    return [`${verb} ${what}`, text, fields, verb, run];
-  };
+  const dialog =
+    (verb, participle, text, action, fields = []) =>
+    (what, lists) => {
+      const run = async (values) =>
+        (await action(address, lists(), values).finally(refresh)).report("message", participle);
+      return [`${verb} ${what}`, text, fields, verb, run];
+    };
   return {
-    Release: dialog("Release", "released", "Each message is delivered unchanged to its original mailbox.", returnAll),
-    Reject: dialog("Reject", "rejected", "Each message is deleted. Neither sender nor recipient is notified.", removeAll),
+    Release: dialog(
+      "Release",
+      "released",
+      "Each message is delivered unchanged to its original mailbox.",
+      returnAll,
+    ),
+    Reject: dialog(
+      "Reject",
+      "rejected",
+      "Each message is deleted. Neither sender nor recipient is notified.",
+      removeAll,
+    ),
     Return: dialog(
       "Return",
       "returned",
@@ -197,10 +272,18 @@ function dialogsOf(address, refresh) {
 
 function actions(address, box, messages, dialogs, refresh) {
   const forAll = (verb, what, wanted, kind) =>
-    button(`${verb} ${what}`, () => ask(...dialogs[verb](what, () => allOf(address, box.last_msg_id, wanted))), kind);
+    button(
+      `${verb} ${what}`,
+      () => ask(...dialogs[verb](what, () => allOf(address, box.last_msg_id, wanted))),
+      kind,
+    );
   const send = async ({ text, priority }) => {
-    const { quarantined } = await client.request(`MSG.SEND.${address}`, text, { "mq9-priority": priority });
-    notify(quarantined ? "The content policy quarantined the message for review." : "Message sent.");
+    const { quarantined } = await client.request(`MSG.SEND.${address}`, text, {
+      "mq9-priority": priority,
+    });
+    notify(
+      quarantined ? "The content policy quarantined the message for review." : "Message sent.",
+    );
     refresh();
   };
   const removeMailbox = async () => {
@@ -209,7 +292,12 @@ function actions(address, box, messages, dialogs, refresh) {
   };
   const fields = [
     { label: "Payload", name: "text", kind: "textarea", rows: 6 },
-    { label: "Priority", name: "priority", kind: "select", options: ["normal", "critical", "urgent", "low"] },
+    {
+      label: "Priority",
+      name: "priority",
+      kind: "select",
+      options: ["normal", "critical", "urgent", "low"],
+    },
   ];
   const kind = "dangerous";
   const returnButton = messages.some(isDead) && forAll("Return", "all dead letters", isDead);
@@ -226,22 +314,47 @@ function actions(address, box, messages, dialogs, refresh) {
     returnButton,
     link("Tasks", ["tasks", address, "all"], "button"),
     forAll("Delete", "all messages", undefined, kind),
-    askButton("Remove the mailbox", "Its messages and groups are removed too.", "Remove the mailbox", removeMailbox, { kind }),
+    askButton(
+      "Remove the mailbox",
+      "Its messages and groups are removed too.",
+      "Remove the mailbox",
+      removeMailbox,
+      { kind },
+    ),
   );
 }
 
 function messageView(address, message, selection, dialogs) {
   const bytes = bytesOf(message);
-  const preview = sourceOf(message) ? reasonOf(message) : textOf(bytes.subarray(0, 200)).replace(/\s+/g, " ");
-  const facts = [h("b", message.msg_id), badge(isHeld(message) ? "review" : message.priority), ago(message.create_time_ms)];
-  const view = h("details.message", h("summary", facts, h("span.preview", preview), h("span", size(bytes.length))));
+  const preview = sourceOf(message)
+    ? reasonOf(message)
+    : textOf(bytes.subarray(0, 200)).replace(/\s+/g, " ");
+  const facts = [
+    h("b", message.msg_id),
+    badge(isHeld(message) ? "review" : message.priority),
+    ago(message.create_time_ms),
+  ];
+  const view = h(
+    "details.message",
+    h("summary", facts, h("span.preview", preview), h("span", size(bytes.length))),
+  );
   const open = () => {
     const { headers, key, tags, reply, task } = message;
-    const others = Object.entries({ key, tags: tags?.join(", "), "reply to": reply }).filter(([, value]) => value);
-    const buttons = ACTIONS.filter(([, suitable]) => suitable(message)).map(([verb, , kind]) =>
-      button(verb, () => ask(...dialogs[verb](`message ${message.msg_id}`, () => [[message]])), kind),
+    const others = Object.entries({ key, tags: tags?.join(", "), "reply to": reply }).filter(
+      ([, value]) => value,
     );
-    const properties = table(["Header", "Value"], [...Object.entries(headers), ...others], "No headers.");
+    const buttons = ACTIONS.filter(([, suitable]) => suitable(message)).map(([verb, , kind]) =>
+      button(
+        verb,
+        () => ask(...dialogs[verb](`message ${message.msg_id}`, () => [[message]])),
+        kind,
+      ),
+    );
+    const properties = table(
+      ["Header", "Value"],
+      [...Object.entries(headers), ...others],
+      "No headers.",
+    );
     view.append(
       payload(bytes),
       h("div.bar", buttons, task && link("See its task", ["task", address, task], "button")),
@@ -256,9 +369,15 @@ function messageView(address, message, selection, dialogs) {
 function streamMessageView(message) {
   const bytes = bytesOf(message);
   const preview = `${message.reply} ${textOf(bytes.subarray(0, 200)).replace(/\s+/g, " ")}`;
-  const facts = [h("b", message.msg_id), ago(message.create_time_ms), h("span.preview", preview), h("span", size(bytes.length))];
+  const facts = [
+    h("b", message.msg_id),
+    ago(message.create_time_ms),
+    h("span.preview", preview),
+    h("span", size(bytes.length)),
+  ];
   const view = h("details.message", h("summary", facts));
-  const properties = () => table(["Header", "Value"], [["subject", message.reply], ...Object.entries(message.headers)]);
+  const properties = () =>
+    table(["Header", "Value"], [["subject", message.reply], ...Object.entries(message.headers)]);
   view.addEventListener("toggle", () => view.append(payload(bytes), properties()), { once: true });
   return view;
 }

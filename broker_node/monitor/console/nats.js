@@ -39,7 +39,7 @@ export class Client {
 
   logout() {
     this.#connection?.then(
-      connection => connection.socket.close(),
+      (connection) => connection.socket.close(),
       () => {},
     );
     this.#connection = null;
@@ -59,9 +59,12 @@ export class Client {
   }
 
   async #request(subject, payload, headers) {
-    if (/[\s*>]/.test(subject)) throw new BrokerError("An address cannot contain spaces, * or >.", "INVALID_ADDRESS");
+    if (/[\s*>]/.test(subject))
+      throw new BrokerError("An address cannot contain spaces, * or >.", "INVALID_ADDRESS");
     const bytes =
-      payload instanceof Uint8Array ? payload : encoder.encode(typeof payload === "string" ? payload : JSON.stringify(payload));
+      payload instanceof Uint8Array
+        ? payload
+        : encoder.encode(typeof payload === "string" ? payload : JSON.stringify(payload));
     const reply = await (await this.#connect()).request(subject, bytes, headers);
     if (reply.error) throw new BrokerError(reply.error.description ?? reply.error, reply.code);
     return reply;
@@ -83,11 +86,11 @@ function open(credentials, onClosed) {
     const connection = new Connection(
       credentials,
       () => resolve(connection),
-      async failure => {
+      async (failure) => {
         onClosed();
         if (!failure) {
           const answer = await fetch("connect").then(
-            response => response.json(),
+            (response) => response.json(),
             () => ({ error: "The broker is not responding." }),
           );
           failure = new BrokerError(answer.error || "The connection has closed.", "CLOSED");
@@ -103,7 +106,7 @@ class Connection {
   #input = new Uint8Array();
   #waiting = new Map(); // by number: the functions that get the reply
   #count = 0;
-  #inbox = `_INBOX.${Array.from(crypto.getRandomValues(new Uint8Array(16)), byte => byte.toString(36)).join("")}`;
+  #inbox = `_INBOX.${Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(36)).join("")}`;
   #failure = null;
   #isConnected = false;
 
@@ -112,18 +115,25 @@ class Connection {
     this.credentials = credentials;
     this.socket = new WebSocket(new URL("connect", location.href.replace(/^http/, "ws")));
     this.socket.binaryType = "arraybuffer";
-    this.socket.onmessage = event => this.#receive(new Uint8Array(event.data));
+    this.socket.onmessage = (event) => this.#receive(new Uint8Array(event.data));
     this.socket.onclose = () => onClosed(this.#failure);
   }
 
   request(subject, payload, headers) {
     const number = ++this.#count;
-    const lines = Object.entries(headers).map(([name, value]) => `${name}: ${String(value).replace(/[\r\n]+/g, " ")}\r\n`);
+    const lines = Object.entries(headers).map(
+      ([name, value]) => `${name}: ${String(value).replace(/[\r\n]+/g, " ")}\r\n`,
+    );
     const block = encoder.encode(`NATS/1.0\r\n${lines.join("")}\r\n`);
-    const line = encoder.encode(`HPUB ${subject} ${this.#inbox}.${number} ${block.length} ${block.length + payload.length}\r\n`);
+    const line = encoder.encode(
+      `HPUB ${subject} ${this.#inbox}.${number} ${block.length} ${block.length + payload.length}\r\n`,
+    );
     return new Promise((resolve, reject) => {
       const timer = setTimeout(
-        () => this.#take(number)?.reject(new BrokerError("The broker did not reply in time.", "TIMEOUT")),
+        () =>
+          this.#take(number)?.reject(
+            new BrokerError("The broker did not reply in time.", "TIMEOUT"),
+          ),
         REPLY_TIMEOUT_MS,
       );
       this.#waiting.set(number, { resolve, reject, timer });
@@ -147,7 +157,7 @@ class Connection {
     joined.set(this.#input);
     joined.set(data, this.#input.length);
     let start = 0;
-    for (let end; (end = joined.indexOf(10, start)) >= 0;) {
+    for (let end; (end = joined.indexOf(10, start)) >= 0; ) {
       const [verb, ...words] = decoder.decode(joined.subarray(start, end - 1)).split(" ");
       const size = verb === "MSG" ? Number(words.at(-1)) + 2 : 0;
       if (end + 1 + size > joined.length) break;
@@ -179,7 +189,9 @@ class Connection {
       lang: "javascript",
       ...this.credentials,
     };
-    this.socket.send(encoder.encode(`CONNECT ${JSON.stringify(options)}\r\nSUB ${this.#inbox}.* 1\r\nPING\r\n`));
+    this.socket.send(
+      encoder.encode(`CONNECT ${JSON.stringify(options)}\r\nSUB ${this.#inbox}.* 1\r\nPING\r\n`),
+    );
   }
 
   #onError(text) {

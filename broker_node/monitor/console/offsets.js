@@ -32,11 +32,13 @@ export async function offsets({ parts: [filter = "all", first = "0"] }) {
     groups.push(...found.groups);
     next = found.next;
   }
-  const rows = groups.map(each => [
+  const rows = groups.map((each) => [
     mailboxLink(each),
     each.group || `#${each.group_id}`,
-    ...PRIORITIES.map(priority => String(each.offsets[priority] ?? "–")),
-    each.leader ? h("span.match", each.leader === "*" ? "available" : each.leader) : h("span.problem", "no leader"),
+    ...PRIORITIES.map((priority) => String(each.offsets[priority] ?? "–")),
+    each.leader
+      ? h("span.match", each.leader === "*" ? "available" : each.leader)
+      : h("span.problem", "no leader"),
   ]);
   const filters = [
     ["All", ["offsets", "all"]],
@@ -47,7 +49,11 @@ export async function offsets({ parts: [filter = "all", first = "0"] }) {
     h("div.bar", choice("Shards", ["offsets", filter], filters)),
     h("p.hint", HINT),
     namesHint(groups),
-    table(["Mailbox", "Group", "#Critical", "#Urgent", "#Normal", "#Low", "Shard"], rows, "No group has an offset here."),
+    table(
+      ["Mailbox", "Group", "#Critical", "#Urgent", "#Normal", "#Low", "Shard"],
+      rows,
+      "No group has an offset here.",
+    ),
     next !== null && link("Next page", ["offsets", filter, next], "button"),
   ];
 }

@@ -18,7 +18,8 @@ const STUCK = {
   retry: "attempts keep failing",
   webhook_failing: "its webhook is failing",
   missing_grant: "a grant is missing",
-  repeated_question: "the agent asks the same question again after each answer. Put the work before the question into steps",
+  repeated_question:
+    "the agent asks the same question again after each answer. Put the work before the question into steps",
 };
 const SPANS = { 600: "10 minutes", 3600: "1 hour", 21600: "6 hours", 86400: "24 hours" }; // by their seconds
 const NONE = { total: 0, mailboxes: [] };
@@ -29,14 +30,18 @@ const waiting = (number, noun) => `${plural(number, noun)} ${number === 1 ? "wai
 
 /** The first item of each list, then the second ones, ...: so a long list hides no other. */
 function inTurn(lists) {
-  const longest = Math.max(...lists.map(list => list.length));
-  return Array.from({ length: longest }, (_, index) => lists.flatMap(list => list.slice(index, index + 1))).flat();
+  const longest = Math.max(...lists.map((list) => list.length));
+  return Array.from({ length: longest }, (_, index) =>
+    lists.flatMap((list) => list.slice(index, index + 1)),
+  ).flat();
 }
 
 /** What is wrong with the brokers themselves. */
 function brokerProblems({ problem, cluster, brokers, slots_unserved: unserved }) {
   if (!cluster) return problem ? [problem] : [];
-  const problems = brokers.filter(each => each.problem).map(each => [h("b", each.name), ": ", each.problem]);
+  const problems = brokers
+    .filter((each) => each.problem)
+    .map((each) => [h("b", each.name), ": ", each.problem]);
   const share =
     unserved === cluster.slots
       ? "No mailbox can"
@@ -47,20 +52,30 @@ function brokerProblems({ problem, cluster, brokers, slots_unserved: unserved })
 /** The other clusters that do not get their messages. */
 function peerProblems({ other_clusters: peers = [] }) {
   return peers
-    .filter(each => !each.connected || (each.problem && each.oldest_s > PEER_OLD_S))
-    .map(each => [each.connected ? "The cluster " : "No link to the cluster ", h("b", each.name), ": ", each.problem]);
+    .filter((each) => !each.connected || (each.problem && each.oldest_s > PEER_OLD_S))
+    .map((each) => [
+      each.connected ? "The cluster " : "No link to the cluster ",
+      h("b", each.name),
+      ": ",
+      each.problem,
+    ]);
 }
 
 /** What lacks a right of its user. One missing grant can stop many things, so equal texts appear once. */
 function stops({ brokers = [] }) {
   const where = ({ id }) => (id ? `; see mq9 mailbox info '$mailboxes.${id}'` : "");
-  const texts = brokers.flatMap(each => each.stopped ?? []).map(each => `Stopped (${each.kind}): ${each.reason}${where(each)}`);
-  return [...new Set(texts)].map(text => [text, ""]);
+  const texts = brokers
+    .flatMap((each) => each.stopped ?? [])
+    .map((each) => `Stopped (${each.kind}): ${each.reason}${where(each)}`);
+  return [...new Set(texts)].map((text) => [text, ""]);
 }
 
 /** Agents whose workers all wait for subtasks that need a worker of the others. */
 function deadlockItem({ mailboxes }) {
-  const names = mailboxes.map((each, index) => [index > 0 && (index + 1 < mailboxes.length ? ", " : " and "), mailboxLink(each)]);
+  const names = mailboxes.map((each, index) => [
+    index > 0 && (index + 1 < mailboxes.length ? ", " : " and "),
+    mailboxLink(each),
+  ]);
   const cause = mailboxes.length > 1 ? " block each other" : " blocks itself";
   const text = [
     [names, cause, ": all workers wait for subtasks that need one of these workers. "],
@@ -72,10 +87,17 @@ function deadlockItem({ mailboxes }) {
 
 /** The mailboxes and quotas that will soon refuse work. */
 function almostFullItems({ mailboxes, quotas }) {
-  const text = ({ percent }) => ` is ${percent} % full of data that the broker cannot remove. At 100 %, it rejects new work`;
+  const text = ({ percent }) =>
+    ` is ${percent} % full of data that the broker cannot remove. At 100 %, it rejects new work`;
   return [
-    ...mailboxes.map(each => [[mailboxLink(each), text(each)], mailboxLink(each, "mailbox", "Inspect")]),
-    ...quotas.map(each => [["The quota of the ", h("b", each.owner), text(each)], link("See the mailboxes", ["mailboxes"], "button")]),
+    ...mailboxes.map((each) => [
+      [mailboxLink(each), text(each)],
+      mailboxLink(each, "mailbox", "Inspect"),
+    ]),
+    ...quotas.map((each) => [
+      ["The quota of the ", h("b", each.owner), text(each)],
+      link("See the mailboxes", ["mailboxes"], "button"),
+    ]),
   ];
 }
 
@@ -93,46 +115,86 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     groups = [],
     ...state
   } = newest;
-  const old = groups.filter(group => group.oldest_age_s > OLD_S && !stuck.mailboxes.some(each => each.id === group.id));
-  const otherLetters = letters.mailboxes.filter(each => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
+  const old = groups.filter(
+    (group) => group.oldest_age_s > OLD_S && !stuck.mailboxes.some((each) => each.id === group.id),
+  );
+  const otherLetters = letters.mailboxes.filter((each) => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
     stops(state),
     almostFullItems(full),
     deadlocks.map(deadlockItem),
-    stuck.mailboxes.map(each => {
-      const text = [waiting(each.count, "task"), " in ", mailboxLink(each), ": ", STUCK[each.code] ?? each.code];
+    stuck.mailboxes.map((each) => {
+      const text = [
+        waiting(each.count, "task"),
+        " in ",
+        mailboxLink(each),
+        ": ",
+        STUCK[each.code] ?? each.code,
+      ];
       return [text, mailboxLink(each, "open", "See why")];
     }),
-    review.mailboxes.map(each => {
-      return [[waiting(each.count, "message"), " for a review in ", mailboxLink(each)], mailboxLink(each, "mailbox", "Review")];
+    review.mailboxes.map((each) => {
+      return [
+        [waiting(each.count, "message"), " for a review in ", mailboxLink(each)],
+        mailboxLink(each, "mailbox", "Review"),
+      ];
     }),
-    questions.mailboxes.map(each => {
-      return [[waiting(each.count, "task"), " for an answer in ", mailboxLink(each)], mailboxLink(each, "asking", "Answer")];
+    questions.mailboxes.map((each) => {
+      return [
+        [waiting(each.count, "task"), " for an answer in ", mailboxLink(each)],
+        mailboxLink(each, "asking", "Answer"),
+      ];
     }),
-    otherLetters.map(each => {
-      const text = [plural(each.count, "dead letter"), " in ", mailboxLink(each), ": agents could not process them"];
+    otherLetters.map((each) => {
+      const text = [
+        plural(each.count, "dead letter"),
+        " in ",
+        mailboxLink(each),
+        ": agents could not process them",
+      ];
       return [text, mailboxLink(each, "mailbox", "Inspect")];
     }),
-    old.map(each => {
-      const text = [": the group ", h("b", each.group), " has not processed a message for ", duration(each.oldest_age_s)];
+    old.map((each) => {
+      const text = [
+        ": the group ",
+        h("b", each.group),
+        " has not processed a message for ",
+        duration(each.oldest_age_s),
+      ];
       return [[mailboxLink(each), text], mailboxLink(each, "mailbox", "Inspect")];
     }),
-    unread.mailboxes.map(each => {
-      const text = [plural(each.count, "message"), " in ", mailboxLink(each), ": this mailbox has never been read"];
+    unread.mailboxes.map((each) => {
+      const text = [
+        plural(each.count, "message"),
+        " in ",
+        mailboxLink(each),
+        ": this mailbox has never been read",
+      ];
       return [text, mailboxLink(each, "mailbox", "Inspect")];
     }),
-    failed.mailboxes.map(each => {
-      const text = [plural(each.count, "task"), each.count === 1 ? " has" : " have", " failed in ", mailboxLink(each)];
+    failed.mailboxes.map((each) => {
+      const text = [
+        plural(each.count, "task"),
+        each.count === 1 ? " has" : " have",
+        " failed in ",
+        mailboxLink(each),
+      ];
       return [text, mailboxLink(each, "failed", "See why")];
     }),
   ];
-  const toBrokers = () => link(state.cluster ? "See the brokers" : "See the broker", ["brokers"], "button");
-  const items = [...problems.map(text => [text, toBrokers()]), ...inTurn(kinds)];
+  const toBrokers = () =>
+    link(state.cluster ? "See the brokers" : "See the broker", ["brokers"], "button");
+  const items = [...problems.map((text) => [text, toBrokers()]), ...inTurn(kinds)];
   const visible = showsAll ? items : items.slice(0, TODO_MAX);
   const todo = visible.map(([text, action]) => h("li", h("span", text), action));
-  const more = items.length > visible.length && button(`Show all ${items.length}`, () => ((showsAll = true), refresh()));
-  const needs = items.length === 1 ? "1 thing needs your attention" : `${items.length} things need your attention`;
+  const more =
+    items.length > visible.length &&
+    button(`Show all ${items.length}`, () => ((showsAll = true), refresh()));
+  const needs =
+    items.length === 1
+      ? "1 thing needs your attention"
+      : `${items.length} things need your attention`;
   const verdict = problems.length
     ? `${state.cluster ? "The cluster" : "The broker"} has a problem`
     : items.length
@@ -140,7 +202,11 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       : "Everything works";
   const details = state.tenant ? "mailboxes" : "brokers";
   const tile = (label, value, target, isWarning = false) =>
-    link([h("span", label), h("strong", value)], target.split("/"), isWarning ? "tile warn" : "tile");
+    link(
+      [h("span", label), h("strong", value)],
+      target.split("/"),
+      isWarning ? "tile warn" : "tile",
+    );
   return [
     h(
       `section.verdict.${problems.length ? "bad" : items.length ? "warn" : "ok"}`,
@@ -148,13 +214,24 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !items.length && h("p", "No messages are overdue or failed, and no tasks need human input."),
       h("ul.todo", todo),
       more,
-      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck, full, ...deadlocks].flatMap(kind => kind.mailboxes)]),
+      namesHint([
+        ...groups,
+        ...[review, questions, letters, unread, failed, stuck, full, ...deadlocks].flatMap(
+          (kind) => kind.mailboxes,
+        ),
+      ]),
     ),
     h(
       "section.tiles",
       tile("Messages ready", count(state.ready ?? 0), details),
       tile("In flight", count(state.leased ?? 0), details),
-      !state.tenant && tile("Oldest message", state.oldest_age_s ? duration(state.oldest_age_s) : "–", details, old.length > 0),
+      !state.tenant &&
+        tile(
+          "Oldest message",
+          state.oldest_age_s ? duration(state.oldest_age_s) : "–",
+          details,
+          old.length > 0,
+        ),
       tile("Dead letters", count(letters.total), "mailboxes", letters.total > 0),
       tile("Open tasks", count(state.tasks ?? 0), "tasks//open"),
       tile("Input required", count(questions.total), "tasks", questions.total > 0),
@@ -175,14 +252,20 @@ async function history(span) {
     chart("Messages per second", found, RATES),
     chart("Backlog", found, { ready: "Ready" }),
     // Points from a broker of an earlier release have no tasks.
-    chart("Finished tasks per second", { ...found, points: found.points.filter(each => "tasks_failed" in each) }, TASK_RATES),
+    chart(
+      "Finished tasks per second",
+      { ...found, points: found.points.filter((each) => "tasks_failed" in each) },
+      TASK_RATES,
+    ),
   ];
-  return found && h("section", h("div.bar.heading", h("h2", "History"), spans), h("div.charts", charts));
+  return (
+    found && h("section", h("div.bar.heading", h("h2", "History"), spans), h("div.charts", charts))
+  );
 }
 
 export function backlog(groups) {
-  const age = each => ("oldest_age_s" in each ? duration(each.oldest_age_s) : "–");
-  const rows = groups.map(each => [mailboxLink(each), each.group, count(each.lag), age(each)]);
+  const age = (each) => ("oldest_age_s" in each ? duration(each.oldest_age_s) : "–");
+  const rows = groups.map((each) => [mailboxLink(each), each.group, count(each.lag), age(each)]);
   const columns = ["Mailbox", "Group", "#Lag", "#Oldest"];
   return section("Consumer lag", table(columns, rows, "All consumer groups are up to date."));
 }

@@ -8,35 +8,58 @@ export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
 
-const plain = value => (typeof value === "string" ? value : JSON.stringify(value));
-const labelOf = value => (value === true ? "Yes" : value === false ? "No" : plain(value));
+const plain = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
 const choicesOf = ({ choices, type }) => choices ?? (type === "boolean" ? [true, false] : null);
-export const questionText = ({ question }) => (isSealed(question) ? SEALED : plain(question ?? "The agent is waiting."));
+export const questionText = ({ question }) =>
+  isSealed(question) ? SEALED : plain(question ?? "The agent is waiting.");
 
 /** The question in the latest event of a task, in the form that TASK.TREE has. */
-export const questionIn = ({ events, reason }) => ({ question: events.at(-1)?.event ?? reason, ...events.at(-1)?.ask });
+export const questionIn = ({ events, reason }) => ({
+  question: events.at(-1)?.event ?? reason,
+  ...events.at(-1)?.ask,
+});
 
 /** Fails if the task has changed since the console has read it, so that an answer never goes to another question. */
 export function answerTask(address, { task, generation }, answer) {
   const [type, payload] = answer.startsWith('"') ? ["text", JSON.parse(answer)] : ["json", answer];
-  return client.request(`MSG.SEND.${address}`, payload, { "mq9-task": task, "mq9-if-generation": generation, "mq9-type": type });
+  return client.request(`MSG.SEND.${address}`, payload, {
+    "mq9-task": task,
+    "mq9-if-generation": generation,
+    "mq9-type": type,
+  });
 }
 
 /** Answer through an ancestor, which needs no grant for the subtask. */
 export const answerSubtask = (address, { task }, question, answer) =>
-  client.request(`TASK.ANSWER.${address}.${task}`, `{"id":${JSON.stringify(question.id)},"answer":${answer}}`);
+  client.request(
+    `TASK.ANSWER.${address}.${task}`,
+    `{"id":${JSON.stringify(question.id)},"answer":${answer}}`,
+  );
 
 /** The fields of a dialog for one answer to all these questions. */
 export function answerFields(questions) {
-  const isAlike = new Set(questions.map(each => JSON.stringify([each.choices, each.type]))).size === 1;
+  const isAlike =
+    new Set(questions.map((each) => JSON.stringify([each.choices, each.type]))).size === 1;
   const question = isAlike ? questions[0] : {};
-  const field = { label: question.type ? `Answer (${question.type})` : "Answer", name: "answer", required: true };
-  const format = value => ({ name: "format", type: "hidden", value });
-  const options = choicesOf(question)?.map(each => [labelOf(each), JSON.stringify(each)]);
+  const field = {
+    label: question.type ? `Answer (${question.type})` : "Answer",
+    name: "answer",
+    required: true,
+  };
+  const format = (value) => ({ name: "format", type: "hidden", value });
+  const options = choicesOf(question)?.map((each) => [labelOf(each), JSON.stringify(each)]);
   if (options) return [{ ...field, kind: "select", options: ["", ...options] }, format("JSON")];
-  const text = { ...field, kind: "textarea", rows: ["integer", "number"].includes(question.type) ? 1 : 6 };
+  const text = {
+    ...field,
+    kind: "textarea",
+    rows: ["integer", "number"].includes(question.type) ? 1 : 6,
+  };
   if (question.type) return [text, format(question.type === "string" ? "text" : "JSON")];
-  return [text, { label: "Send it as", name: "format", kind: "select", options: [AUTOMATIC, "text", "JSON"] }];
+  return [
+    text,
+    { label: "Send it as", name: "format", kind: "select", options: [AUTOMATIC, "text", "JSON"] },
+  ];
 }
 
 /** The answer in the values of `answerFields`. */
@@ -46,7 +69,8 @@ export function answerIn({ answer, format }) {
       JSON.parse(answer);
       return answer.trim(); // as it was typed: JSON.parse rounds large numbers
     } catch {
-      if (format === "JSON") throw new Error('Write a JSON value, such as 12.5, false or {"city": "Lisbon"}.');
+      if (format === "JSON")
+        throw new Error('Write a JSON value, such as 12.5, false or {"city": "Lisbon"}.');
     }
   return JSON.stringify(answer);
 }
@@ -54,17 +78,27 @@ export function answerIn({ answer, format }) {
 /** A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any other answer. */
 export function answerButtons(question, send, refresh) {
   if (isSealed(question.question)) return null;
-  const run = async answer => {
+  const run = async (answer) => {
     await send(answer).finally(refresh);
     notify("Answer sent.");
   };
-  const choose = value => button(labelOf(value), () => run(JSON.stringify(value)).catch(failure => notify(failure.message)));
+  const choose = (value) =>
+    button(labelOf(value), () =>
+      run(JSON.stringify(value)).catch((failure) => notify(failure.message)),
+    );
   const choices = choicesOf(question);
   const options = { fields: answerFields([question]) };
   return h(
     "div.bar.answers",
     (choices ?? (question.type ? [] : [true, false])).map(choose),
-    !choices && askButton("Answer", questionText(question), "Send the answer", values => run(answerIn(values)), options),
+    !choices &&
+      askButton(
+        "Answer",
+        questionText(question),
+        "Send the answer",
+        (values) => run(answerIn(values)),
+        options,
+      ),
   );
 }
 
@@ -78,6 +112,7 @@ export function questionView(question, send, refresh) {
     h("h2", question.agent || question.mail_address || "The agent", " asks"),
     h("p.question", questionText(question)),
     answerButtons(question, send, refresh),
-    question.deadline_ms > 0 && h("p.hint", `At ${new Date(question.deadline_ms).toLocaleString()}, ${end}.`),
+    question.deadline_ms > 0 &&
+      h("p.hint", `At ${new Date(question.deadline_ms).toLocaleString()}, ${end}.`),
   );
 }

@@ -34,7 +34,9 @@ export class Outcome {
   report(noun, participle) {
     const text = `${plural(this.done, noun)} ${participle}.`;
     if (!this.failures.size) return notify(text);
-    const reasons = [...this.failures].slice(0, 5).map(([reason, times]) => `${count(times)} not ${participle}: ${reason}`);
+    const reasons = [...this.failures]
+      .slice(0, 5)
+      .map(([reason, times]) => `${count(times)} not ${participle}: ${reason}`);
     throw new Error([text, ...reasons].join("\n"));
   }
 }
@@ -52,7 +54,11 @@ export class Selection {
 
   /** The check box of an item. */
   box(item, label) {
-    const box = set(h("input"), { type: "checkbox", "aria-label": `Select ${label}`, onchange: () => this.#update() });
+    const box = set(h("input"), {
+      type: "checkbox",
+      "aria-label": `Select ${label}`,
+      onchange: () => this.#update(),
+    });
     this.#boxes.set(box, item);
     return box;
   }

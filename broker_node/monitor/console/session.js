@@ -11,17 +11,24 @@ const notice = document.getElementById("notice");
 
 /** A monitoring page of the broker. */
 export const page = (path, headers = {}) =>
-  fetch(`../${path}`, { headers, signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) }).then(response => response.json());
+  fetch(`../${path}`, { headers, signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) }).then((response) =>
+    response.json(),
+  );
 
 /** Names the brokers whose rows are not in a page about all brokers. */
 export const missingHint = ({ missing }) =>
-  missing.length > 0 && h("p.hint", `This list omits brokers that are not responding: ${missing.join(", ")}.`);
+  missing.length > 0 &&
+  h("p.hint", `This list omits brokers that are not responding: ${missing.join(", ")}.`);
 
 /** At least `limit` items of a command with pages, if there are so many. `field`: the list in its reply. */
 export async function collect(command, fields, field, limit) {
   const items = [];
-  for (let after = ""; after !== undefined && items.length < limit;) {
-    const reply = await client.request(command, { ...fields, after, limit: Math.min(limit - items.length, 1000) });
+  for (let after = ""; after !== undefined && items.length < limit; ) {
+    const reply = await client.request(command, {
+      ...fields,
+      after,
+      limit: Math.min(limit - items.length, 1000),
+    });
     items.push(...reply[field]);
     after = reply.next;
   }
@@ -30,7 +37,7 @@ export async function collect(command, fields, field, limit) {
 
 /** For `catch`: null in place of the errors with these codes. */
 export function unless(...codes) {
-  return failure => {
+  return (failure) => {
     if (!codes.includes(failure.code)) throw failure;
     return null;
   };
@@ -45,13 +52,15 @@ export function addressOf({ id, mail_address: address }) {
   if (address !== "(hidden)") return Promise.resolve(address);
   if (!names.has(id)) {
     if (names.size >= NAMES_MAX) names.clear();
-    const onFailure = failure => {
+    const onFailure = (failure) => {
       if (!["FORBIDDEN", "LOGIN"].includes(failure.code)) names.delete(id); // ask again later
       return "";
     };
     names.set(
       id,
-      client.request(`MAILBOX.INFO.$mailboxes.${id}`).then(mailbox => mailbox.mail_address, onFailure),
+      client
+        .request(`MAILBOX.INFO.$mailboxes.${id}`)
+        .then((mailbox) => mailbox.mail_address, onFailure),
     );
   }
   return names.get(id);
@@ -60,11 +69,16 @@ export function addressOf({ id, mail_address: address }) {
 /** A link to a mailbox or, with a `text`, a button for a page about it. */
 export function mailboxLink(mailbox, target = "mailbox", text = "") {
   const view = h("span.unknown", text ? "" : `mailbox ${mailbox.id}`);
-  const parts = address => {
+  const parts = (address) => {
     if (address.startsWith("$mqtt.")) return ["device", mailbox.id];
-    return ["failed", "asking", "open"].includes(target) ? ["tasks", address, target] : [target, address];
+    return ["failed", "asking", "open"].includes(target)
+      ? ["tasks", address, target]
+      : [target, address];
   };
-  addressOf(mailbox).then(address => address && view.replaceWith(link(text || address, parts(address), text && "button")));
+  addressOf(mailbox).then(
+    (address) =>
+      address && view.replaceWith(link(text || address, parts(address), text && "button")),
+  );
   return view;
 }
 
@@ -75,14 +89,22 @@ export function namesHint(mailboxes) {
     "and open its link; or log in as a user who may manage $mailboxes.>",
   ];
   const hint = set(h("p.hint", text), { hidden: true });
-  Promise.all(mailboxes.map(addressOf)).then(addresses => (hint.hidden = !addresses.includes("")));
+  Promise.all(mailboxes.map(addressOf)).then(
+    (addresses) => (hint.hidden = !addresses.includes("")),
+  );
   return hint;
 }
 
 /** A field whose text selects a page. */
 export function searchForm(target, label, verb = "Open", value = "") {
-  const field = set(h("input"), { type: "search", value, placeholder: label, "aria-label": label, spellcheck: false });
-  const onsubmit = event => {
+  const field = set(h("input"), {
+    type: "search",
+    value,
+    placeholder: label,
+    "aria-label": label,
+    spellcheck: false,
+  });
+  const onsubmit = (event) => {
     event.preventDefault();
     location.hash = linkTo(target, field.value.trim());
   };
@@ -102,15 +124,24 @@ export function notify(text) {
 export function ask(title, text, fields, verb, action) {
   const problem = set(h("p.problem"), { role: "alert" });
   const inputs = fields.map(({ label, kind = "input", options = [], ...properties }) => {
-    const choices = options.map(option =>
-      Array.isArray(option) ? set(h("option", option[0]), { value: option[1] }) : h("option", option),
+    const choices = options.map((option) =>
+      Array.isArray(option)
+        ? set(h("option", option[0]), { value: option[1] })
+        : h("option", option),
     );
     return h("label", label, set(h(kind, choices), properties));
   });
   const submit = h("button.primary", verb);
   const close = button("Close", () => dialog.close());
-  const form = h("form", h("h2", title), text && h("p", text), inputs, problem, h("div.actions", close, submit));
-  form.onsubmit = async event => {
+  const form = h(
+    "form",
+    h("h2", title),
+    text && h("p", text),
+    inputs,
+    problem,
+    h("div.actions", close, submit),
+  );
+  form.onsubmit = async (event) => {
     event.preventDefault();
     submit.disabled = true;
     try {
@@ -133,9 +164,17 @@ export function askButton(title, text, verb, action, { fields = [], kind = "" } 
 export function askLogin(onLogin) {
   const fields = [
     { label: "User (empty for an API key or token)", name: "user", autocomplete: "username" },
-    { label: "Password, API key or token", name: "secret", type: "password", autocomplete: "current-password", required: true },
+    {
+      label: "Password, API key or token",
+      name: "secret",
+      type: "password",
+      autocomplete: "current-password",
+      required: true,
+    },
   ];
-  const warning = isSecureContext ? "" : "This connection is not encrypted: others on the network can read your password.";
+  const warning = isSecureContext
+    ? ""
+    : "This connection is not encrypted: others on the network can read your password.";
   ask("Log in", warning, fields, "Log in", async ({ user, secret }) => {
     await client.login(user ? { user, pass: secret } : { auth_token: secret });
     names.clear();

@@ -64,7 +64,9 @@ export class Steps {
 
   async #readSignals() {
     for (let reply = { more: true }; reply.more; ) {
-      reply = await client.request(`TASK.SIGNALS.${this.#path}`, { after: this.#signals.at(-1)?.number });
+      reply = await client.request(`TASK.SIGNALS.${this.#path}`, {
+        after: this.#signals.at(-1)?.number,
+      });
       for (const each of reply.signals) this.#signals.push({ ...each, kind: "arrival" });
     }
   }
@@ -79,11 +81,15 @@ export class Steps {
   }
 
   async #readValues() {
-    const missing = this.rows.slice(-this.#shown).filter(each => !each.isRead);
+    const missing = this.rows.slice(-this.#shown).filter((each) => !each.isRead);
     while (missing.length) {
-      const request = { after: missing[0].number - 1, limit: Math.min(missing.at(-1).number - missing[0].number + 1, PAGE), values: true };
+      const request = {
+        after: missing[0].number - 1,
+        limit: Math.min(missing.at(-1).number - missing[0].number + 1, PAGE),
+        values: true,
+      };
       const { steps = [] } = await client.request(`TASK.STEPS.${this.#path}`, request);
-      const found = new Map(steps.map(each => [each.number, each]));
+      const found = new Map(steps.map((each) => [each.number, each]));
       if (!found.has(missing[0].number)) return; // a retry has dropped it
       while (found.has(missing[0]?.number)) {
         const row = missing.shift();
@@ -99,7 +105,7 @@ export class Steps {
     if (!rows.length) return null;
     const startMs = rows.reduce((first, each) => Math.min(first, beginOf(each)), Infinity);
     const spanMs = Math.max(1, rows.at(-1).time_ms - startMs);
-    const percent = timeMs => (100 * Math.min(timeMs - startMs, spanMs)) / spanMs;
+    const percent = (timeMs) => (100 * Math.min(timeMs - startMs, spanMs)) / spanMs;
     const showMore = async () => {
       this.#shown *= 2;
       await this.#readValues().catch(() => {}); // the rows appear without results
@@ -107,20 +113,33 @@ export class Steps {
     };
     const all = this.rows.length + this.#signals.length;
     const hidden = all - rows.length;
-    const rowView = row => {
+    const rowView = (row) => {
       const [word, kind] = KINDS[row.kind] ?? [row.kind, "works"];
       const bar = h(`span.${kind}`);
-      const [left, right] = [beginOf(row), kind === "waits" ? (row.due_ms ?? row.time_ms) : row.time_ms].map(percent);
+      const [left, right] = [
+        beginOf(row),
+        kind === "waits" ? (row.due_ms ?? row.time_ms) : row.time_ms,
+      ].map(percent);
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
       const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
       const label = h("div", badge, " ", !isSealedTask && h("b", row.name));
       if (row.kind !== "arrival") label.dataset.number = row.number; // a retry can begin there
-      const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })].filter(Boolean).join(", ");
+      const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })]
+        .filter(Boolean)
+        .join(", ");
       const times = set(h("span.hint", cost), { title: new Date(row.time_ms).toLocaleString() });
-      const outcome = !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)];
+      const outcome = !isSealedTask && [
+        row.error && h("p.problem", row.error),
+        this.#resultView(row),
+      ];
       return h("li", label, h("div.track", bar), times, outcome);
     };
-    const total = h("span", hidden > 0 && `the latest ${count(rows.length)} of `, h("b", count(all)), " in total");
+    const total = h(
+      "span",
+      hidden > 0 && `the latest ${count(rows.length)} of `,
+      h("b", count(all)),
+      " in total",
+    );
     const figure = h(
       "figure.steps",
       h("figcaption.legend", total),
@@ -139,7 +158,11 @@ export class Steps {
     if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
     const name = `${row.kind} ${row.number}`;
     const isOpen = this.#opened.has(name);
-    const view = h("details", h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`), isOpen && json(result));
+    const view = h(
+      "details",
+      h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`),
+      isOpen && json(result),
+    );
     const ontoggle = () => {
       this.#opened[view.open ? "add" : "delete"](name);
       if (view.open && view.children.length === 1) view.append(json(result));
@@ -148,19 +171,23 @@ export class Steps {
   }
 }
 
-const beginOf = row => row.time_ms - (row.duration_ms ?? 0);
+const beginOf = (row) => row.time_ms - (row.duration_ms ?? 0);
 
 /** The clients store an object with `result`. Workers that use HTTP can store the result itself. */
 function resultOf({ kind, value }) {
   if (kind === "arrival") return value;
   if (!["step", "answer", "result"].includes(kind)) return undefined;
-  const isOfClient = value?.constructor === Object && Object.keys(value).every(each => CLIENT_FIELDS.includes(each));
+  const isOfClient =
+    value?.constructor === Object &&
+    Object.keys(value).every((each) => CLIENT_FIELDS.includes(each));
   return isOfClient ? value.result : value;
 }
 
 function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time_ms: timeMs }) {
   const due = dueMs && new Date(dueMs).toLocaleString();
-  if (kind === "step") return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
-  if (kind === "failure") return `took ${elapsed(durationMs)}${due ? `, backoff ${elapsed(dueMs - timeMs)}` : ""}`;
+  if (kind === "step")
+    return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
+  if (kind === "failure")
+    return `took ${elapsed(durationMs)}${due ? `, backoff ${elapsed(dueMs - timeMs)}` : ""}`;
   return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();
 }

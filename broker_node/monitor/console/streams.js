@@ -5,9 +5,10 @@ import { count, h, link, section, size, table } from "./ui.js";
 const PREFIX = "$js."; // of the address of a stream
 const KINDS = { __proto__: null, KV: "key-value bucket", OBJ: "object store" };
 
-export const isStream = address => address.startsWith(PREFIX);
-const kindOf = name => (name.includes("_") && KINDS[name.split("_")[0]]) || "stream";
-const moreHint = (shown, total) => total > shown && h("p.hint", `These are ${count(shown)} of ${count(total)}.`);
+export const isStream = (address) => address.startsWith(PREFIX);
+const kindOf = (name) => (name.includes("_") && KINDS[name.split("_")[0]]) || "stream";
+const moreHint = (shown, total) =>
+  total > shown && h("p.hint", `These are ${count(shown)} of ${count(total)}.`);
 
 /** The streams that this user may read or manage. */
 export async function streamList() {
@@ -30,7 +31,11 @@ export async function streamFacts(address) {
     client.jetstream(`STREAM.INFO.${name}`),
     client.jetstream(`CONSUMER.LIST.${name}`),
   ]);
-  const rows = (consumers ?? []).map(each => [each.name, count(each.num_pending), count(each.num_ack_pending)]);
+  const rows = (consumers ?? []).map((each) => [
+    each.name,
+    count(each.num_pending),
+    count(each.num_ack_pending),
+  ]);
   const remove = async () => {
     await client.jetstream(`STREAM.DELETE.${name}`);
     location.hash = "#/streams";
@@ -38,9 +43,17 @@ export async function streamFacts(address) {
   const verb = `Remove the ${kindOf(name)}`;
   const columns = ["Consumer", "#Pending", "#In flight"];
   return [
-    h("p", `This ${kindOf(name)} stores ${[...(config.subjects ?? []), ...[config.mirror ?? config.sources ?? []].flat().map((origin) => `copies of ${origin.name}`)].join(", ")}`),
+    h(
+      "p",
+      `This ${kindOf(name)} stores ${[...(config.subjects ?? []), ...[config.mirror ?? config.sources ?? []].flat().map((origin) => `copies of ${origin.name}`)].join(", ")}`,
+    ),
     config.description && h("p", config.description),
-    h("div.bar", askButton(verb, "Its messages and consumers are removed too.", verb, remove, { kind: "dangerous" })),
+    h(
+      "div.bar",
+      askButton(verb, "Its messages and consumers are removed too.", verb, remove, {
+        kind: "dangerous",
+      }),
+    ),
     section("Consumers", table(columns, rows, "No consumers."), moreHint(rows.length, total)),
   ];
 }

@@ -1,5 +1,13 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
-import { answerFields, answerIn, answerSubtask, answerTask, isAsking, questionIn, questionView } from "./questions.js";
+import {
+  answerFields,
+  answerIn,
+  answerSubtask,
+  answerTask,
+  isAsking,
+  questionIn,
+  questionView,
+} from "./questions.js";
 import { askButton, client, notify, unless } from "./session.js";
 import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
@@ -15,8 +23,8 @@ const EVENTS_MAX = 1000;
 const REASONS_MAX = 10; // subtasks for which the page asks why they wait
 const OUTPUT_CHARS = 100_000;
 
-const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
-const timeOf = milliseconds => milliseconds && new Date(milliseconds).toLocaleString();
+const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+const timeOf = (milliseconds) => milliseconds && new Date(milliseconds).toLocaleString();
 const isSealedTask = ({ input }) => Boolean(input) && isSealedMessage(input);
 
 export async function task({ parts: [address, id], refresh, isShown }) {
@@ -31,25 +39,34 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     causeView(address, found),
     questionViews(address, found, refresh),
     found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
-    found.trimmed && h("p.hint", "To free space, the broker has evicted the steps, signals and live output of this task."),
+    found.trimmed &&
+      h(
+        "p.hint",
+        "To free space, the broker has evicted the steps, signals and live output of this task.",
+      ),
     steps.view(isSealedTask(found), redraw),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
     found.routing && section("Why this agent", routingView(found.routing)),
     found.input && section("Input", messageValueView(found.input)),
-    found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),
+    found.result !== undefined &&
+      section("Result", valueView(found.result, found.result_object || found.result_files)),
     section(
       "Events",
       h(
         "ol.timeline",
-        found.events.map(each => eventView(each, found)),
+        found.events.map((each) => eventView(each, found)),
       ),
     ),
   ];
-  const places = views().map(view => new Place(view));
+  const places = views().map((view) => new Place(view));
   const follow = async () => {
     while (isOpen(found) && isShown()) {
       try {
-        await client.request(`TASK.GET.${address}.${id}`, { after: found.generation, limit: 1, max_wait_ms: POLL_MS });
+        await client.request(`TASK.GET.${address}.${id}`, {
+          after: found.generation,
+          limit: 1,
+          max_wait_ms: POLL_MS,
+        });
         if (isShown() && !document.hidden) {
           found = await read(address, id, found.events);
           await steps.read();
@@ -65,7 +82,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
   };
   follow();
   showOutput(address, id, output, isShown);
-  return places.map(each => each.element).toSpliced(-2, 0, output);
+  return places.map((each) => each.element).toSpliced(-2, 0, output);
 }
 
 /** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
@@ -97,29 +114,37 @@ async function read(address, id, known) {
       .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND"));
     tree.push(...(reply?.tasks ?? []));
   } while (reply?.next);
-  const explain = async node => {
-    const child = await client.request(`TASK.GET.${node.mail_address}.${node.task}`, { why: true, limit: 1 });
+  const explain = async (node) => {
+    const child = await client.request(`TASK.GET.${node.mail_address}.${node.task}`, {
+      why: true,
+      limit: 1,
+    });
     node.why = child.waiting;
   };
-  const waiting = tree.slice(1).filter(each => each.task && (each.state === "submitted" || each.waiting));
+  const waiting = tree
+    .slice(1)
+    .filter((each) => each.task && (each.state === "submitted" || each.waiting));
   await Promise.allSettled(waiting.slice(0, REASONS_MAX).map(explain));
   return { ...found, tree, events: [...known, ...found.events].slice(-EVENTS_MAX) };
 }
 
 /** The tree, in which the task itself waits from the end of each attempt that has ended with a wait. */
 function withWaits({ tree: [own, ...others], attempts = [] }) {
-  const waits = attempts.filter(each => ["waiting", "paused"].includes(each.outcome)).map(each => ({ state: "submitted", time_ms: each.ended_ms }));
+  const waits = attempts
+    .filter((each) => ["waiting", "paused"].includes(each.outcome))
+    .map((each) => ({ state: "submitted", time_ms: each.ended_ms }));
   const times = [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms);
   return [{ ...own, times }, ...others];
 }
 
 /** Where a task that runs again begins. The values are JSON for `from_step`. */
 function startField(found, steps) {
-  const label = ({ number, kind, name }) => `#${number}: ${kind} ${isSealedTask(found) ? "" : name}`;
+  const label = ({ number, kind, name }) =>
+    `#${number}: ${kind} ${isSealedTask(found) ? "" : name}`;
   const options = [
     ...(found.cleanup ? [] : [["Where it stopped", "null"]]), // the compensation has undone the steps
     ["The beginning", '""'],
-    ...steps.rows.map(row => [label(row), String(row.number)]),
+    ...steps.rows.map((row) => [label(row), String(row.number)]),
   ];
   return { label: "Retry from", name: "from_step", kind: "select", options };
 }
@@ -133,46 +158,75 @@ function signalButton(address, { task, waiting }, refresh) {
     { ...value, label: "Value (default: true)", rows: 3, required: false },
     format,
   ];
-  const send = async values => {
+  const send = async (values) => {
     const json = values.answer ? answerIn(values) : "true";
-    await client.request(`TASK.SIGNAL.${address}.${task}`, `{"name":${JSON.stringify(values.name)},"value":${json}}`);
+    await client.request(
+      `TASK.SIGNAL.${address}.${task}`,
+      `{"name":${JSON.stringify(values.name)},"value":${json}}`,
+    );
     notify("Signal sent.");
     refresh();
   };
   const text = "The signal is buffered until the task waits for it.";
-  return set(askButton("Send a signal", text, "Send the signal", send, { fields }), { id: `signal-${awaited}` });
+  return set(askButton("Send a signal", text, "Send the signal", send, { fields }), {
+    id: `signal-${awaited}`,
+  });
 }
 
 function headView(address, found, steps, refresh) {
   const { agent, key, parent, cleanup, cleanup_of: cleanupOf, dead_letter: letter } = found;
   const [name, ...token] = address.split("~");
-  const buttons = ACTIONS.filter(each => each.one && each.suitable(found)).map(({ one, text, participle, run, ...options }) => {
-    const action = async values => {
-      await run(address, found, values);
-      notify(`Task ${participle}.`);
-      refresh();
-    };
-    const hasStart = options.canBeginAtStep && steps.rows.length > 0;
-    return askButton(one, text, one, action, hasStart ? { ...options, fields: [startField(found, steps)] } : options);
-  });
+  const buttons = ACTIONS.filter((each) => each.one && each.suitable(found)).map(
+    ({ one, text, participle, run, ...options }) => {
+      const action = async (values) => {
+        await run(address, found, values);
+        notify(`Task ${participle}.`);
+        refresh();
+      };
+      const hasStart = options.canBeginAtStep && steps.rows.length > 0;
+      return askButton(
+        one,
+        text,
+        one,
+        action,
+        hasStart ? { ...options, fields: [startField(found, steps)] } : options,
+      );
+    },
+  );
   if (isOpen(found) && !isSealedTask(found)) buttons.unshift(signalButton(address, found, refresh));
   return [
-    h("div.bar.heading", h("h1", "Task in ", agent || name, " ", stateBadge(found)), h("div.actions", buttons)),
+    h(
+      "div.bar.heading",
+      h("h1", "Task in ", agent || name, " ", stateBadge(found)),
+      h("div.actions", buttons),
+    ),
     facts([
       ["msg_id", found.msg_id],
       ["Task id", found.task],
       ["Running step", !isSealedTask(found) && found.running?.join(", ")],
-      ["Tags", found.tags?.map(tags => [link(tags, ["tasks", address, "all", new URLSearchParams({ tags })]), " "])],
+      [
+        "Tags",
+        found.tags?.map((tags) => [
+          link(tags, ["tasks", address, "all", new URLSearchParams({ tags })]),
+          " ",
+        ]),
+      ],
       ["Mailbox", link(name, ["mailbox", address])],
-      ["Parent task", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
+      [
+        "Parent task",
+        parent && link(parent.mail_address, ["task", parent.mail_address, parent.task]),
+      ],
       ["Compensation task", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
       ["Compensates", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
       ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
       ["Model usage, with subtasks", found.usage && usageText(found.usage)],
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
-      ["Unread signals", found.unread_signals?.map(each => each.name).join(", ")],
-      ["Dead letter", letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")])],
+      ["Unread signals", found.unread_signals?.map((each) => each.name).join(", ")],
+      [
+        "Dead letter",
+        letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")]),
+      ],
     ]),
   ];
 }
@@ -187,7 +241,11 @@ function causeView(address, { state, reason, waiting }) {
   if (!waiting || (waiting.code === "answer" && !waiting.repeated)) return null;
   if (waiting.code === "paused") return pauseView(waiting);
   const kind = isPlannedWait(waiting) ? "ok" : "warn";
-  return h(`section.verdict.${kind}`, h("h2", "Why it is waiting"), h("p", waitingView(address, waiting)));
+  return h(
+    `section.verdict.${kind}`,
+    h("h2", "Why it is waiting"),
+    h("p", waitingView(address, waiting)),
+  );
 }
 
 function pauseView({ text, version, expected, actual }) {
@@ -200,8 +258,8 @@ function pauseView({ text, version, expected, actual }) {
 }
 
 function routingView({ capability, min_confidence: threshold, reason, candidates }) {
-  const words = code => code.replaceAll("_", " ");
-  const rows = candidates.map(each => [
+  const words = (code) => code.replaceAll("_", " ");
+  const rows = candidates.map((each) => [
     each.agent || each.mail_address,
     each.confidence.toFixed(2),
     String(each.backlog ?? ""),
@@ -219,13 +277,18 @@ function routingView({ capability, min_confidence: threshold, reason, candidates
 
 /** Each has its own id, so that `Place` replaces the buttons if the agent asks the same again. */
 function questionViews(address, found, refresh) {
-  const view = (id, question, send) => set(questionView(question, send, refresh), { id: `question-${id}` });
-  const others = found.tree.slice(found.question_id ? 0 : 1).flatMap(each => each.question ?? []);
+  const view = (id, question, send) =>
+    set(questionView(question, send, refresh), { id: `question-${id}` });
+  const others = found.tree.slice(found.question_id ? 0 : 1).flatMap((each) => each.question ?? []);
   return [
     isAsking(found) &&
       !found.question_id && // such a question stays in the tree while other branches run
-      view(found.generation, { ...questionIn(found), agent: found.agent }, answer => answerTask(address, found, answer)),
-    others.map(each => view(each.id, each, answer => answerSubtask(address, found, each, answer))),
+      view(found.generation, { ...questionIn(found), agent: found.agent }, (answer) =>
+        answerTask(address, found, answer),
+      ),
+    others.map((each) =>
+      view(each.id, each, (answer) => answerSubtask(address, found, each, answer)),
+    ),
   ];
 }
 
@@ -233,14 +296,20 @@ function questionViews(address, found, refresh) {
 function attemptView(run, index, all) {
   const { worker, started_ms: startMs, ended_ms: endMs, outcome, reason, traceback } = run;
   const isResumed = all[index + 1] && attemptOf(all[index + 1]) === attemptOf(run);
-  const open = index === all.findIndex(each => each.traceback);
+  const open = index === all.findIndex((each) => each.traceback);
   const times = `${new Date(startMs).toLocaleTimeString()}${endMs ? `, took ${elapsed(endMs - startMs)}` : ""}`;
   return h(
     "div.attempt",
     h(
       "div.bar",
       h("b", isResumed ? "Resumed" : `Attempt ${attemptOf(run)}`),
-      badge(traceback && outcome === "returned" ? "failed" : isAsking({ state: outcome }) ? "asked" : (outcome ?? "working")),
+      badge(
+        traceback && outcome === "returned"
+          ? "failed"
+          : isAsking({ state: outcome })
+            ? "asked"
+            : (outcome ?? "working"),
+      ),
       worker && h("span", worker),
       h("span.hint", times),
     ),
@@ -249,10 +318,16 @@ function attemptView(run, index, all) {
   );
 }
 
-function eventView({ generation, state, time_ms: timeMs, reason, event, message }, { created_ms: startMs, input }) {
+function eventView(
+  { generation, state, time_ms: timeMs, reason, event, message },
+  { created_ms: startMs, input },
+) {
   const time = set(h("time.hint", `after ${elapsed(timeMs - startMs)}`), { title: timeOf(timeMs) });
   const isInput = input && generation === 1;
-  const details = [event !== undefined && valueView(event), message && !isInput && messageValueView(message)];
+  const details = [
+    event !== undefined && valueView(event),
+    message && !isInput && messageValueView(message),
+  ];
   return h(`li.${state}`, h("p", badge(state), " ", time, " ", reason), details);
 }
 
@@ -264,7 +339,10 @@ async function showOutput(address, id, place, isShown) {
   let text = "";
   for (let reply = {}; !reply.ended && isShown(); await pause(PAUSE_MS)) {
     try {
-      reply = await client.request(`TASK.STREAM.${address}.${id}`, { after: reply.next, max_wait_ms: POLL_MS });
+      reply = await client.request(`TASK.STREAM.${address}.${id}`, {
+        after: reply.next,
+        max_wait_ms: POLL_MS,
+      });
     } catch (failure) {
       if (failure.code === "TASK_EVICTED") return;
       await pause(POLL_MS); // the cursor stays valid while a broker restarts

@@ -1,5 +1,13 @@
 // Lists of the tasks of one mailbox or of all, the search for tasks, and what a person can do with them.
-import { answerButtons, answerFields, answerIn, answerTask, isAsking, questionIn, questionText } from "./questions.js";
+import {
+  answerButtons,
+  answerFields,
+  answerIn,
+  answerTask,
+  isAsking,
+  questionIn,
+  questionText,
+} from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
 import { addressOf, client, collect, findMailboxes, namesHint, unless } from "./session.js";
 import { ASKING, ENDED } from "./states.js";
@@ -32,9 +40,10 @@ const FILTERS = {
 };
 
 export const isOpen = ({ state }) => !ENDED.includes(state);
-export const isPlannedWait = waiting => ["sleep", "signal", "children"].includes(waiting?.code);
+export const isPlannedWait = (waiting) => ["sleep", "signal", "children"].includes(waiting?.code);
 /** A task that waits for a time or for a signal has the state `working`, but no worker. */
-export const stateBadge = ({ state, waiting }) => badge({ sleep: "waiting", signal: "waiting", paused: "paused" }[waiting?.code] ?? state);
+export const stateBadge = ({ state, waiting }) =>
+  badge({ sleep: "waiting", signal: "waiting", paused: "paused" }[waiting?.code] ?? state);
 /** `attempt` in a reply also counts the runs after waits. */
 export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt && failed + 1;
 
@@ -48,9 +57,12 @@ export const ACTIONS = [
     kind: "primary",
     text: "A retried task keeps its id and input, and its dead letter is removed. Finished steps and subtasks are not repeated.",
     canBeginAtStep: true,
-    suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
+    suitable: (each) => !isOpen(each) && each.state !== "completed" && !each.moved_to,
     run: (address, { task, generation }, { from_step: start = "null" }) =>
-      client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation, from_step: JSON.parse(start) }),
+      client.request(`TASK.RETRY.${address}.${task}`, {
+        if_generation: generation,
+        from_step: JSON.parse(start),
+      }),
   },
   {
     action: "resume",
@@ -58,7 +70,7 @@ export const ACTIONS = [
     one: "Resume",
     participle: "resumed",
     text: "Any worker version can try the task again. If the code is unchanged, it pauses again.",
-    suitable: each => each.waiting?.code === "paused",
+    suitable: (each) => each.waiting?.code === "paused",
     run: (address, { task }) => client.request(`TASK.RESUME.${address}.${task}`),
   },
   {
@@ -78,13 +90,18 @@ export const ACTIONS = [
     participle: "deleted",
     kind: "dangerous",
     text: "This also deletes inputs, results, steps, files, subtasks, dead letters and conversation copies. It cannot be undone.",
-    suitable: each => !isOpen(each),
+    suitable: (each) => !isOpen(each),
     run: (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`),
   },
 ];
 
 /** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. `query` has the fields of the search. */
-export async function tasks({ state, parts: [address = "", wanted, query = "", shown], refresh, isShown }) {
+export async function tasks({
+  state,
+  parts: [address = "", wanted, query = "", shown],
+  refresh,
+  isShown,
+}) {
   const name = wanted in LISTS ? wanted : address ? "all" : "asking";
   const [, states, empty] = LISTS[name];
   const limit = Number(shown) || PAGE;
@@ -99,20 +116,35 @@ export async function tasks({ state, parts: [address = "", wanted, query = "", s
     [found, hint] = await find();
   }
   found.sort((one, other) => other.updated_ms - one.updated_ms);
-  const options = Object.entries(LISTS).map(([value, [text]]) => [text, ["tasks", address, value, query]]);
-  const [addresses, mailboxHint] = address ? [[address]] : await mailboxesWith(states, state, agent);
-  const groupLink = group => {
+  const options = Object.entries(LISTS).map(([value, [text]]) => [
+    text,
+    ["tasks", address, value, query],
+  ]);
+  const [addresses, mailboxHint] = address
+    ? [[address]]
+    : await mailboxesWith(states, state, agent);
+  const groupLink = (group) => {
     const values = new URLSearchParams(query);
     values.set("error_group", group);
     return link(group, ["tasks", address, "failed", values]);
   };
   return [
-    h("h1", "Tasks in ", address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes"),
+    h(
+      "h1",
+      "Tasks in ",
+      address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes",
+    ),
     choice("State", ["tasks", address, name, query], options),
     filterForm(address, query),
     hint || mailboxHint, // the totals and their actions cover only `addresses`
-    filter.error_group !== undefined && h("p.hint", "Filtered by one error group. ", link("Show all errors", ["tasks", address, name])),
-    found.length > 0 && totalsView({ addresses, filter, actions: ACTIONS, groupLink, refresh, isShown }),
+    filter.error_group !== undefined &&
+      h(
+        "p.hint",
+        "Filtered by one error group. ",
+        link("Show all errors", ["tasks", address, name]),
+      ),
+    found.length > 0 &&
+      totalsView({ addresses, filter, actions: ACTIONS, groupLink, refresh, isShown }),
     await taskTable(found.slice(0, limit), !address, query ? "No matching tasks." : empty, refresh),
     found.length > limit && link("Show more", ["tasks", address, name, query, 2 * limit], "button"),
   ];
@@ -124,36 +156,55 @@ function filtersIn(query) {
 }
 
 /** Clients write the id of a task as ADDRESS/ID. A msg_id can contain a slash too, often before a long number. */
-const taskIn = id => id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
+const taskIn = (id) =>
+  id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
 
 function filterForm(address, query) {
   const values = new URLSearchParams(query);
   const fields = Object.entries(FILTERS)
     .filter(([name]) => !address || name !== "agent")
-    .map(([name, [label, type]]) => h("label", label, set(h("input"), { name, type, value: values.get(name) ?? "" })));
-  const onsubmit = event => {
+    .map(([name, [label, type]]) =>
+      h("label", label, set(h("input"), { name, type, value: values.get(name) ?? "" })),
+    );
+  const onsubmit = (event) => {
     event.preventDefault();
-    const given = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
+    const given = [...new FormData(event.target)]
+      .map(([name, value]) => [name, value.trim()])
+      .filter(([, value]) => value);
     location.hash = linkTo("tasks", address, "all", new URLSearchParams(given));
   };
   const form = set(h("form", fields, h("button", "Search")), { onsubmit });
-  return set(h("details.filters", h("summary", "Search by id, tag, error, waiting reason, time, agent or key"), form), { open: Boolean(query) });
+  return set(
+    h(
+      "details.filters",
+      h("summary", "Search by id, tag, error, waiting reason, time, agent or key"),
+      form,
+    ),
+    { open: Boolean(query) },
+  );
 }
 
 // The next two functions return tasks, and a hint if some are missing.
 
 async function search(request) {
   const found = await collect("TASK.FIND", request, "tasks", FOUND_MAX).catch(unless("FORBIDDEN"));
-  if (!found) return [[], h("p.hint", "Only operators can search all mailboxes. Open a mailbox to search its tasks.")];
-  return [found, found.length >= FOUND_MAX && h("p.hint", `The list is limited to ${count(FOUND_MAX)} tasks.`)];
+  if (!found)
+    return [
+      [],
+      h("p.hint", "Only operators can search all mailboxes. Open a mailbox to search its tasks."),
+    ];
+  return [
+    found,
+    found.length >= FOUND_MAX && h("p.hint", `The list is limited to ${count(FOUND_MAX)} tasks.`),
+  ];
 }
 
 async function latest(address, request, limit, state) {
   const [addresses, hint] = address ? [[address]] : await mailboxesWith(request.state, state);
   const skip = address ? unless() : unless("FORBIDDEN", "MAILBOX_NOT_FOUND");
-  const lists = await forEach(addresses, async each => {
+  const lists = await forEach(addresses, async (each) => {
     const found = await collect(`TASK.LIST.${each}`, request, "tasks", limit).catch(skip);
-    return (found ?? []).map(task => ({ ...task, mail_address: each }));
+    return (found ?? []).map((task) => ({ ...task, mail_address: each }));
   });
   return [lists.flat(), hint];
 }
@@ -162,19 +213,28 @@ async function latest(address, request, limit, state) {
 async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
   const all = await findMailboxes({ task_state: states }, MAILBOXES_MAX);
   const isCut =
-    all?.length === MAILBOXES_MAX && h("p.hint", `Only ${count(MAILBOXES_MAX)} mailboxes are included; there may be more.`);
-  const isOfAgent = each => [each.agent, each.mail_address].some(name => name?.toLowerCase().includes(agent.toLowerCase()));
-  if (all) return [all.filter(isOfAgent).map(each => each.mail_address), isCut];
-  const reported = [questions, failed, stuck].flatMap(each => each?.mailboxes ?? []); // all that this user can know
+    all?.length === MAILBOXES_MAX &&
+    h("p.hint", `Only ${count(MAILBOXES_MAX)} mailboxes are included; there may be more.`);
+  const isOfAgent = (each) =>
+    [each.agent, each.mail_address].some((name) =>
+      name?.toLowerCase().includes(agent.toLowerCase()),
+    );
+  if (all) return [all.filter(isOfAgent).map((each) => each.mail_address), isCut];
+  const reported = [questions, failed, stuck].flatMap((each) => each?.mailboxes ?? []); // all that this user can know
   const addresses = new Set((await Promise.all(reported.map(addressOf))).filter(Boolean));
-  const hint = h("p.hint", "Only operators can see the tasks in all mailboxes. Open a mailbox to see its tasks.");
+  const hint = h(
+    "p.hint",
+    "Only operators can see the tasks in all mailboxes. Open a mailbox to see its tasks.",
+  );
   return [[...addresses], [hint, namesHint(reported)]];
 }
 
 /** Why a task waits, with a link to the cause. */
 export function waitingView(address, { code, text, task }) {
   const isOption = ["rate_limit", "webhook_failing", "missing_grant"].includes(code);
-  const more = task ? link("See that task", ["task", address, task]) : isOption && link("See the mailbox", ["mailbox", address]);
+  const more = task
+    ? link("See that task", ["task", address, task])
+    : isOption && link("See the mailbox", ["mailbox", address]);
   return [text, more && [". ", more]];
 }
 
@@ -186,53 +246,83 @@ function explanation(task, refresh) {
   return [
     questionText(question).slice(0, 300),
     waiting?.repeated && h("p.hint", waiting.text),
-    hasChoices && answerButtons(question, answer => answerTask(address, task, answer), refresh),
+    hasChoices && answerButtons(question, (answer) => answerTask(address, task, answer), refresh),
   ];
 }
 
 async function taskTable(list, withMailbox, empty, refresh) {
   const selection = new Selection("Select this page");
-  await forEach(list.filter(isAsking), async each => {
+  await forEach(list.filter(isAsking), async (each) => {
     const request = { after: each.generation - 1, limit: 1 };
-    each.question = questionIn(await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request));
+    each.question = questionIn(
+      await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request),
+    );
   });
-  const withKey = list.some(each => each.key);
-  const rows = list.map(each => [
+  const withKey = list.some((each) => each.key);
+  const rows = list.map((each) => [
     h(
       "div.selectable",
       selection.box(each, `task ${each.task}`),
       link(each.msg_id ?? `${each.task.slice(0, 8)}…`, ["task", each.mail_address, each.task]),
     ),
     set(h("div.result.input", each.input_preview ?? "–"), { title: each.input_preview ?? "" }),
-    ...(withMailbox ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")] : []),
+    ...(withMailbox
+      ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")]
+      : []),
     ...(withKey ? [h("span.name", each.key || "–")] : []),
     stateBadge(each),
     h("div.explanation", explanation(each, refresh)),
     count(attemptOf(each)),
     ago(each.updated_ms),
   ]);
-  const forAll = (chosen, participle, action) => async values => {
+  const forAll = (chosen, participle, action) => async (values) => {
     const outcome = new Outcome();
     const oldestFirst = chosen.toSorted((one, other) => one.created_ms - other.created_ms); // keeps the order of a fair key
-    await forEach(oldestFirst, each => outcome.add(() => action(each.mail_address, each, values)));
+    await forEach(oldestFirst, (each) =>
+      outcome.add(() => action(each.mail_address, each, values)),
+    );
     refresh();
     outcome.report("task", participle);
   };
-  const answerDialog = chosen => {
-    const questions = chosen.map(each => each.question);
-    const texts = [...Map.groupBy(questions, questionText)].map(([text, same]) => h("span", `${count(same.length)} × ${text}`));
-    const text = [texts.length > 1 && h("b", "The questions differ, but all will get the same answer."), h("span.questions", texts)];
-    const send = values => forAll(chosen, "answered", answerTask)(answerIn(values));
-    return [`Answer ${plural(chosen.length, "task")}`, text, answerFields(questions), "Send the answer", send];
+  const answerDialog = (chosen) => {
+    const questions = chosen.map((each) => each.question);
+    const texts = [...Map.groupBy(questions, questionText)].map(([text, same]) =>
+      h("span", `${count(same.length)} × ${text}`),
+    );
+    const text = [
+      texts.length > 1 && h("b", "The questions differ, but all will get the same answer."),
+      h("span.questions", texts),
+    ];
+    const send = (values) => forAll(chosen, "answered", answerTask)(answerIn(values));
+    return [
+      `Answer ${plural(chosen.length, "task")}`,
+      text,
+      answerFields(questions),
+      "Send the answer",
+      send,
+    ];
   };
   selection.action("Answer", answerDialog, {
     kind: "primary",
-    suitable: each => each.question && !isSealed(each.question.question),
+    suitable: (each) => each.question && !isSealed(each.question.question),
   });
   for (const { verb, text, fields = [], participle, run, ...options } of ACTIONS) {
-    const title = chosen => `${verb} ${plural(chosen.length, "task")}`;
-    selection.action(verb, chosen => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)], options);
+    const title = (chosen) => `${verb} ${plural(chosen.length, "task")}`;
+    selection.action(
+      verb,
+      (chosen) => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)],
+      options,
+    );
   }
-  const columns = ["Task", "Input", withMailbox && "Mailbox", withKey && "Fair key", "State", "Question or reason", "#Attempts", "#Changed"];
+  const columns = [
+    "Task",
+    "Input",
+    withMailbox && "Mailbox",
+    withKey && "Fair key",
+    "State",
+    "Question or reason",
+    "#Attempts",
+    "#Changed",
+  ];
   return [selection.bar(), table(columns.filter(Boolean), rows, empty)];
 }

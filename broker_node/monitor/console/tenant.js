@@ -4,7 +4,15 @@ import { client, collect, findMailboxes, unless } from "./session.js";
 
 const MAILBOXES_MAX = 1000;
 const TASKS_MAX = 1000; // of each kind
-const STUCK = ["paused", "missing_grant", "webhook_failing", "retry", "no_worker", "old_worker", "key_in_use"]; // as in the broker
+const STUCK = [
+  "paused",
+  "missing_grant",
+  "webhook_failing",
+  "retry",
+  "no_worker",
+  "old_worker",
+  "key_in_use",
+]; // as in the broker
 const STUCK_MS = 3000;
 
 const sum = (items, value) => items.reduce((total, each) => total + value(each), 0);
@@ -15,38 +23,62 @@ export const ownMailboxes = async () =>
   (await collect("MAILBOX.LS", {}, "mailboxes", MAILBOXES_MAX).catch(unless("FORBIDDEN"))) ??
   [];
 
-const ownTasks = async state =>
-  (await collect("TASK.FIND", { state, why: true }, "tasks", TASKS_MAX).catch(unless("FORBIDDEN"))) ?? [];
+const ownTasks = async (state) =>
+  (await collect("TASK.FIND", { state, why: true }, "tasks", TASKS_MAX).catch(
+    unless("FORBIDDEN"),
+  )) ?? [];
 
-const listed = mailboxes => ({ total: sum(mailboxes, each => each.count), mailboxes });
+const listed = (mailboxes) => ({ total: sum(mailboxes, (each) => each.count), mailboxes });
 
 function byMailbox(tasks) {
-  const lists = [...Map.groupBy(tasks, each => each.mail_address)];
-  return listed(lists.map(([address, all]) => ({ mail_address: address, count: all.length, code: all[0].waiting?.code })));
+  const lists = [...Map.groupBy(tasks, (each) => each.mail_address)];
+  return listed(
+    lists.map(([address, all]) => ({
+      mail_address: address,
+      count: all.length,
+      code: all[0].waiting?.code,
+    })),
+  );
 }
 
 /** The fields of /backlogz that the overview reads, for the tenant alone. */
 export async function ownState() {
-  const [mailboxes, open, failed] = await Promise.all([ownMailboxes(), ownTasks("open"), ownTasks("failed")]);
-  const targets = new Set(mailboxes.map(each => each.dead_letter));
-  const hasLetters = each => targets.has(each.mail_address) || each.desc === "dead letters";
-  const counted = list => listed(list.filter(each => each.messages).map(each => ({ ...each, count: each.messages })));
-  const stuck = byMailbox(open.filter(each => STUCK.includes(each.waiting?.code) && Date.now() - each.updated_ms > STUCK_MS));
-  const isStuck = box => stuck.mailboxes.some(each => each.mail_address === box.mail_address);
-  const groups = mailboxes.flatMap(box =>
-    box.groups.map(({ name, lag, unacked }) => ({ mail_address: box.mail_address, group: name, lag, unacked })),
+  const [mailboxes, open, failed] = await Promise.all([
+    ownMailboxes(),
+    ownTasks("open"),
+    ownTasks("failed"),
+  ]);
+  const targets = new Set(mailboxes.map((each) => each.dead_letter));
+  const hasLetters = (each) => targets.has(each.mail_address) || each.desc === "dead letters";
+  const counted = (list) =>
+    listed(list.filter((each) => each.messages).map((each) => ({ ...each, count: each.messages })));
+  const stuck = byMailbox(
+    open.filter(
+      (each) => STUCK.includes(each.waiting?.code) && Date.now() - each.updated_ms > STUCK_MS,
+    ),
+  );
+  const isStuck = (box) => stuck.mailboxes.some((each) => each.mail_address === box.mail_address);
+  const groups = mailboxes.flatMap((box) =>
+    box.groups.map(({ name, lag, unacked }) => ({
+      mail_address: box.mail_address,
+      group: name,
+      lag,
+      unacked,
+    })),
   );
   return {
     tenant: client.tenant,
     now_ms: Date.now(),
-    ready: sum(groups, each => Math.max(0, each.lag - each.unacked)),
-    leased: sum(groups, each => each.unacked),
+    ready: sum(groups, (each) => Math.max(0, each.lag - each.unacked)),
+    leased: sum(groups, (each) => each.unacked),
     tasks: open.length,
-    groups: groups.filter(each => each.lag),
+    groups: groups.filter((each) => each.lag),
     questions: byMailbox(open.filter(isAsking)),
     failed: byMailbox(failed),
     stuck,
     dead_letters: counted(mailboxes.filter(hasLetters)),
-    unread: counted(mailboxes.filter(each => !each.groups.length && !hasLetters(each) && !isStuck(each))),
+    unread: counted(
+      mailboxes.filter((each) => !each.groups.length && !hasLetters(each) && !isStuck(each)),
+    ),
   };
 }

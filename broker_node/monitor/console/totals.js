@@ -7,10 +7,16 @@ const TRANSIENT = ["UNAVAILABLE", "TIMEOUT", "CLOSED"];
 const TRIES_MAX = 60; // a failover takes some seconds
 const RETRY_MS = 1000;
 const GROUPS_SHOWN = 10;
-const RATE = { label: "Tasks per second (leave empty for no limit)", name: "rate", type: "number", min: 0.01, step: "any" };
+const RATE = {
+  label: "Tasks per second (leave empty for no limit)",
+  name: "rate",
+  type: "number",
+  min: 0.01,
+  step: "any",
+};
 
-const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
-const sum = numbers => numbers.reduce((all, each) => all + each, 0);
+const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+const sum = (numbers) => numbers.reduce((all, each) => all + each, 0);
 
 /** Both commands can be repeated. */
 async function request(command, fields) {
@@ -37,7 +43,10 @@ async function follow(command, fields, { isWanted = () => true, onReply = () => 
 
 /** [[name, number], ...] with one entry for each name, the largest first. */
 function merged(pairs) {
-  const sums = [...Map.groupBy(pairs, ([name]) => name)].map(([name, same]) => [name, sum(same.map(([, number]) => number))]);
+  const sums = [...Map.groupBy(pairs, ([name]) => name)].map(([name, same]) => [
+    name,
+    sum(same.map(([, number]) => number)),
+  ]);
   return sums.sort(([, one], [, other]) => other - one);
 }
 
@@ -46,42 +55,58 @@ function merged(pairs) {
 export function totalsView(search) {
   const view = h("div.totals", h("p.hint", "Counting…"));
   totals(search).then(
-    content => view.replaceChildren(h("div", content)),
-    failure => view.replaceChildren(h("p.hint", `Totals are unavailable: ${failure.message}`)),
+    (content) => view.replaceChildren(h("div", content)),
+    (failure) => view.replaceChildren(h("p.hint", `Totals are unavailable: ${failure.message}`)),
   );
   return view;
 }
 
 async function totals(search) {
   const { addresses: all, filter, actions, groupLink, isShown } = search;
-  const countIn = address => follow(`TASK.COUNT.${address}`, { filter }, { isWanted: isShown });
-  const counts = await forEach(all, address => countIn(address).catch(unless("FORBIDDEN", "MAILBOX_NOT_FOUND")));
+  const countIn = (address) => follow(`TASK.COUNT.${address}`, { filter }, { isWanted: isShown });
+  const counts = await forEach(all, (address) =>
+    countIn(address).catch(unless("FORBIDDEN", "MAILBOX_NOT_FOUND")),
+  );
   const addresses = all.filter((_, index) => counts[index]?.total);
-  const states = merged(counts.flatMap(each => Object.entries(each?.states ?? {})));
-  const errors = merged(counts.flatMap(each => each?.errors.map(({ group, count }) => [group, count]) ?? []));
+  const states = merged(counts.flatMap((each) => Object.entries(each?.states ?? {})));
+  const errors = merged(
+    counts.flatMap((each) => each?.errors.map(({ group, count }) => [group, count]) ?? []),
+  );
   if (!states.length) return null;
   const forAll = (action, which, more) =>
-    button(`${action.verb} ${which}`, () =>
-      confirm(action, { ...search, addresses, filter: { ...filter, ...more } }).catch(failure => notify(failure.message)),
+    button(
+      `${action.verb} ${which}`,
+      () =>
+        confirm(action, { ...search, addresses, filter: { ...filter, ...more } }).catch((failure) =>
+          notify(failure.message),
+        ),
       action.kind === "dangerous" ? action.kind : "",
     );
-  const suitable = actions.filter(each => states.some(([state]) => each.suitable({ state, waiting: { code: filter.waiting } })));
-  const retry = actions.find(each => each.action === "retry");
-  const has = wanted => states.some(([state]) => state === wanted);
+  const suitable = actions.filter((each) =>
+    states.some(([state]) => each.suitable({ state, waiting: { code: filter.waiting } })),
+  );
+  const retry = actions.find((each) => each.action === "retry");
+  const has = (wanted) => states.some(([state]) => state === wanted);
   // Somebody has stopped the canceled tasks on purpose, so they have their own button.
   const retryButtons = [
-    (has("failed") || has("rejected")) && forAll(retry, "all failed", { state: ["failed", "rejected"].filter(has) }),
+    (has("failed") || has("rejected")) &&
+      forAll(retry, "all failed", { state: ["failed", "rejected"].filter(has) }),
     has("canceled") && forAll(retry, "all canceled", { state: "canceled" }),
   ];
   const rows = errors
     .slice(0, GROUPS_SHOWN)
-    .map(([group, number]) => [groupLink(group), count(number), forAll(retry, "these", { state: "failed", error_group: group })]);
+    .map(([group, number]) => [
+      groupLink(group),
+      count(number),
+      forAll(retry, "these", { state: "failed", error_group: group }),
+    ]);
   return [
     h(
       "div.bar",
       h("b", plural(sum(states.map(([, number]) => number)), "task")),
-      states.length > 1 && states.map(([state, number]) => h("span", count(number), " ", badge(state))),
-      suitable.map(action => (action === retry ? retryButtons : forAll(action, "all"))),
+      states.length > 1 &&
+        states.map(([state, number]) => h("span", count(number), " ", badge(state))),
+      suitable.map((action) => (action === retry ? retryButtons : forAll(action, "all"))),
     ),
     rows.length > 0 && table(["Error", "#Failed", "#Action"], rows),
     errors.length > GROUPS_SHOWN && h("p.hint", "Only the most frequent errors are shown."),
@@ -89,26 +114,35 @@ async function totals(search) {
 }
 
 /** A dry run gives the number in the dialog. Closing the dialog stops the operation. */
-async function confirm({ action, verb, text, participle, fields = [] }, { addresses, filter, refresh }) {
-  const counts = await forEach(addresses, address => follow(`TASK.BULK.${address}`, { action, filter, dry_run: true }));
-  const total = sum(counts.map(each => each.total));
+async function confirm(
+  { action, verb, text, participle, fields = [] },
+  { addresses, filter, refresh },
+) {
+  const counts = await forEach(addresses, (address) =>
+    follow(`TASK.BULK.${address}`, { action, filter, dry_run: true }),
+  );
+  const total = sum(counts.map((each) => each.total));
   const title = `${verb} ${plural(total, "task")}`;
   const bar = set(h("progress"), { max: total || 1, value: 0, "aria-label": "Progress" });
   const label = h("span.hint");
   const isWanted = () => Boolean(bar.closest("dialog[open]"));
   ask(title, [text, bar, label], [...fields, RATE], title, async ({ rate, reason }) => {
     const outcome = new Outcome();
-    const onReply = reply => {
+    const onReply = (reply) => {
       bar.value = outcome.done + reply.done;
       label.textContent = `${count(bar.value)} of ${count(total)} ${participle}. Close this dialog to stop.`;
     };
     const body = { action, filter, reason, rate: Number(rate) || null };
     for (const address of addresses) {
       if (!isWanted()) break;
-      const { done, failed, failures } = await follow(`TASK.BULK.${address}`, body, { isWanted, onReply });
+      const { done, failed, failures } = await follow(`TASK.BULK.${address}`, body, {
+        isWanted,
+        onReply,
+      });
       outcome.done += done;
       for (const each of failures) outcome.fail(each.error);
-      if (failed > failures.length) outcome.fail("further errors are not listed", failed - failures.length);
+      if (failed > failures.length)
+        outcome.fail("further errors are not listed", failed - failures.length);
     }
     refresh();
     outcome.report("task", participle);

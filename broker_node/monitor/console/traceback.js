@@ -19,13 +19,15 @@ export function tracebackView(text) {
     const isSource = isInPythonFrame && !beginsPythonFrame && PYTHON_SOURCE.test(line);
     isInPythonFrame = beginsPythonFrame || isSource;
     if (!runs.length || !(isSource || PLACE.test(line))) {
-      const isOwn = OWN_FRAMES.some(each => each.test(line));
+      const isOwn = OWN_FRAMES.some((each) => each.test(line));
       if (runs.at(-1)?.isOwn !== isOwn) runs.push({ isOwn, frames: 0, lines: [] });
       runs.at(-1).frames++;
     }
     runs.at(-1).lines.push(line);
   }
   const view = ({ isOwn, frames, lines }) =>
-    isOwn ? h("details", h("summary", plural(frames, "mq9 frame")), lines.join("\n")) : h("div", lines.join("\n"));
+    isOwn
+      ? h("details", h("summary", plural(frames, "mq9 frame")), lines.join("\n"))
+      : h("div", lines.join("\n"));
   return set(h("pre", runs.map(view)), { tabIndex: 0 });
 }

@@ -11,8 +11,12 @@ export function h(tag, ...children) {
   const [name, ...classes] = tag.split(".");
   const element = document.createElement(name);
   element.className = classes.join(" ");
-  const given = children.flat(9).filter(child => child != null && child !== false && child !== "");
-  element.append(...given.flatMap(child => (child instanceof Node ? child : visible(String(child)))));
+  const given = children
+    .flat(9)
+    .filter((child) => child != null && child !== false && child !== "");
+  element.append(
+    ...given.flatMap((child) => (child instanceof Node ? child : visible(String(child)))),
+  );
   return element;
 }
 
@@ -25,11 +29,13 @@ export function set(element, properties) {
 }
 
 export const section = (title, ...children) => h("section", h("h2", title), children);
-export const button = (text, onclick, kind = "") => set(h("button", text), { type: "button", className: kind, onclick });
+export const button = (text, onclick, kind = "") =>
+  set(h("button", text), { type: "button", className: kind, onclick });
 export const linkTo = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 
 /** A link to a page of the console: link("Tasks", ["tasks", address]). */
-export const link = (text, parts, kind = "") => set(h("a", text), { href: linkTo(...parts), className: kind });
+export const link = (text, parts, kind = "") =>
+  set(h("a", text), { href: linkTo(...parts), className: kind });
 
 /** Links of which one is the current choice: [[text, parts], ...]. */
 export function choice(label, current, options) {
@@ -47,7 +53,8 @@ const WORDS = {
   "auth-required": "waits for a login",
   review: "waits for a review",
 };
-export const badge = state => h(`span.badge.${String(state).replace(/[^a-z-]/g, "")}`, WORDS[state] ?? state);
+export const badge = (state) =>
+  h(`span.badge.${String(state).replace(/[^a-z-]/g, "")}`, WORDS[state] ?? state);
 
 /** Text with its hidden characters as visible codes. */
 function visible(text) {
@@ -63,8 +70,9 @@ function visible(text) {
   return [...parts, text.slice(end)];
 }
 
-export const count = number => Number(number).toLocaleString("en");
-export const rounded = number => number.toLocaleString("en", { maximumFractionDigits: number < 10 ? 1 : 0 });
+export const count = (number) => Number(number).toLocaleString("en");
+export const rounded = (number) =>
+  number.toLocaleString("en", { maximumFractionDigits: number < 10 ? 1 : 0 });
 
 export function size(bytes) {
   const unit = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
@@ -75,7 +83,9 @@ export function duration(seconds) {
   if (seconds < 60) return `${Math.floor(Math.max(seconds, 0))} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
   const hours = Math.floor(seconds / 3600);
-  return hours < 24 ? `${hours} h ${Math.floor((seconds % 3600) / 60)} min` : `${Math.floor(hours / 24)} d ${hours % 24} h`;
+  return hours < 24
+    ? `${hours} h ${Math.floor((seconds % 3600) / 60)} min`
+    : `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
 
 /** Like `duration`, but precise enough for short work. */
@@ -88,13 +98,16 @@ export function elapsed(milliseconds) {
 
 export function ago(milliseconds) {
   const time = new Date(milliseconds);
-  return set(h("time", `${duration((Date.now() - time) / 1000)} ago`), { title: time.toLocaleString() });
+  return set(h("time", `${duration((Date.now() - time) / 1000)} ago`), {
+    title: time.toLocaleString(),
+  });
 }
 
-export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
+export const plural = (number, noun) =>
+  `${count(number)} ${noun}${number === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
 
 /** Values with their labels: [[label, value], ...]. Those without a value are left out. */
-export const facts = pairs =>
+export const facts = (pairs) =>
   h(
     "dl.facts",
     pairs.map(([label, value]) => Boolean(value) && h("div", h("dt", label), h("dd", value))),
@@ -103,22 +116,24 @@ export const facts = pairs =>
 /** A table. Columns with numbers have a name that begins with `#`. On a phone, each row is a card with these names. */
 export function table(columns, rows, empty = "Nothing here.") {
   if (!rows.length) return h("p.empty", empty);
-  const names = columns.map(column => column.replace("#", ""));
-  const cell = (tag, index, content) => h(columns[index].startsWith("#") ? `${tag}.number` : tag, content);
+  const names = columns.map((column) => column.replace("#", ""));
+  const cell = (tag, index, content) =>
+    h(columns[index].startsWith("#") ? `${tag}.number` : tag, content);
   const head = names.map((name, index) => cell("th", index, name));
-  const body = rows.map(row =>
+  const body = rows.map((row) =>
     h(
       "tr",
       row.map((content, index) => cell("td", index, content)),
     ),
   );
-  for (const row of body) [...row.cells].forEach((each, index) => (each.dataset.name = names[index]));
+  for (const row of body)
+    [...row.cells].forEach((each, index) => (each.dataset.name = names[index]));
   return h("table", h("thead", h("tr", head)), h("tbody", body));
 }
 
-export const bytesOf = message =>
+export const bytesOf = (message) =>
   message.payload_encoding === "base64"
-    ? Uint8Array.from(atob(message.payload), character => character.charCodeAt(0))
+    ? Uint8Array.from(atob(message.payload), (character) => character.charCodeAt(0))
     : new TextEncoder().encode(message.payload);
 
 /** Bytes as indented JSON, text, or hexadecimal numbers. */
@@ -130,8 +145,10 @@ export function textOf(bytes) {
     const rows = [];
     for (let at = 0; at < Math.min(bytes.length, HEX_BYTES); at += 16) {
       const row = [...bytes.subarray(at, at + 16)];
-      const numbers = row.map(byte => byte.toString(16).padStart(2, "0")).join(" ");
-      const characters = row.map(byte => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
+      const numbers = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
+      const characters = row
+        .map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·"))
+        .join("");
       rows.push(`${at.toString(16).padStart(6, "0")}  ${numbers.padEnd(48)} ${characters}`);
     }
     return rows.join("\n") + (bytes.length > HEX_BYTES ? `\n… ${size(bytes.length)} in total` : "");
@@ -147,7 +164,7 @@ function indented(text) {
   }
   let depth = 0;
   const line = () => `\n${"  ".repeat(depth)}`;
-  const indent = token => {
+  const indent = (token) => {
     if (/^[[{]$/.test(token)) return (depth++, token + line());
     if (/^[\]}]$/.test(token)) return (depth--, line() + token);
     return token === "," ? token + line() : token === ":" ? ": " : token;
@@ -162,7 +179,8 @@ function indented(text) {
 export function payload(bytes) {
   const text = textOf(bytes);
   const view = set(h("pre", text.slice(0, PAYLOAD_CHARS)), { tabIndex: 0 });
-  if (text.length <= PAYLOAD_CHARS) return bytes.length ? view : h("p.empty", "The payload is empty.");
+  if (text.length <= PAYLOAD_CHARS)
+    return bytes.length ? view : h("p.empty", "The payload is empty.");
   const more = button(`Show all ${size(bytes.length)}`, () => {
     view.replaceChildren(h("span", text));
     more.remove();
@@ -171,10 +189,14 @@ export function payload(bytes) {
 }
 
 /** Any JSON value. */
-export const json = value => payload(new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value)));
+export const json = (value) =>
+  payload(new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value)));
 
 /** What calls of language models have used. Most steps have one call, so they show only their tokens. */
-export function usageText({ model_calls: calls, input_tokens: input, output_tokens: output }, { isOfStep = false } = {}) {
+export function usageText(
+  { model_calls: calls, input_tokens: input, output_tokens: output },
+  { isOfStep = false } = {},
+) {
   const tokens = `${count(input)} tokens in, ${count(output)} out`;
   return isOfStep && calls === 1 ? tokens : `${plural(calls, "model call")}, ${tokens}`;
 }

@@ -5,9 +5,10 @@ import { button, bytesOf, h, json, payload, set, size } from "./ui.js";
 export const SEALED = "Sealed: only the caller and the agent can read this.";
 const URL_KEEP_MS = 60_000; // the browser begins the download within this time
 
-export const isSealed = value => value?.$sealed !== undefined;
-const hasHeader = (message, name) => Object.keys(message.headers ?? {}).some(each => each.toLowerCase() === name);
-export const isSealedMessage = message => hasHeader(message, "mq9-sealed");
+export const isSealed = (value) => value?.$sealed !== undefined;
+const hasHeader = (message, name) =>
+  Object.keys(message.headers ?? {}).some((each) => each.toLowerCase() === name);
+export const isSealedMessage = (message) => hasHeader(message, "mq9-sealed");
 
 /** `hasFiles`: the broker says that references in this value are files. Otherwise they are ordinary data. */
 export function valueView(value, hasFiles = false) {
@@ -30,14 +31,17 @@ export function messageValueView(message) {
       ),
     ];
   }
-  return hasHeader(message, "mq9-object") || hasHeader(message, "mq9-files") ? withFiles(text) : json(text);
+  return hasHeader(message, "mq9-object") || hasHeader(message, "mq9-files")
+    ? withFiles(text)
+    : json(text);
 }
 
 /** The fields of JSON text, with the name of each file in place of its reference, and a button for each file. */
 function withFiles(text) {
   const buttons = [];
   const revive = (key, value, context) => {
-    if (typeof value === "number" && !Number.isSafeInteger(value) && context) return JSON.rawJSON(context.source); // keeps all digits
+    if (typeof value === "number" && !Number.isSafeInteger(value) && context)
+      return JSON.rawJSON(context.source); // keeps all digits
     const file = value?.$object;
     if (!file?.id) return value;
     const name = String(value.name || file.name || key || "file");
@@ -46,7 +50,10 @@ function withFiles(text) {
   };
   try {
     const fields = JSON.parse(text, revive);
-    return [(typeof fields !== "string" || !buttons.length) && json(fields), h("div.bar.files", buttons)];
+    return [
+      (typeof fields !== "string" || !buttons.length) && json(fields),
+      h("div.bar.files", buttons),
+    ];
   } catch {
     return json(text); // the broker does not check that it is JSON
   }
@@ -66,7 +73,9 @@ function downloadButton(name, bytes, read) {
   const view = button(`Download ${name.slice(0, 100)} (${size(bytes)})`, async () => {
     view.disabled = true;
     try {
-      const href = URL.createObjectURL(new Blob(await read(), { type: "application/octet-stream" }));
+      const href = URL.createObjectURL(
+        new Blob(await read(), { type: "application/octet-stream" }),
+      );
       set(h("a"), { href, download: name }).click();
       setTimeout(() => URL.revokeObjectURL(href), URL_KEEP_MS);
     } catch (failure) {

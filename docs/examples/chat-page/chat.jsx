@@ -7,12 +7,20 @@ import { createRoot } from "react-dom/client";
 location.hash ||= generateId();
 const id = location.hash.slice(1);
 const transport = new Mq9ChatTransport({ api: "/api/chat" });
-const chat = new Chat({ id, transport, messages: await transport.history(id), sendAutomaticallyWhen: hasAnswers });
+const chat = new Chat({
+  id,
+  transport,
+  messages: await transport.history(id),
+  sendAutomaticallyWhen: hasAnswers,
+});
 
 const show = (value) => (typeof value === "string" ? value : JSON.stringify(value, null, 2));
 
 function App() {
-  const { messages, status, error, sendMessage, stop, regenerate } = useChat({ chat, resume: true });
+  const { messages, status, error, sendMessage, stop, regenerate } = useChat({
+    chat,
+    resume: true,
+  });
   const isBusy = status === "submitted" || status === "streaming";
   function send(event) {
     event.preventDefault();
@@ -32,38 +40,77 @@ function App() {
               {message.metadata?.state === "canceled" && <small>Stopped</small>}
             </article>
           ))}
-          {error && <p role="alert">{error.message} <button onClick={() => regenerate()}>Retry</button></p>}
+          {error && (
+            <p role="alert">
+              {error.message} <button onClick={() => regenerate()}>Retry</button>
+            </p>
+          )}
         </div>
       </main>
       <form id="composer" onSubmit={send}>
-        <input name="text" aria-label="Message" placeholder="Message" autoComplete="off" autoFocus required />
-        {isBusy ? <button key="stop" type="button" onClick={stop}>Stop</button> : <button>Send</button>}
+        <input
+          name="text"
+          aria-label="Message"
+          placeholder="Message"
+          autoComplete="off"
+          autoFocus
+          required
+        />
+        {isBusy ? (
+          <button key="stop" type="button" onClick={stop}>
+            Stop
+          </button>
+        ) : (
+          <button>Send</button>
+        )}
       </form>
     </>
   );
 }
 
 function Part({ part, canAnswer }) {
-  if (part.type === "text") return <p><small>{part.providerMetadata?.mq9?.source}</small>{part.text}</p>;
-  if (part.type === "reasoning") return <details><summary>Reasoning</summary>{part.text}</details>;
+  if (part.type === "text")
+    return (
+      <p>
+        <small>{part.providerMetadata?.mq9?.source}</small>
+        {part.text}
+      </p>
+    );
+  if (part.type === "reasoning")
+    return (
+      <details>
+        <summary>Reasoning</summary>
+        {part.text}
+      </details>
+    );
   if (!isToolUIPart(part)) return <pre>{show(part.data)}</pre>;
   const decide = (approved) => chat.addToolApprovalResponse({ id: part.approval.id, approved });
   return (
     <section className={part.state}>
       <b>{getToolName(part)}</b>
       <pre>{show(part.type === "tool-question" ? part.input.question : part.input)}</pre>
-      {part.state.startsWith("output") && <output>{part.state === "output-denied" ? "Denied" : show(part.errorText ?? part.output)}</output>}
-      {canAnswer && part.state === "approval-requested" && (
-        <div><button onClick={() => decide(true)}>Approve</button> <button onClick={() => decide(false)}>Deny</button></div>
+      {part.state.startsWith("output") && (
+        <output>
+          {part.state === "output-denied" ? "Denied" : show(part.errorText ?? part.output)}
+        </output>
       )}
-      {canAnswer && part.state === "input-available" && !part.providerExecuted && <Answer part={part} />}
+      {canAnswer && part.state === "approval-requested" && (
+        <div>
+          <button onClick={() => decide(true)}>Approve</button>{" "}
+          <button onClick={() => decide(false)}>Deny</button>
+        </div>
+      )}
+      {canAnswer && part.state === "input-available" && !part.providerExecuted && (
+        <Answer part={part} />
+      )}
     </section>
   );
 }
 
 function Answer({ part }) {
   const { choices = [], type } = part.type === "tool-question" ? part.input : {};
-  const answer = (output) => chat.addToolOutput({ tool: getToolName(part), toolCallId: part.toolCallId, output });
+  const answer = (output) =>
+    chat.addToolOutput({ tool: getToolName(part), toolCallId: part.toolCallId, output });
   function submit(event) {
     event.preventDefault();
     const text = event.target.elements.answer.value;
@@ -73,8 +120,22 @@ function Answer({ part }) {
       answer(text); // the broker says what it expects
     }
   }
-  if (choices.length) return choices.map((choice) => <button key={show(choice)} onClick={() => answer(choice)}>{show(choice)}</button>);
-  return <form onSubmit={submit}><input name="answer" aria-label="Answer" required /><button>Answer</button></form>;
+  if (choices.length)
+    return choices.map((choice) => (
+      <button key={show(choice)} onClick={() => answer(choice)}>
+        {show(choice)}
+      </button>
+    ));
+  return (
+    <form onSubmit={submit}>
+      <input name="answer" aria-label="Answer" required />
+      <button>Answer</button>
+    </form>
+  );
 }
 
-createRoot(document.getElementById("app")).render(<StrictMode><App /></StrictMode>);
+createRoot(document.getElementById("app")).render(
+  <StrictMode>
+    <App />
+  </StrictMode>,
+);

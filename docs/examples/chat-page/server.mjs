@@ -14,13 +14,20 @@ const client = await connect();
 // A real application checks the login here, and keeps the session of each chat in its database.
 const sessions = new Map();
 async function session(_request, chatId) {
-  if (!sessions.has(chatId)) sessions.set(chatId, await client.mailboxCreate(undefined, { ttlMs: 86_400_000 }));
+  if (!sessions.has(chatId))
+    sessions.set(chatId, await client.mailboxCreate(undefined, { ttlMs: 86_400_000 }));
   return sessions.get(chatId);
 }
 const chat = chatHandler({ client, agent, session });
 
 // The rest is what a web framework does for you.
-const bundle = await build({ entryPoints: ["chat.jsx"], bundle: true, format: "esm", jsx: "automatic", write: false });
+const bundle = await build({
+  entryPoints: ["chat.jsx"],
+  bundle: true,
+  format: "esm",
+  jsx: "automatic",
+  write: false,
+});
 const files = new Map([
   ["/", [await readFile("index.html"), "text/html"]],
   ["/chat.js", [bundle.outputFiles[0].text, "text/javascript"]],
@@ -29,10 +36,14 @@ const files = new Map([
 function route(incoming) {
   const { url, method, headers } = incoming;
   if (url === "/api/chat" && method === "POST") {
-    return chat(new Request(`http://localhost${url}`, { method, headers, body: incoming, duplex: "half" }));
+    return chat(
+      new Request(`http://localhost${url}`, { method, headers, body: incoming, duplex: "half" }),
+    );
   }
   const [content, type] = files.get(url) ?? [];
-  return content ? new Response(content, { headers: { "Content-Type": type } }) : new Response("Not found", { status: 404 });
+  return content
+    ? new Response(content, { headers: { "Content-Type": type } })
+    : new Response("Not found", { status: 404 });
 }
 
 const server = createServer(async (incoming, outgoing) => {

@@ -6,7 +6,11 @@ import { connect } from "mq9";
 import { agentTool, agentWorker } from "mq9/ai-sdk";
 import { z } from "zod";
 
-const { MODEL = "gpt-6.1-sol", OPENAI_API_KEY: apiKey, OPENAI_BASE_URL: baseURL = "https://api.openai.com/v1" } = process.env;
+const {
+  MODEL = "gpt-6.1-sol",
+  OPENAI_API_KEY: apiKey,
+  OPENAI_BASE_URL: baseURL = "https://api.openai.com/v1",
+} = process.env;
 const inputSchema = z.object({ text: z.string() });
 
 const agent = new ToolLoopAgent({

@@ -12,10 +12,15 @@ async function answer({ subject, attachment }, task) {
   if (subject.includes("crash")) throw new Error("the billing system is down");
   const draft = await task.step("draft", () => write(attachment, task));
   const options = { type: "boolean", timeoutMs: 3_600_000, default: false };
-  return { draft, refunded: subject.includes("refund") && (await task.ask(`Approve "${subject}"?`, options)) };
+  return {
+    draft,
+    refunded: subject.includes("refund") && (await task.ask(`Approve "${subject}"?`, options)),
+  };
 }
 
 const client = await connect();
-const agent = await client.agent("specialist", "Answers billing tickets and refunds", { maxDeliver: 2 });
+const agent = await client.agent("specialist", "Answers billing tickets and refunds", {
+  maxDeliver: 2,
+});
 agent.work(answer, { concurrency: 4 });
 for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => client.drain());

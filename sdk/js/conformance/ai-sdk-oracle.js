@@ -13,7 +13,8 @@ const inputSchema = z.object({ text: z.string() });
 const guardrail = {
   async wrapGenerate({ doGenerate }) {
     const response = await doGenerate();
-    const redacted = (part) => (part.type === "text" ? { ...part, text: part.text.replaceAll(secret, "****") } : part);
+    const redacted = (part) =>
+      part.type === "text" ? { ...part, text: part.text.replaceAll(secret, "****") } : part;
     return { ...response, content: response.content.map(redacted) };
   },
 };
@@ -28,11 +29,17 @@ function newAgent(chat, seen) {
     seen.effects.push(`${name} ${text}`);
     return `${name} ${text} is done`;
   }
-  const model = createOpenAICompatible({ name: "openai", baseURL: models, includeUsage: true, fetch: recording })("small");
+  const model = createOpenAICompatible({
+    name: "openai",
+    baseURL: models,
+    includeUsage: true,
+    fetch: recording,
+  })("small");
   const look = tool({ inputSchema, execute: ({ text }) => effect("look", text) });
   const subagent = new ToolLoopAgent({ model, tools: { look } });
   const context = { notes: [], counts: new Map(), agent: "triage" };
-  const hint = async (prompt) => (await (chat.seed % 3 ? generateText : streamText)({ model, prompt })).text;
+  const hint = async (prompt) =>
+    (await (chat.seed % 3 ? generateText : streamText)({ model, prompt })).text;
   return new ToolLoopAgent({
     model: chat.has_guardrail ? wrapLanguageModel({ model, middleware: guardrail }) : model,
     toolsContext: { note: context, send: context, transfer_to_billing: context },
@@ -48,18 +55,26 @@ function newAgent(chat, seen) {
       }),
       send: tool({
         inputSchema,
-        execute: ({ text }, { context }) => `${effect("send", text)} ${context.notes} ${[...context.counts]}`,
+        execute: ({ text }, { context }) =>
+          `${effect("send", text)} ${context.notes} ${[...context.counts]}`,
       }),
-      delegate: tool({ inputSchema, execute: async ({ text }) => (await subagent.generate({ prompt: text })).text }),
+      delegate: tool({
+        inputSchema,
+        execute: async ({ text }) => (await subagent.generate({ prompt: text })).text,
+      }),
       transfer_to_billing: tool({
         inputSchema,
         execute: (_, { context }) => Object.assign(context, { agent: "billing" }).agent,
       }),
     },
-    toolApproval: { send: ({ text }) => (seen.effects.includes(`send ${text}`) ? "denied" : "user-approval") },
+    toolApproval: {
+      send: ({ text }) => (seen.effects.includes(`send ${text}`) ? "denied" : "user-approval"),
+    },
     stopWhen: ({ steps }) => steps.length >= 3 && seen.effects.length % 2 === 1,
     async prepareStep({ runtimeContext: { agent }, stepNumber }) {
-      return { instructions: `You are ${agent}. ${chat.has_hook ? await hint(`A hint for step ${stepNumber}?`) : ""}` };
+      return {
+        instructions: `You are ${agent}. ${chat.has_hook ? await hint(`A hint for step ${stepNumber}?`) : ""}`,
+      };
     },
   });
 }
@@ -76,7 +91,9 @@ async function alone(chat, seen) {
       messages.push(next);
       const result = await agent.generate({ messages });
       messages.push(...result.responseMessages);
-      const asked = result.finalStep.content.filter((part) => part.type === "tool-approval-request" && !part.isAutomatic);
+      const asked = result.finalStep.content.filter(
+        (part) => part.type === "tool-approval-request" && !part.isAutomatic,
+      );
       const content = asked.map(({ approvalId, toolCall }) => {
         const approved = approves(chat, seen, toolCall.input);
         return {
@@ -111,7 +128,11 @@ async function withMq9(chat, seen, isCold) {
   let worker = await startWorker();
   for (const prompt of chat.prompts) {
     const task = await client.submit(address, prompt, { session, context: 1024 });
-    for (let asked = await nextQuestion(task, chat, seen); asked; asked = await nextQuestion(task, chat, seen)) {
+    for (
+      let asked = await nextQuestion(task, chat, seen);
+      asked;
+      asked = await nextQuestion(task, chat, seen)
+    ) {
       if (isCold) worker = await worker.close().then(startWorker);
       await task.answer(approves(chat, seen, asked.value.arguments), { question: asked.id });
     }
@@ -123,7 +144,15 @@ async function withMq9(chat, seen, isCold) {
 }
 
 async function observe(run, chat, isCold) {
-  const seen = { requests: [], effects: [], questions: [], results: [], warnings: [], calls: 0, hasLeaked: false };
+  const seen = {
+    requests: [],
+    effects: [],
+    questions: [],
+    results: [],
+    warnings: [],
+    calls: 0,
+    hasLeaked: false,
+  };
   await run(chat, seen, isCold);
   return { ...seen, requests: seen.requests.sort(), effects: seen.effects.sort() }; // subagents run at the same time
 }
@@ -131,7 +160,11 @@ async function observe(run, chat, isCold) {
 const client = await connect(url);
 for (const chat of chats) {
   console.log(
-    JSON.stringify([await observe(alone, chat), await observe(withMq9, chat, false), await observe(withMq9, chat, true)]),
+    JSON.stringify([
+      await observe(alone, chat),
+      await observe(withMq9, chat, false),
+      await observe(withMq9, chat, true),
+    ]),
   );
 }
 await client.close();

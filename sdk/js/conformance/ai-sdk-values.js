@@ -17,10 +17,17 @@ const reply = (content, unified) => ({
 
 /** The last request of an agent with this tool, with and without mq9. */
 async function requestsWith(fields) {
-  const call = reply({ type: "tool-call", toolCallId: "1", toolName: "read", input: "{}" }, "tool-calls");
-  const doGenerate = async ({ prompt }) => (prompt.length > 1 ? reply({ type: "text", text: "done" }, "stop") : call);
+  const call = reply(
+    { type: "tool-call", toolCallId: "1", toolName: "read", input: "{}" },
+    "tool-calls",
+  );
+  const doGenerate = async ({ prompt }) =>
+    prompt.length > 1 ? reply({ type: "text", text: "done" }, "stop") : call;
   const model = new MockLanguageModelV4({ doGenerate });
-  const agent = new ToolLoopAgent({ model, tools: { read: tool({ inputSchema: z.object({}), ...fields }) } });
+  const agent = new ToolLoopAgent({
+    model,
+    tools: { read: tool({ inputSchema: z.object({}), ...fields }) },
+  });
   await agent.generate({ prompt: "go" });
   await simulate(agentWorker(agent, { stream: false }), "go");
   return [1, 3].map((index) => JSON.stringify(model.doGenerateCalls[index].prompt));
@@ -28,8 +35,14 @@ async function requestsWith(fields) {
 
 const asText = (convert) => (call) => ({ type: "text", value: convert(call.output) });
 for (const fields of [
-  { execute: () => Buffer.from("photo"), toModelOutput: asText((output) => output.toString("base64")) },
-  { execute: () => new ArrayBuffer(3), toModelOutput: asText((output) => `${output.byteLength} bytes`) },
+  {
+    execute: () => Buffer.from("photo"),
+    toModelOutput: asText((output) => output.toString("base64")),
+  },
+  {
+    execute: () => new ArrayBuffer(3),
+    toModelOutput: asText((output) => `${output.byteLength} bytes`),
+  },
   { execute: () => Promise.reject({ code: 23505 }) },
   { execute: () => Promise.reject("no such order") },
 ]) {
@@ -38,9 +51,13 @@ for (const fields of [
 
 const delaysMs = [0, 50, 50, 0];
 async function write(topic) {
-  const model = new MockLanguageModelV4({ doGenerate: reply({ type: "text", text: topic }, "stop") });
+  const model = new MockLanguageModelV4({
+    doGenerate: reply({ type: "text", text: topic }, "stop"),
+  });
   await setTimeout(delaysMs.pop()); // in place of a request outside a step
-  return (await runAgent(new ToolLoopAgent({ model, instructions: topic }), "go", { stream: false })).output;
+  return (
+    await runAgent(new ToolLoopAgent({ model, instructions: topic }), "go", { stream: false })
+  ).output;
 }
 const { state, reason, result } = await simulate(async () => {
   const texts = await Promise.all(["tea", "coffee"].map(write));

@@ -18,7 +18,12 @@ const doGenerate = {
 const notes = [];
 const agent = new ToolLoopAgent({
   model: wrapLanguageModel({ model: new MockLanguageModelV4({ doGenerate }), middleware: {} }),
-  tools: { note: tool({ inputSchema: z.object({}), execute: (_, { context }) => context.notes.push("new") }) },
+  tools: {
+    note: tool({
+      inputSchema: z.object({}),
+      execute: (_, { context }) => context.notes.push("new"),
+    }),
+  },
   toolsContext: { note: { notes } },
   stopWhen: () => true,
 });

@@ -9,7 +9,9 @@ import { z } from "zod";
 const order = JSON.parse(process.argv[2]);
 
 async function effect(name, text) {
-  const reply = await (await fetch(`${order.models}/effect`, { method: "POST", body: JSON.stringify({ name, text }) })).text();
+  const reply = await (
+    await fetch(`${order.models}/effect`, { method: "POST", body: JSON.stringify({ name, text }) })
+  ).text();
   if (reply === "later") throw new RetryLater(0, "later");
   if (reply === "failed") throw new TaskFailed("the tool gives up");
   if (reply === "error") throw new Error("the tool is broken");
@@ -17,7 +19,11 @@ async function effect(name, text) {
 }
 
 const inputSchema = z.object({ text: z.string() });
-const provider = createOpenAICompatible({ name: "openai", baseURL: order.models, includeUsage: true });
+const provider = createOpenAICompatible({
+  name: "openai",
+  baseURL: order.models,
+  includeUsage: true,
+});
 const agent = new ToolLoopAgent({
   id: "tester",
   model: provider(order.model ?? "small"),
@@ -29,7 +35,10 @@ const agent = new ToolLoopAgent({
     : {
         search: tool({ inputSchema, execute: ({ text }) => effect("search", text) }),
         send: tool({ inputSchema, execute: ({ text }) => effect("send", text) }),
-        confirm: tool({ inputSchema, execute: ({ text }) => currentTask().ask(text, { name: "confirm" }) }),
+        confirm: tool({
+          inputSchema,
+          execute: ({ text }) => currentTask().ask(text, { name: "confirm" }),
+        }),
         locate: tool({ inputSchema }),
         ask_helper: agentTool(order.helper, "Helps"),
         transfer_to_helper: agentTool(order.helper, "Takes over", { handOff: true }),
@@ -39,7 +48,8 @@ const agent = new ToolLoopAgent({
 
 const spans = {
   startActiveSpan(name, { attributes }, work) {
-    const end = () => fetch(`${order.models}/span`, { method: "POST", body: JSON.stringify({ name, attributes }) });
+    const end = () =>
+      fetch(`${order.models}/span`, { method: "POST", body: JSON.stringify({ name, attributes }) });
     return work({ setAttributes: (more) => Object.assign(attributes, more), setStatus() {}, end });
   },
 };

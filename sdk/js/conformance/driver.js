@@ -2,7 +2,17 @@
 
 import { createInterface } from "node:readline";
 import { buffer } from "node:stream/consumers";
-import { Attachment, Capability, connect, currentTask, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
+import {
+  Attachment,
+  Capability,
+  connect,
+  currentTask,
+  FileResult,
+  Mailbox,
+  Mq9Error,
+  RetryLater,
+  TaskFailed,
+} from "mq9";
 import { ownKey } from "../dist/esm/agent-key.js";
 import { addressOf, ownerToken } from "../dist/esm/agent-names.js";
 import { InflightMessages } from "../dist/esm/inflight.js";
@@ -36,25 +46,44 @@ const MOMENTS = [
   "duration",
 ];
 // These contain what the programs have stored.
-const OPAQUE = ["headers", "value", "result", "agents", "snapshot", "states", "question", "choices", "default"];
+const OPAQUE = [
+  "headers",
+  "value",
+  "result",
+  "agents",
+  "snapshot",
+  "states",
+  "question",
+  "choices",
+  "default",
+];
 
 /** A value of the client, with the names and the units of the Python client. */
 function toJson(value) {
   if (value instanceof Uint8Array) return { $bytes: Buffer.from(value).toString("base64") };
   if (value instanceof Attachment)
-    return { $stored: { name: value.name, size: value.size, handle: String(files.push(value) - 1) } };
+    return {
+      $stored: { name: value.name, size: value.size, handle: String(files.push(value) - 1) },
+    };
   if (Array.isArray(value)) return value.map(toJson);
   if (typeof value !== "object" || value === null) return value ?? null;
   const record = {};
   const isRecord = value.constructor === Object || value instanceof Mailbox || "payload" in value;
   const { id, address, index, question } = value;
-  for (const [name, item] of Object.entries(isRecord ? value : { id, address, index, ...(question && { question }) })) {
+  for (const [name, item] of Object.entries(
+    isRecord ? value : { id, address, index, ...(question && { question }) },
+  )) {
     const snake = name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
     const base = snake.replace(/_ms$/, "");
     if (name === "context") record.context = item.map((earlier) => toJson(earlier).$record);
-    else if ((name === "value" && value.kind === "question") || (name === "question" && isRecord)) record[name] = toJson(item);
-    else if (base === snake || MOMENTS.includes(base)) record[snake] = OPAQUE.includes(name) ? plain(item) : toJson(item);
-    else record[/(^|_)at$/.test(base) ? base : `${base}_s`] = Array.isArray(item) ? item.map((ms) => ms / 1000) : item / 1000;
+    else if ((name === "value" && value.kind === "question") || (name === "question" && isRecord))
+      record[name] = toJson(item);
+    else if (base === snake || MOMENTS.includes(base))
+      record[snake] = OPAQUE.includes(name) ? plain(item) : toJson(item);
+    else
+      record[/(^|_)at$/.test(base) ? base : `${base}_s`] = Array.isArray(item)
+        ? item.map((ms) => ms / 1000)
+        : item / 1000;
   }
   if (value instanceof Mailbox) record.send_address = value.sendAddress;
   return { $record: record };
@@ -71,10 +100,13 @@ function plain(value) {
 function toOptions(given) {
   const options = {};
   for (const [name, value] of Object.entries(given)) {
-    const camel = name.replace(/_s$/, "_ms").replace(/_([a-z])/g, (_, letter) => letter.toUpperCase());
+    const camel = name
+      .replace(/_s$/, "_ms")
+      .replace(/_([a-z])/g, (_, letter) => letter.toUpperCase());
     if (value === null && name !== "default") continue;
     const toMs = (seconds) => (Array.isArray(seconds) ? seconds.map(toMs) : seconds * 1000);
-    options[camel] = name.endsWith("_s") || (name === "at" && typeof value === "number") ? toMs(value) : value;
+    options[camel] =
+      name.endsWith("_s") || (name === "at" && typeof value === "number") ? toMs(value) : value;
   }
   return options;
 }
@@ -84,13 +116,17 @@ function reviveArgument(_, value) {
   if (value?.$file !== undefined) return new FileResult(value.$file);
   if (value?.$stored !== undefined) return files[value.$stored.handle];
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
-  if (value?.$number !== undefined) return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
-  return value?.$capability !== undefined ? new Capability(value.$capability, toOptions(value)) : value;
+  if (value?.$number !== undefined)
+    return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
+  return value?.$capability !== undefined
+    ? new Capability(value.$capability, toOptions(value))
+    : value;
 }
 
 function errorOf(failure) {
   const { name: kind, code, retryable, text } = failure;
-  if (failure instanceof Mq9Error) return { kind, code, retryable, text, candidates: toJson(failure.candidates) };
+  if (failure instanceof Mq9Error)
+    return { kind, code, retryable, text, candidates: toJson(failure.candidates) };
   return { kind: kind === "AbortError" ? "CancelledError" : kind, text: String(failure) };
 }
 
@@ -133,7 +169,9 @@ const functions = {
       returned: (nowS, msgId) => inflight.onReturned(msgId, nowS),
       lost: (_, msgId) => inflight.onLost(msgId),
       acknowledged() {
-        const batches = [...inflight.pendingAcks().values()].map((batch) => batch.map(({ msgId }) => msgId));
+        const batches = [...inflight.pendingAcks().values()].map((batch) =>
+          batch.map(({ msgId }) => msgId),
+        );
         inflight.onAcknowledged(batches.flat());
         return batches;
       },
@@ -166,7 +204,12 @@ function scriptedFunction(worker, { readsSnapshot = true }) {
   };
   return (value, task) => {
     const snapshot = readsSnapshot ? (task.snapshot ?? null) : null;
-    return announce("run", worker, { value: plain(value), snapshot, task: task.id, message: toJson(task.message) });
+    return announce("run", worker, {
+      value: plain(value),
+      snapshot,
+      task: task.id,
+      message: toJson(task.message),
+    });
   };
 }
 
@@ -213,7 +256,8 @@ class Actor {
 
   /** The promise of a call that ends a durable run never settles. */
   #onAbort() {
-    if (this.#running && this.#signal.reason.name === "Suspended") emit({ id: this.#running, ok: null });
+    if (this.#running && this.#signal.reason.name === "Suspended")
+      emit({ id: this.#running, ok: null });
     else if (this.#lingers) emit({ event: "stopped", on: this.id });
     else this.#wake();
   }
@@ -261,13 +305,23 @@ class Actor {
       new Actor(id, this.script).act().catch(() => {});
       emit({ id, ok: { $record: {} } });
     } else if (call === "step" || call === "on_abort") {
-      const [method, event, on] = call === "step" ? ["step", "try", this.id] : ["onAbort", "cleanup", this.script.worker];
-      const tryOnce = () => this.script.announce(event, on, { name: args[0], key: currentTask().stepKey });
+      const [method, event, on] =
+        call === "step" ? ["step", "try", this.id] : ["onAbort", "cleanup", this.script.worker];
+      const tryOnce = () =>
+        this.script.announce(event, on, { name: args[0], key: currentTask().stepKey });
       emit({ id, ok: plain(await task[method](args[0], tryOnce, toOptions(options))) });
     } else if (call === "race") {
       emit({ id, ok: await Promise.race(args.map((name) => task.waitFor(name).then(() => name))) });
     } else if (call === "sleep") {
-      emit({ id, ok: plain(await task.sleep(args[0], args.length > 1 ? args[1] * 1000 : new Date(toOptions(options).at))) });
+      emit({
+        id,
+        ok: plain(
+          await task.sleep(
+            args[0],
+            args.length > 1 ? args[1] * 1000 : new Date(toOptions(options).at),
+          ),
+        ),
+      });
     } else if (call === "wait" || call === "relay") {
       const child = objects.get(args[0]);
       emit({ id, ok: plain(await (call === "wait" ? child.result() : task.relay(child))) });
@@ -301,23 +355,43 @@ async function answer({ id, on, call, args, options: given }, target) {
       value = await target.agent(args[0], args[1], options);
     } else if (call === "schedule") {
       const [address, when, payload] = args;
-      value = await target.schedule(address, typeof when === "number" ? when * 1000 : when, payload, options);
+      value = await target.schedule(
+        address,
+        typeof when === "number" ? when * 1000 : when,
+        payload,
+        options,
+      );
     } else if (call === "signal_or_submit") {
-      value = await target.signalOrSubmit(...args, { ...options, signalName: given.signal, value: given.value });
+      value = await target.signalOrSubmit(...args, {
+        ...options,
+        signalName: given.signal,
+        value: given.value,
+      });
     } else if (call === "task_bulk" && given.on_progress) {
       const progress = [];
-      value = { ...(await target.taskBulk(...args, { ...options, onProgress: ({ done }) => progress.push(done) })), progress };
+      value = {
+        ...(await target.taskBulk(...args, {
+          ...options,
+          onProgress: ({ done }) => progress.push(done),
+        })),
+        progress,
+      };
     } else if (call === "replay_check") {
       const differences = target.checkReplay(...args, scriptedFunction(id, options), options);
       differences.catch(() => {}); // `wait` reports it
-      value = Object.create({ wait: async () => (await differences).filter(({ pauses }) => pauses) });
+      value = Object.create({
+        wait: async () => (await differences).filter(({ pauses }) => pauses),
+      });
     } else if (call === "command") {
       const [name, ...tokens] = args;
       value = await target.command(name, tokens, given.fields, options);
     } else if (typeof target[method] !== "function") {
       value = target[method]; // a property
     } else {
-      const positional = Array.from({ length: Math.max(args.length, target[method].length) }, (_, index) => args[index]);
+      const positional = Array.from(
+        { length: Math.max(args.length, target[method].length) },
+        (_, index) => args[index],
+      );
       value = await target[method](...positional, options);
     }
   } finally {
@@ -345,5 +419,6 @@ for await (const line of createInterface({ input: process.stdin })) {
   const target = request.on ? objects.get(request.on) : functions;
   if (request.cancel) calls.get(request.cancel)?.abort();
   else if (target instanceof Actor) target.push(request);
-  else answer(request, target).catch((failure) => emit({ id: request.id, error: errorOf(failure) }));
+  else
+    answer(request, target).catch((failure) => emit({ id: request.id, error: errorOf(failure) }));
 }

@@ -15,12 +15,16 @@ const expected = [
   ["d", "e", BLOCK, "x"],
   "-ERR 'no'",
 ];
-const shown = (frame) => (frame.data ? [frame.subject, frame.replyTo, frame.headers, String(Buffer.from(frame.data))] : frame);
+const shown = (frame) =>
+  frame.data
+    ? [frame.subject, frame.replyTo, frame.headers, String(Buffer.from(frame.data))]
+    : frame;
 
 for (let size = 1; size <= stream.length; size++) {
   const parser = new FrameParser();
   const frames = [];
-  for (let start = 0; start < stream.length; start += size) frames.push(...parser.feed(stream.subarray(start, start + size)));
+  for (let start = 0; start < stream.length; start += size)
+    frames.push(...parser.feed(stream.subarray(start, start + size)));
   assert.deepEqual(frames.map(shown), expected);
 }
 assert.throws(() => new FrameParser().feed(new Uint8Array(100_000)), /does not speak NATS/);

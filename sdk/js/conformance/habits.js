@@ -45,7 +45,10 @@ await assert.rejects(canceled.result(DEADLINE), /enough/);
 // The only worker continues without a function that ignores its signal.
 const endless = await client.submit(box, "endless", { attemptTimeoutMs: 200, maxDeliver: 1 });
 await assert.rejects(endless.result(DEADLINE), /longer than 0.2 s/);
-await assert.rejects((await client.submit(box, "failed")).result(DEADLINE), { name: "TaskFailed", text: "no such room" });
+await assert.rejects((await client.submit(box, "failed")).result(DEADLINE), {
+  name: "TaskFailed",
+  text: "no such room",
+});
 assert.equal(await (await client.submit(box, "cut")).result(DEADLINE), "\ufffd");
 
 // Many requests of a group share one signal, without a warning about its listeners.
@@ -53,7 +56,10 @@ process.on("warning", assert.fail);
 const patient = { ...DEADLINE, signal: new AbortController().signal };
 const group = await client.submitMany(box, Array(12).fill("cut"), patient);
 assert.equal((await group.results(patient)).length, 12);
-await assert.rejects((await client.submitMany(box, ["cut", "failed"])).results(DEADLINE), { name: "TaskFailed", index: 1 });
+await assert.rejects((await client.submitMany(box, ["cut", "failed"])).results(DEADLINE), {
+  name: "TaskFailed",
+  index: 1,
+});
 await assert.rejects(
   (await client.submitMany(box, ["cut"], { delayMs: 3_600_000 })).results({ timeoutMs: 10 }),
   /not all results/,
@@ -62,30 +68,54 @@ await assert.rejects(client.submitMany(box, "one text"), /must be an array/);
 
 // Programs confuse seconds and milliseconds, and durations and points in time.
 const receipt = await client.send(box, "cut", { delayMs: 3_600_000 });
-await assert.rejects(client.delayedMove(box, receipt, { at: Date.now() / 1000 }), /milliseconds since 1970/);
+await assert.rejects(
+  client.delayedMove(box, receipt, { at: Date.now() / 1000 }),
+  /milliseconds since 1970/,
+);
 await assert.rejects(client.schedule(box, Date.now() + 60_000, "cut"), /a Date for one run/);
 await client.delayedCancel(box, receipt);
-assert.doesNotMatch(inspect(webhookFrom({ url: "https://agent.example/", secret: "whsec_x" })), /whsec_x/);
+assert.doesNotMatch(
+  inspect(webhookFrom({ url: "https://agent.example/", secret: "whsec_x" })),
+  /whsec_x/,
+);
 
 // A misspelled option or an undefined filter would delete too much.
-await assert.rejects(client.taskBulk(box, "delete", { state: "failed", dryrun: true }), /`dryrun` is neither/);
-await assert.rejects(client.taskBulk(box, "delete", { state: "failed", msgId: undefined }), /`msgId` has no value/);
+await assert.rejects(
+  client.taskBulk(box, "delete", { state: "failed", dryrun: true }),
+  /`dryrun` is neither/,
+);
+await assert.rejects(
+  client.taskBulk(box, "delete", { state: "failed", msgId: undefined }),
+  /`msgId` has no value/,
+);
 
 // The limits count bytes, and not characters.
-await assert.rejects(client.send(box, "", { headers: { large: "\u20ac".repeat(6000) } }), /all headers together have 18\d{3} /);
+await assert.rejects(
+  client.send(box, "", { headers: { large: "\u20ac".repeat(6000) } }),
+  /all headers together have 18\d{3} /,
+);
 await assert.rejects(client.send("\u20ac".repeat(400), ""), /the subject has 12\d\d bytes/);
 
 // Each message wakes a worker. A function that reads its signal only after it was stopped finds it aborted.
 const team = await client.mailboxCreate();
 const running = [];
 const arrivals = new EventEmitter();
-const crew = client.work(team, (_, task) => new Promise(() => arrivals.emit(`task ${running.push(task)}`)), { concurrency: 3 });
-await Promise.all([once(arrivals, "task 3"), ...["a", "b", "c"].map((text) => client.send(team, text))]);
+const crew = client.work(
+  team,
+  (_, task) => new Promise(() => arrivals.emit(`task ${running.push(task)}`)),
+  { concurrency: 3 },
+);
+await Promise.all([
+  once(arrivals, "task 3"),
+  ...["a", "b", "c"].map((text) => client.send(team, text)),
+]);
 await crew.stop();
 assert.ok(running.every(({ signal }) => signal.aborted && signal.reason.code === "UNAVAILABLE"));
 
 const inbox = await client.mailboxCreate();
-await assert.rejects(client.receive(inbox, { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
+await assert.rejects(client.receive(inbox, { signal: AbortSignal.timeout(10) }), {
+  name: "TimeoutError",
+});
 await assert.rejects(client.receive(inbox, { timeoutMs: 10 }), { name: "RequestTimeout" });
 await client.send(inbox, '{"id": 9007199254740993}');
 assert.equal((await client.receive(inbox, DEADLINE)).json().id, 9007199254740993n);
@@ -93,7 +123,11 @@ assert.equal((await client.receive(inbox, DEADLINE)).json().id, 9007199254740993
 // The broker cuts a reply by its size with all headers, and the least urgent messages are missing then.
 const large = await client.mailboxCreate();
 await client.send(large, "first", { priority: "low" });
-await Promise.all(Array.from({ length: 300 }, () => client.send(large, "", { headers: { large: "x".repeat(15_000) } })));
+await Promise.all(
+  Array.from({ length: 300 }, () =>
+    client.send(large, "", { headers: { large: "x".repeat(15_000) } }),
+  ),
+);
 assert.equal((await client.watch(large).next()).value.text, "first");
 
 // A file can be any stream. One that breaks or stalls sends nothing, and `drain` waits for a running upload.
@@ -102,8 +136,14 @@ async function* pieces(failure) {
   for (let count = 0; count < 12; count++) yield "x".repeat(100_000);
   if (failure) throw failure;
 }
-await assert.rejects(client.sendFile(files, Readable.from(pieces(new Error("cut off")))), /cut off/);
-await assert.rejects(client.sendFile(files, new PassThrough(), { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
+await assert.rejects(
+  client.sendFile(files, Readable.from(pieces(new Error("cut off")))),
+  /cut off/,
+);
+await assert.rejects(
+  client.sendFile(files, new PassThrough(), { signal: AbortSignal.timeout(10) }),
+  { name: "TimeoutError" },
+);
 await assert.rejects(client.sendFile(files, { path: "report.pdf" }), /a file is a path/);
 await assert.rejects(client.send(files, new PassThrough()), /sendFile/);
 const uploading = await connect(undefined, DEADLINE);
@@ -113,7 +153,10 @@ assert.deepEqual(
   [1_200_000],
 );
 client.work(files, () => new FileResult(createReadStream("no-such-file")), { loadInput: false });
-await assert.rejects((await client.submit(files, "go")).result(DEADLINE), { name: "TaskFailed", text: /no-such-file/ });
+await assert.rejects((await client.submit(files, "go")).result(DEADLINE), {
+  name: "TaskFailed",
+  text: /no-such-file/,
+});
 
 // After a question, the function gets its file again. The events do not show the reference.
 const asking = await client.mailboxCreate();
@@ -143,12 +186,20 @@ assert.deepEqual([(await parent.result(DEADLINE)).length, (await parent.tree()).
 
 // WebCrypto is asynchronous. Calls that nobody awaits keep their order and their bytes, and `drain` waits for them.
 const logged = [];
-const logger = { warn() {}, error: (...parts) => logged.push(parts.map((part) => part?.stack ?? part).join(" ")) };
-const [sealing, opening] = [await connect(undefined, { key: KEY }), await connect(undefined, { key: KEY, logger })];
+const logger = {
+  warn() {},
+  error: (...parts) => logged.push(parts.map((part) => part?.stack ?? part).join(" ")),
+};
+const [sealing, opening] = [
+  await connect(undefined, { key: KEY }),
+  await connect(undefined, { key: KEY, logger }),
+];
 const sealed = await client.mailboxCreate();
 const buffer = new Uint8Array(200_000);
 const sizes = [200_000, 1, 100_000, 2, 3];
-const sending = sizes.map((size, index) => sealing.send(sealed, buffer.fill(index).subarray(0, size), { sealFor: "tester" }));
+const sending = sizes.map((size, index) =>
+  sealing.send(sealed, buffer.fill(index).subarray(0, size), { sealFor: "tester" }),
+);
 await sealing.drain();
 await Promise.all(sending);
 const stored = (await opening.query(sealed)).map(({ payload }) => [payload.length, payload[0]]);
@@ -157,18 +208,23 @@ assert.deepEqual(
   Array.from(sizes.entries(), ([index, size]) => [size, index]),
 );
 const [closed] = await client.query(sealed);
-for (const read of [() => closed.value, () => closed.text, () => closed.json()]) assert.throws(read, { code: "NOT_SEALED" });
+for (const read of [() => closed.value, () => closed.text, () => closed.json()])
+  assert.throws(read, { code: "NOT_SEALED" });
 
 // A wrong name of an option must not lead to plain text.
 await assert.rejects(opening.send(sealed, "x", { seal_for: "tester" }), /no option `seal_for`/);
 await assert.rejects(opening.query(sealed, { sealedOnly: true }), /no option `sealedOnly`/);
-assert.throws(() => opening.work(sealed, () => 1, { sealed_only: true }), /no option `sealed_only`/);
+assert.throws(
+  () => opening.work(sealed, () => 1, { sealed_only: true }),
+  /no option `sealed_only`/,
+);
 await assert.rejects(connect(undefined, { key: KEY.split("mq9key_")[1] }), /line 1 of `key`/);
 
 // The log has the place of an error, but not its text, even if the text looks like a place.
 const jobs = await client.mailboxCreate(undefined, { retryDelayMs: [0] });
 opening.work(jobs, function translate(text, { message }) {
-  if (message.deliveries < 3) throw new RangeError(message.deliveries === 1 ? text : `\n    at ${text}`);
+  if (message.deliveries < 3)
+    throw new RangeError(message.deliveries === 1 ? text : `\n    at ${text}`);
 });
 await (await opening.submit(jobs, "confidential", { sealFor: "tester" })).result(DEADLINE);
 assert.match(logged[0], /RangeError.*\n +at .*translate/);
@@ -187,7 +243,8 @@ opening.work(talk, (_, task) => {
   }
 });
 const parts = [];
-for await (const part of (await opening.submit(talk, "go", { sealFor: "tester" })).stream()) parts.push(part);
+for await (const part of (await opening.submit(talk, "go", { sealFor: "tester" })).stream())
+  parts.push(part);
 assert.equal(parts[0].text.length, parts[1].value);
 await Promise.all([opening.drain(), client.drain()]);
 
@@ -201,14 +258,19 @@ const silent = createServer((socket) => {
   });
 }).listen(0, "127.0.0.1");
 await once(silent, "listening");
-const closing = await connect(`127.0.0.1:${silent.address().port}`, { silenceMs: 200, connectTimeoutMs: 20_000 });
+const closing = await connect(`127.0.0.1:${silent.address().port}`, {
+  silenceMs: 200,
+  connectTimeoutMs: 20_000,
+});
 const unanswered = assert.rejects(closing.mailboxInfo("box", DEADLINE));
 await once(silent, "checked");
 await Promise.all([closing.close(), unanswered]);
 silent.close();
 
 const typo = 'import { connect } from "mq9"; (await connect()).work("no.such.box", () => 1);';
-const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", typo], { encoding: "utf8" });
+const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", typo], {
+  encoding: "utf8",
+});
 assert.equal(status, 1);
 assert.match(stderr, /MAILBOX_NOT_FOUND/);
 await import("./frames.js");

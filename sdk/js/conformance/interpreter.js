@@ -62,7 +62,8 @@ class Run {
   }
 
   #print(kind, path, value) {
-    if (kind === "key" || !this.#hasEnded) console.log(JSON.stringify([this.program.seed, this.#number, kind, path, value]));
+    if (kind === "key" || !this.#hasEnded)
+      console.log(JSON.stringify([this.program.seed, this.#number, kind, path, value]));
   }
 
   #observe(kind, path, value) {
@@ -86,10 +87,16 @@ class Run {
   async #call(node, signal) {
     try {
       const value = await this.#begin(node, signal);
-      this.#observe({ sleep: "other", signal: "signal", poll: "signal" }[node.kind] ?? "own", node.path, value);
+      this.#observe(
+        { sleep: "other", signal: "signal", poll: "signal" }[node.kind] ?? "own",
+        node.path,
+        value,
+      );
     } catch (failure) {
-      if (failure instanceof Overloaded) this.#observe("own", node.path, [failure.path, failure.token, failure.message]);
-      else if (isExpected(failure)) this.#observe("other", node.path, [failure.constructor.name, failure.message]);
+      if (failure instanceof Overloaded)
+        this.#observe("own", node.path, [failure.path, failure.token, failure.message]);
+      else if (isExpected(failure))
+        this.#observe("other", node.path, [failure.constructor.name, failure.message]);
       throw failure;
     }
   }
@@ -99,7 +106,8 @@ class Run {
     const work = async ({ key }) => {
       this.#print("key", path, key);
       await (kind === "gated" ? this.#gate : jitter());
-      if (["flaky", "retried"].includes(kind) && Math.random() < 0.5) throw new Overloaded(path, Math.random());
+      if (["flaky", "retried"].includes(kind) && Math.random() < 0.5)
+        throw new Overloaded(path, Math.random());
       return [path, Math.random()];
     };
     const calls = {
@@ -107,7 +115,8 @@ class Run {
       gated: () => task.step(name, work, { input: path }),
       closure: () => task.step(name, work),
       flaky: () => task.step(name, work),
-      retried: () => task.step(name, work, { input: path, attempts: 2, retryDelayMs: JITTER_MS / 2 }),
+      retried: () =>
+        task.step(name, work, { input: path, attempts: 2, retryDelayMs: JITTER_MS / 2 }),
       slow: () => task.step(name, work, { input: path, timeoutMs: JITTER_MS / 4 }),
       sleep: () => task.sleep(name, JITTER_MS * (1 + 2 * path.at(-1)), { signal }),
       signal: () => task.waitFor(name, { signal }),
@@ -161,7 +170,10 @@ class Run {
           await this.#decide(`${path}.${open.size}`, winner);
         }
       },
-      except: () => run(children[0]).catch((failure) => (isExpected(failure) ? run(children[1]) : Promise.reject(failure))),
+      except: () =>
+        run(children[0]).catch((failure) =>
+          isExpected(failure) ? run(children[1]) : Promise.reject(failure),
+        ),
       finally: () => run(children[0]).finally(() => this.#run(children[1])),
     };
     return blocks[kind]();
@@ -179,7 +191,9 @@ async function serve(client, address) {
   }
 }
 
-const client = await connect(url, { logger: process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} } });
+const client = await connect(url, {
+  logger: process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} },
+});
 client.busyMsMax = client.busyMs = client.lingerMs = 2 * JITTER_MS; // so that some waits suspend the task
 for (const address of addresses) serve(client, address);
 await text(process.stdin);

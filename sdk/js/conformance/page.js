@@ -15,7 +15,8 @@ async function main() {
   client.work(files, (_, { message }) => new FileResult(message.open()), { loadInput: false });
   const text = "large ".repeat(200_000);
   const copy = await client.submitFile(files.sendAddress, new Blob([text]), { sealFor: "tester" });
-  if ((await new Response(await copy.openResult()).text()) !== text) throw new Error("the copy of the file differs");
+  if ((await new Response(await copy.openResult()).text()) !== text)
+    throw new Error("the copy of the file differs");
   await client.drain();
   return result;
 }

@@ -24,7 +24,11 @@ async function start(work, options) {
 }
 
 async function until(task, waitingCode) {
-  for (const deadline = AbortSignal.timeout(DEADLINE.timeoutMs); ; await setTimeout(10, null, { signal: deadline })) {
+  for (
+    const deadline = AbortSignal.timeout(DEADLINE.timeoutMs);
+    ;
+    await setTimeout(10, null, { signal: deadline })
+  ) {
     const status = await task.status();
     assert.ok(!status.hasEnded, status.reason);
     if (status.waitingCode === waitingCode) return status;
@@ -59,7 +63,11 @@ describe("replay", { concurrency: true }, () => {
 
   test("I/O around sequential steps and before a fan-out is no ambiguity", async () => {
     await twice(async (task) => {
-      const helper = async () => [await setTimeout(1), await task.step("think", Math.random), await setTimeout(1)];
+      const helper = async () => [
+        await setTimeout(1),
+        await task.step("think", Math.random),
+        await setTimeout(1),
+      ];
       const results = [await helper(), await helper(), await helper()];
       return [results, await Promise.all([1, 2].map(() => task.step("think", Math.random)))];
     });
@@ -68,10 +76,14 @@ describe("replay", { concurrency: true }, () => {
   test("equal calls that only I/O orders pause, unless they have keys", async () => {
     const fanOut = (hasKeys) => (task, run) => {
       const write = (key) => task.step("write", () => key, hasKeys ? { key } : {});
-      return Promise.all([0, 1].map((key) => setTimeout((key + run) % 2 ? 1 : 50).then(() => write(key))));
+      return Promise.all(
+        [0, 1].map((key) => setTimeout((key + run) % 2 ? 1 : 50).then(() => write(key))),
+      );
     };
     assert.deepEqual(await twice(fanOut(true)), [0, 1]);
-    const { task } = await start((task, run) => fanOut(false)(task, run).then(() => Promise.reject(new RetryLater(0))));
+    const { task } = await start((task, run) =>
+      fanOut(false)(task, run).then(() => Promise.reject(new RetryLater(0))),
+    );
     assert.match((await until(task, "paused")).waiting, /cannot be told apart/);
   });
 
@@ -79,16 +91,24 @@ describe("replay", { concurrency: true }, () => {
     const missing = `missing.${Date.now()}`;
     const seen = await twice(async (task, run) => {
       if (run > 1) await client.mailboxCreate(missing, { existOk: true });
-      const failing = (failure) => task.step("try", () => (run > 1 ? "repeated" : Promise.reject(failure)));
+      const failing = (failure) =>
+        task.step("try", () => (run > 1 ? "repeated" : Promise.reject(failure)));
       const outcomes = await Promise.allSettled([
-        failing(new TypeError("fetch failed", { cause: Object.assign(new Error("reset"), { code: "ECONNRESET" }) })),
+        failing(
+          new TypeError("fetch failed", {
+            cause: Object.assign(new Error("reset"), { code: "ECONNRESET" }),
+          }),
+        ),
         failing({ status: 429 }),
         task.call(missing, "help", { name: "help" }),
         task.waitFor("never", { signal: AbortSignal.timeout(100) }),
-        task.step("long", () => setTimeout(200).then(() => Promise.reject(new TaskFailed("no", "rejected")))),
+        task.step("long", () =>
+          setTimeout(200).then(() => Promise.reject(new TaskFailed("no", "rejected"))),
+        ),
       ]);
       return outcomes.map(
-        ({ reason }) => `${reason.constructor.name} ${reason.cause?.code ?? reason.status ?? reason.state ?? reason.name}`,
+        ({ reason }) =>
+          `${reason.constructor.name} ${reason.cause?.code ?? reason.status ?? reason.state ?? reason.name}`,
       );
     });
     assert.deepEqual(seen, [
@@ -107,7 +127,10 @@ describe("replay", { concurrency: true }, () => {
       const turn = new Promise((resolve) => {
         release = resolve;
       });
-      const [{ reason }] = await Promise.allSettled([ship, turn.then(() => task.step("mail", () => "sent"))]);
+      const [{ reason }] = await Promise.allSettled([
+        ship,
+        turn.then(() => task.step("mail", () => "sent")),
+      ]);
       if (reason && refunds) await task.step("refund", () => "refunded");
       if (reason) throw reason;
       return run;
@@ -151,11 +174,22 @@ describe("replay", { concurrency: true }, () => {
       balance = 5;
       password = "secret";
     }
-    const data = { ids: new Set([1]), prices: new Map([["lamp", Number.NaN]]), deep: [[[[[[[[1]]]]]]]] };
-    const failure = Object.assign(new Error("declined"), { data, account: new Account(), body: "x".repeat(300_000) });
+    const data = {
+      ids: new Set([1]),
+      prices: new Map([["lamp", Number.NaN]]),
+      deep: [[[[[[[[1]]]]]]]],
+    };
+    const failure = Object.assign(new Error("declined"), {
+      data,
+      account: new Account(),
+      body: "x".repeat(300_000),
+    });
     const json = JSON.stringify(storedError(failure));
     const error = restoredError(JSON.parse(json));
-    assert.deepEqual([error.data, error.account.balance, json.includes("secret")], [data, 5, false]);
+    assert.deepEqual(
+      [error.data, error.account.balance, json.includes("secret")],
+      [data, 5, false],
+    );
     assert.throws(() => error.body?.includes("x"), /lacks this value/);
     assert.match(inspect(error) + JSON.stringify(error), /declined/);
   });
@@ -172,11 +206,15 @@ describe("replay", { concurrency: true }, () => {
       });
       while (!isStopped) await task.step("work", () => setTimeout(10));
       const { signal } = new AbortController();
-      return Promise.race([task.ask("Approve?", { name: "approval" }), task.call(other, "", { name: "check", signal })]);
+      return Promise.race([
+        task.ask("Approve?", { name: "approval" }),
+        task.call(other, "", { name: "check", signal }),
+      ]);
     });
     const task = await quick.submit(box, "go");
     for await (const { kind, value } of task.stream({ questions: true, ...DEADLINE })) {
-      if (kind === "question" && value.value === "Stop?") await task.answer(true, { question: value.id });
+      if (kind === "question" && value.value === "Stop?")
+        await task.answer(true, { question: value.id });
       else if (kind === "question") quick.work(other, () => "checked");
     }
     assert.equal(await task.result(DEADLINE), "checked");
@@ -196,14 +234,17 @@ describe("replay", { concurrency: true }, () => {
     await once(server.listen(0, "127.0.0.1"), "listening");
     context.after(() => server.close());
     const read = async () => (await fetch(`http://127.0.0.1:${server.address().port}`)).text();
-    const { task } = await start(async (task) => task.waitFor(await Promise.race([read(), task.waitFor("stop")])));
+    const { task } = await start(async (task) =>
+      task.waitFor(await Promise.race([read(), task.waitFor("stop")])),
+    );
     await until(task, "signal");
     await task.signal("page");
     assert.equal(await task.result(DEADLINE), true);
   });
 
   test("of two waits that end without a worker, the earlier one wins", async () => {
-    const order = (task) => Promise.race([task.sleep("deadline", DAY_MS), task.waitFor("expired"), task.waitFor("paid")]);
+    const order = (task) =>
+      Promise.race([task.sleep("deadline", DAY_MS), task.waitFor("expired"), task.waitFor("paid")]);
     const { box, worker, task } = await start(order);
     await until(task, "signal");
     await worker.drain();
@@ -218,7 +259,8 @@ describe("replay", { concurrency: true }, () => {
     const effects = [];
     const release = (extra, read) => async (task) => {
       await task.onAbort("refund", () => effects.push("refund"));
-      const charge = (name) => task.step(`charge ${name}`, () => effects.push(name), { input: { name, ...extra } });
+      const charge = (name) =>
+        task.step(`charge ${name}`, () => effects.push(name), { input: { name, ...extra } });
       read(await Promise.all(["ann", "bob"].map(charge)));
       return task.waitFor("booked");
     };
@@ -238,9 +280,15 @@ describe("replay", { concurrency: true }, () => {
   test("a long task continues in its worker without a replay", async () => {
     const [out, echo] = [await client.mailboxCreate(), await client.mailboxCreate()];
     const { task } = await start(async (task, run) => {
-      await Promise.all(Array.from({ length: 150 }, (_, input) => task.step("read", () => input, { input })));
+      await Promise.all(
+        Array.from({ length: 150 }, (_, input) => task.step("read", () => input, { input })),
+      );
       task.send(out, "once");
-      const values = [await task.waitFor("go"), await task.ask("Sure?"), await task.call(echo, "child")];
+      const values = [
+        await task.waitFor("go"),
+        await task.ask("Sure?"),
+        await task.call(echo, "child"),
+      ];
       await task.sleep("pause", 100);
       return [...values, await task.ask("Sure?"), run];
     });
@@ -262,7 +310,10 @@ describe("replay", { concurrency: true }, () => {
       await task.waitFor("reply", { timeoutMs: 1 });
     });
     await task.result(DEADLINE);
-    assert.match((await task.steps()).find(({ kind }) => kind === "warning").error, /an earlier `waitFor` is open/);
+    assert.match(
+      (await task.steps()).find(({ kind }) => kind === "warning").error,
+      /an earlier `waitFor` is open/,
+    );
   });
 
   test("a loop frees its journal, and keeps its first steps, an open wait and its clean-up", async () => {

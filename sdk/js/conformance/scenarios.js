@@ -9,7 +9,10 @@ export function replayScenario({ rows = [], runs }) {
   const task = { rows: rows.map((row) => newRow(row.kind, row, row)), floor: 0, retriedAt: 0 };
   return runs.map((run) => {
     if (run.retried) task.retriedAt = task.rows.length;
-    const replay = new Replay(new Journal(structuredClone(task.rows), task.floor, task.retriedAt), run);
+    const replay = new Replay(
+      new Journal(structuredClone(task.rows), task.floor, task.retriedAt),
+      run,
+    );
     const actions = operations(task, replay);
     return run.script.map((operation) => {
       try {
@@ -27,7 +30,9 @@ function operations(task, replay) {
   const calls = {};
   const label = (call) => Object.keys(calls).find((name) => calls[name] === call);
   const write = (kind = "calls", value = null) => {
-    task.rows.push(newRow(kind, {}, { value, order: replay.takeEvents(), number: task.rows.length + 1 }));
+    task.rows.push(
+      newRow(kind, {}, { value, order: replay.takeEvents(), number: task.rows.length + 1 }),
+    );
     return task.rows.at(-1);
   };
   return {
@@ -40,7 +45,9 @@ function operations(task, replay) {
       const call = replay.toDeliver();
       if (call) return [`deliver ${label(call)}=${call.record.rows.at(-1).value}`];
       const executed = replay.toExecute().map((each) => `execute ${label(each)}`);
-      return executed.length || replay.patienceMs() === undefined ? executed : [`wait ${replay.patienceMs()}`];
+      return executed.length || replay.patienceMs() === undefined
+        ? executed
+        : [`wait ${replay.patienceMs()}`];
     },
     end(operation) {
       const call = calls[operation.call];

@@ -15,20 +15,36 @@ for (const crashAfterEachStep of [false, true]) {
     return model().repeat(10_000); // it becomes an object
   };
   const research = async (topic, task) => {
-    const drafts = await Promise.all(["a", "b"].map((input) => task.step("draft", write, { input })));
+    const drafts = await Promise.all(
+      ["a", "b"].map((input) => task.step("draft", write, { input })),
+    );
     counts.outside += 1;
     const review = await task.call("Reviewer", drafts[0].slice(0, 20), { name: "review" });
     const isApproved = await task.ask(model(), { name: "approval", type: "boolean" });
     await task.step("mail", (step) => step.send("outbox", { topic }));
     await task.sleep("follow-up", DAY_MS);
     const late = await task.ask("More?", { timeoutMs: DAY_MS, default: "no" });
-    return [review, isApproved, late, await task.waitFor("paid"), await task.waitFor("paid", { timeoutMs: DAY_MS })];
+    return [
+      review,
+      isApproved,
+      late,
+      await task.waitFor("paid"),
+      await task.waitFor("paid", { timeoutMs: DAY_MS }),
+    ];
   };
-  const script = { answers: { approval: true }, subtasks: { Reviewer: "good" }, signals: { paid: 5 }, crashAfterEachStep };
+  const script = {
+    answers: { approval: true },
+    subtasks: { Reviewer: "good" },
+    signals: { paid: 5 },
+    crashAfterEachStep,
+  };
   const outcome = await simulate(research, "bees", script);
   assert.deepEqual(outcome.result, ["good", true, "no", 5, null]);
   assert.deepEqual(outcome.sent, [{ address: "outbox", value: { topic: "bees" } }]);
-  assert.deepEqual([outcome.subtasks.length, outcome.output, Math.round(outcome.elapsedMs / DAY_MS)], [1, [".", "."], 3]);
+  assert.deepEqual(
+    [outcome.subtasks.length, outcome.output, Math.round(outcome.elapsedMs / DAY_MS)],
+    [1, [".", "."], 3],
+  );
   assert.equal(counts.model, 2);
   assert.ok(counts.outside >= outcome.runs - 1 && outcome.runs >= (crashAfterEachStep ? 7 : 5));
 }
@@ -36,7 +52,9 @@ for (const crashAfterEachStep of [false, true]) {
 // No `catch` gets the end of a durable run, and a branch that is not awaited yet does not end the process.
 const caught = [];
 const twoWaits = async (_, task) => {
-  const [one, two] = [1, 2].map(async (days) => task.sleep("wait", days * DAY_MS).catch((failure) => caught.push(failure)));
+  const [one, two] = [1, 2].map(async (days) =>
+    task.sleep("wait", days * DAY_MS).catch((failure) => caught.push(failure)),
+  );
   const three = (async () => task.sleep("other", DAY_MS))();
   await one;
   await two;
@@ -53,13 +71,20 @@ const trip = async (_, task) => {
   await task.call("Airline", "Paris");
 };
 const full = () => Promise.reject(new TaskFailed("no seat"));
-const failed = await simulate(trip, "go", { subtasks: { Airline: full }, crashAfterEachStep: true });
+const failed = await simulate(trip, "go", {
+  subtasks: { Airline: full },
+  crashAfterEachStep: true,
+});
 assert.deepEqual([failed.state, undone], ["failed", ["1970-01-01T00:00:00.000Z"]]);
 assert.match(failed.reason, /no seat/);
 
 // The description of a Capability stands for the address.
-const routed = (_, task) => task.call(new Capability("Book a  flight", { tags: ["eu"] }), "Paris", { name: "flight" });
-assert.equal((await simulate(routed, "go", { subtasks: { "Book a flight": "booked" } })).result, "booked");
+const routed = (_, task) =>
+  task.call(new Capability("Book a  flight", { tags: ["eu"] }), "Paris", { name: "flight" });
+assert.equal(
+  (await simulate(routed, "go", { subtasks: { "Book a flight": "booked" } })).result,
+  "booked",
+);
 
 // An answer that is only tested is a yes or a no. An unclear one reopens the question.
 const approvals = [
@@ -77,9 +102,11 @@ const approvals = [
     return isApproved ? "paid" : "refused";
   },
 ];
-const resultOf = async (work, ...given) => (await simulate(work, 5, { answers: { "Refund 5?": () => given.shift() } })).result;
+const resultOf = async (work, ...given) =>
+  (await simulate(work, 5, { answers: { "Refund 5?": () => given.shift() } })).result;
 for (const work of approvals) {
-  for (const no of ["no", " No.\r\n", false, { approved: false }]) assert.equal(await resultOf(work, no), "refused");
+  for (const no of ["no", " No.\r\n", false, { approved: false }])
+    assert.equal(await resultOf(work, no), "refused");
   assert.equal(await resultOf(work, "yes"), "paid");
   assert.equal(await resultOf(work, "why?", "no"), "refused");
 }

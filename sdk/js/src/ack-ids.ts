@@ -20,11 +20,15 @@ export class AckIds {
   constructor(private readonly ids: IdSource) {}
 
   /** Call `send` with the headers for this request. */
-  async withId(body: Uint8Array, send: (headers: Record<string, string>) => Promise<unknown>): Promise<void> {
+  async withId(
+    body: Uint8Array,
+    send: (headers: Record<string, string>) => Promise<unknown>,
+  ): Promise<void> {
     const key = decoder.decode(body);
     const id = this.#unanswered.get(key) ?? this.ids.next();
     this.#unanswered.set(key, id);
-    if (this.#unanswered.size > UNANSWERED_MAX) this.#unanswered.delete(this.#unanswered.keys().next().value as string);
+    if (this.#unanswered.size > UNANSWERED_MAX)
+      this.#unanswered.delete(this.#unanswered.keys().next().value as string);
     try {
       await send({ "mq9-msg-id": id });
     } catch (failure) {

@@ -46,7 +46,10 @@ export class AckSender {
   /** Acknowledge a handled message. If the caller will `wait`, it needs a reply. Returns false if the message is lost. */
   add(message: Message, needsReply: boolean): boolean {
     const { inflight, client } = this;
-    const outcome = needsReply || this.#isFinishing.isSet ? "" : inflight.outcomeOf(message.msgId, client.generation, nowS());
+    const outcome =
+      needsReply || this.#isFinishing.isSet
+        ? ""
+        : inflight.outcomeOf(message.msgId, client.generation, nowS());
     if (!inflight.onHandled(message, nowS())) return false;
     if (outcome && client.report(outcome)) {
       inflight.onReported(message);
@@ -116,9 +119,14 @@ export class AckSender {
       await this.#confirm(leftMs());
       while (await this.#sendBatch(leftMs()));
     } catch (failure) {
-      this.client.logger.warn(`the last acknowledgements have no reply, so messages may come again: ${failure}`);
+      this.client.logger.warn(
+        `the last acknowledgements have no reply, so messages may come again: ${failure}`,
+      );
     }
-    this.#settle([...this.#waiters.keys()], unavailable("the consumer ended before the acknowledgement"));
+    this.#settle(
+      [...this.#waiters.keys()],
+      unavailable("the consumer ended before the acknowledgement"),
+    );
   }
 
   /** Wait until the acknowledgements without a reply are durable. Those that are not confirmed are pending again. */
@@ -131,7 +139,8 @@ export class AckSender {
     const msgIds = messages.map(({ msgId }) => msgId);
     const leases = msgIds.map((msgId) => inflight.leaseOf(msgId) as Lease);
     // A broker that was restarted replies too, but knows nothing of these deliveries.
-    const isSameConnection = () => leases.every(({ generation }) => generation === client.generation);
+    const isSameConnection = () =>
+      leases.every(({ generation }) => generation === client.generation);
     try {
       if (!leases[0] || !isSameConnection()) return;
       await client.ack(leases[0].mailAddress, leases[0].groupName, msgIds, { timeoutMs });
@@ -146,8 +155,12 @@ export class AckSender {
   /** Acknowledge what is handled; false if that is nothing. Throws an error if a retry may help. */
   async #sendBatch(timeoutMs?: number): Promise<boolean> {
     if (this.#mustConfirm) await this.#confirm(timeoutMs ?? CONFIRM_TIMEOUT_MS);
-    const batches = this.#unanswered.length ? this.#unanswered.splice(0) : [...this.inflight.pendingAcks()];
-    const results = await Promise.allSettled(batches.map(([lease, messages]) => this.#acknowledge(lease, messages, timeoutMs)));
+    const batches = this.#unanswered.length
+      ? this.#unanswered.splice(0)
+      : [...this.inflight.pendingAcks()];
+    const results = await Promise.allSettled(
+      batches.map(([lease, messages]) => this.#acknowledge(lease, messages, timeoutMs)),
+    );
     for (const result of results) {
       if (result.status === "rejected") throw result.reason;
     }
@@ -160,12 +173,17 @@ export class AckSender {
     const msgIds = messages.map((message) => message.msgId);
     let result: boolean | Mq9Error = true;
     try {
-      await this.client.ack(lease.mailAddress, lease.groupName, msgIds, { fence: lease.fence || undefined, timeoutMs });
+      await this.client.ack(lease.mailAddress, lease.groupName, msgIds, {
+        fence: lease.fence || undefined,
+        timeoutMs,
+      });
     } catch (failure) {
       if (failure instanceof DeliveryLost) {
         if (messages.length > 1) {
           // Some of them may still be leased.
-          await Promise.all(messages.map((message) => this.#acknowledge(lease, [message], timeoutMs)));
+          await Promise.all(
+            messages.map((message) => this.#acknowledge(lease, [message], timeoutMs)),
+          );
           return;
         }
         const [message] = messages as [Message];

@@ -24,7 +24,8 @@ export async function ownKey(logger: Logger): Promise<string> {
   } catch (failure) {
     if (failure instanceof Mq9Error) throw failure;
     if (!hasWarned) {
-      const effect = "the mailboxes of new agents have no owner, so every client can read them, because there is no agent key";
+      const effect =
+        "the mailboxes of new agents have no owner, so every client can read them, because there is no agent key";
       const advice = `Set ${KEY_VARIABLE}, or the option \`key\`, to the same secret text for all programs that run these agents`;
       logger.warn(`${effect}: ${describe(failure)}. ${advice}`);
     }
@@ -52,7 +53,8 @@ async function fileKey(node: Node): Promise<string> {
   const folder = node.path.dirname(file);
   const known = await readKey(node, file);
   if (known) return known;
-  if (await isTemporary(node, folder)) throw new Error(`${folder} does not outlive this container or machine`);
+  if (await isTemporary(node, folder))
+    throw new Error(`${folder} does not outlive this container or machine`);
   await node.fs.mkdir(folder, { recursive: true });
   const draft = `${file}.${randomHex(8)}`;
   try {
@@ -84,7 +86,9 @@ function hasCode(failure: unknown, code: string): boolean {
 
 /** Whether a folder, which may not exist yet, ends with the container or the machine. Only Linux says so. */
 async function isTemporary({ fs, path }: Node, folder: string): Promise<boolean> {
-  const mounts = decodeText(await fs.readFile("/proc/self/mountinfo").catch(() => new Uint8Array()));
+  const mounts = decodeText(
+    await fs.readFile("/proc/self/mountinfo").catch(() => new Uint8Array()),
+  );
   const kinds = new Map<string, string>();
   for (const mount of mounts.split("\n").filter(Boolean)) {
     const [place = "", source = ""] = mount.split(" - ");
@@ -95,6 +99,7 @@ async function isTemporary({ fs, path }: Node, folder: string): Promise<boolean>
     real = await fs.realpath(existing).catch(() => undefined);
     existing = real ?? path.dirname(existing);
   }
-  while (!kinds.has(existing) && existing !== path.dirname(existing)) existing = path.dirname(existing);
+  while (!kinds.has(existing) && existing !== path.dirname(existing))
+    existing = path.dirname(existing);
   return TEMPORARY.includes(kinds.get(existing) ?? "");
 }

@@ -1,7 +1,14 @@
 /** Finds or creates the mailbox of an agent, and knows the owner tokens of the agents that this program runs. */
 
 import { KEY_VARIABLE, ownKey } from "./agent-key.js";
-import { ADDRESS_BYTES_MAX, addressOf, cleanName, earlierAddress, hashedAddress, ownerToken } from "./agent-names.js";
+import {
+  ADDRESS_BYTES_MAX,
+  addressOf,
+  cleanName,
+  earlierAddress,
+  hashedAddress,
+  ownerToken,
+} from "./agent-names.js";
 import type { Client } from "./client.js";
 import { AlreadyExists, Forbidden, NotFound } from "./errors.js";
 import { type MailboxInfo, publicAddress } from "./message.js";
@@ -13,7 +20,10 @@ const RETRY_DELAY_MS = [1, 2, 5, 10, 30, 60, 120, 300].map((seconds) => seconds 
 function deadLetterAddress(address: string): string {
   const target = publicAddress(address);
   const dead = `${target}.dead`;
-  return (dead.length > ADDRESS_BYTES_MAX ? `${hashedAddress(target)}.dead` : dead) + address.slice(target.length);
+  return (
+    (dead.length > ADDRESS_BYTES_MAX ? `${hashedAddress(target)}.dead` : dead) +
+    address.slice(target.length)
+  );
 }
 
 /**
@@ -80,14 +90,18 @@ export class AgentMailbox {
   async open(): Promise<string> {
     this.key ??= await ownKey(this.client.logger);
     // Nobody else would choose the second one.
-    const [first, own] = this.chosen ? [this.chosen, this.chosen] : [addressOf(this.#name), hashedAddress(this.#name)];
+    const [first, own] = this.chosen
+      ? [this.chosen, this.chosen]
+      : [addressOf(this.#name), hashedAddress(this.#name)];
     const found = await this.#find([first, own]);
     if (found) {
       this.#warnIfPublic(found);
       return this.#create(this.client.ownAgents.complete(found));
     }
     try {
-      return await (this.#isTaken ? this.#create(this.#withToken(own)) : this.#createFirst(first, own));
+      return await (this.#isTaken
+        ? this.#create(this.#withToken(own))
+        : this.#createFirst(first, own));
     } catch (failure) {
       if (!(failure instanceof AlreadyExists)) throw failure;
       const reason = `the mailbox of the agent ${JSON.stringify(this.#name)} belongs to another agent key (${failure.text})`;
@@ -122,7 +136,9 @@ export class AgentMailbox {
   }
 
   #withToken(address: string): string {
-    return this.key && !address.includes("~") ? `${address}~${ownerToken(this.key, address)}` : address;
+    return this.key && !address.includes("~")
+      ? `${address}~${ownerToken(this.key, address)}`
+      : address;
   }
 
   async #info(address: string): Promise<MailboxInfo | undefined> {
@@ -148,6 +164,8 @@ export class AgentMailbox {
   #warnIfPublic(address: string): void {
     if (!this.key || address.includes("~") || this.client.needsCredentials) return;
     const effect = `every client can read the mailbox ${address} of the agent ${this.#name}, because it has no owner`;
-    this.client.logger.warn(`${effect}. To make it private, remove it when it is empty, and start the agent again`);
+    this.client.logger.warn(
+      `${effect}. To make it private, remove it when it is empty, and start the agent again`,
+    );
   }
 }

@@ -67,7 +67,14 @@ export class Agent {
     this.address = publicAddress(mailbox || addressOf(name));
     this.#mailbox = new AgentMailbox(client, name, mailbox, key);
     this.#settings = settingsFields(settings);
-    this.#card = { instance: randomHex(8), program: programName(), ...card, name, heartbeat: SILENCE_S, ttl: TTL_S };
+    this.#card = {
+      instance: randomHex(8),
+      program: programName(),
+      ...card,
+      name,
+      heartbeat: SILENCE_S,
+      ttl: TTL_S,
+    };
     if (description) this.#card.description = description;
   }
 
@@ -85,11 +92,14 @@ export class Agent {
     this.heartbeats.remove(this);
     try {
       await this.#registering?.catch(() => {}); // its caller gets the error
-      if (this.#isTracked || (await this.#isOnlyInstance())) await this.client.command("AGENT.UNREGISTER", [], this.#identity);
+      if (this.#isTracked || (await this.#isOnlyInstance()))
+        await this.client.command("AGENT.UNREGISTER", [], this.#identity);
     } catch (failure) {
       if (failure instanceof NotFound) return; // a repeated request does not find the agent any more
       this.heartbeats.replaceLease();
-      this.client.logger.warn(`agent ${this.name} is not unregistered, and expires later: ${failure}`);
+      this.client.logger.warn(
+        `agent ${this.name} is not unregistered, and expires later: ${failure}`,
+      );
     }
   }
 
@@ -106,7 +116,9 @@ export class Agent {
       await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
     }
     try {
-      const reply = await this.#attach((options) => this.client.register({ ...this.#card, mailbox: this.#complete }, options));
+      const reply = await this.#attach((options) =>
+        this.client.register({ ...this.#card, mailbox: this.#complete }, options),
+      );
       this.#isTracked = "instances" in reply;
       this.#warnOf(reply.other_programs?.[0]);
     } catch (failure) {
@@ -131,7 +143,9 @@ export class Agent {
   async #isOnlyInstance(): Promise<boolean> {
     const fields = { name: this.name.endsWith("*") ? `${this.name}*` : this.name }; // a star at the end stands for any text
     const { agents } = await this.client.command("AGENT.DISCOVER", [], fields);
-    return agents.some(({ revision, instance }: Fields) => revision === 1 && instance === this.#card.instance);
+    return agents.some(
+      ({ revision, instance }: Fields) => revision === 1 && instance === this.#card.instance,
+    );
   }
 
   /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */

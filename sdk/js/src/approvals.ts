@@ -8,7 +8,8 @@ const YES = /^(yes|y|true|approved?|accept(ed)?|allow)[.!]*$/i;
 const NO = /^(no|n|false|deny|denied|reject(ed)?|refused?|declined?)[.!]*$/i;
 const CONSENT_FIELDS = ["approved", "approve"];
 
-const CALL = /await\s+[\w$]+(?:\(\))?\.ask\(\s*(["'`])((?:(?!\1)[^\\])*)\1\s*(?:,\s*\{[^{}]*\}\s*)?,?\s*\)/g;
+const CALL =
+  /await\s+[\w$]+(?:\(\))?\.ask\(\s*(["'`])((?:(?!\1)[^\\])*)\1\s*(?:,\s*\{[^{}]*\}\s*)?,?\s*\)/g;
 const DECLARATION = /\b(?:const|let|var)\s+(\w+)\s*=\s*$/;
 const GROUP_START = /(?<=(?:[!(]|\s=|=>|\breturn)\s*)\(\s*$/;
 /** What stands before and after an expression that is only tested. */
@@ -21,7 +22,9 @@ const TESTS = [
 /** Undefined if the answer is neither a clear yes nor a clear no. */
 export function consentIn(answer: unknown): boolean | undefined {
   if (typeof answer !== "object" || answer === null) return meaningOf(answer);
-  const meanings = Object.entries(answer).flatMap(([name, word]) => (CONSENT_FIELDS.includes(name) ? [meaningOf(word)] : []));
+  const meanings = Object.entries(answer).flatMap(([name, word]) =>
+    CONSENT_FIELDS.includes(name) ? [meaningOf(word)] : [],
+  );
   return new Set(meanings).size === 1 ? meanings[0] : undefined;
 }
 
@@ -33,7 +36,9 @@ function meaningOf(word: unknown): boolean | undefined {
 
 /** Whether the function with this source asks this question, and uses the answer only as a condition. */
 export function onlyTests(source: string, question: unknown): boolean {
-  const calls = [...source.matchAll(CALL)].filter(([, , literal = ""]) => canBecome(literal, question));
+  const calls = [...source.matchAll(CALL)].filter(([, , literal = ""]) =>
+    canBecome(literal, question),
+  );
   return calls.length > 0 && calls.every((call) => isCondition(...around(source, call)));
 }
 

@@ -16,7 +16,8 @@ const REF_BYTES = 6; // JSON keeps such a number exactly in every language
 
 /** See `RunningTask.ask`. */
 export async function ask(run: Run, given: unknown, options: AskOptions): Promise<unknown> {
-  if (!run.link.current.task) throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
+  if (!run.link.current.task)
+    throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
   const question = jsonCopy(given, "question"); // as the next run finds it
   const fields = askFields(options, Boolean(run.link.seal));
   run.beginWait("ask");
@@ -25,7 +26,8 @@ export async function ask(run: Run, given: unknown, options: AskOptions): Promis
   for (;;) {
     const { call, value } = await run.perform(described, {
       signal: options.signal,
-      look: async (call) => run.snapshot.answerTo(recordOf(call).began) && run.link.current.createTimeMs,
+      look: async (call) =>
+        run.snapshot.answerTo(recordOf(call).began) && run.link.current.createTimeMs,
       execute: (call) => execute(run, call, asking),
       outcome: async (call) => ({ call, value: await run.value(lastRowOf(call)) }),
     });
@@ -33,8 +35,15 @@ export async function ask(run: Run, given: unknown, options: AskOptions): Promis
     if (answer !== undefined) return answer;
     // Ask again, without taking the place of a later question. Format 1 has the next answer under the same key.
     const { began, isByName } = recordOf(call);
-    const hasNext = isByName && run.replay.journal.records.some((each) => !each.isClaimed && isSame(each.began, began));
-    described = { kind: "answer", name: call.name, input: hasNext ? began.key : run.digest(began.key), keyed: true };
+    const hasNext =
+      isByName &&
+      run.replay.journal.records.some((each) => !each.isClaimed && isSame(each.began, began));
+    described = {
+      kind: "answer",
+      name: call.name,
+      input: hasNext ? began.key : run.digest(began.key),
+      keyed: true,
+    };
   }
 }
 
@@ -63,9 +72,16 @@ async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   }
   await run.beginNewWork();
   const identity = run.isDurable ? began : unnamedQuestion(run.link.first.sealedId, question);
-  const asked: Asked = { question, row: newRow("answer", identity, { ref: nextRef(run, snapshot) }), untilMs: 0, fields };
-  if (run.isDurable && !run.link.seal) asked.key = run.stableKey({ ...began, name: `${began.id} ${began.name}` });
-  if (run.isDurable && fields?.timeout_ms) keepDeadline(asked, fields, { nowMs: run.store.nowMs(), snapshot });
+  const asked: Asked = {
+    question,
+    row: newRow("answer", identity, { ref: nextRef(run, snapshot) }),
+    untilMs: 0,
+    fields,
+  };
+  if (run.isDurable && !run.link.seal)
+    asked.key = run.stableKey({ ...began, name: `${began.id} ${began.name}` });
+  if (run.isDurable && fields?.timeout_ms)
+    keepDeadline(asked, fields, { nowMs: run.store.nowMs(), snapshot });
   return run.waits.wait({ question: asked }, undefined, options.signal);
 }
 
@@ -92,7 +108,8 @@ function asUsed({ link }: Run, question: unknown, answer: unknown): unknown {
 
 function callFields(run: Run, question: unknown, name?: string): CallFields {
   const input = run.digest(inputJson(question));
-  if (name === undefined) return { kind: "answer", name: run.storedName("question"), input, exact: true };
+  if (name === undefined)
+    return { kind: "answer", name: run.storedName("question"), input, exact: true };
   checkName(name, "ask");
   run.becomeDurable();
   return { kind: "answer", name: run.storedName(name), input, placed: true };
@@ -105,7 +122,11 @@ function nextRef(run: Run, snapshot: Snapshot): number {
 }
 
 /** A question that another wait has interrupted keeps its deadline. */
-function keepDeadline(asked: Asked, fields: Fields, { nowMs, snapshot }: { nowMs: number; snapshot: Snapshot }): void {
+function keepDeadline(
+  asked: Asked,
+  fields: Fields,
+  { nowMs, snapshot }: { nowMs: number; snapshot: Snapshot },
+): void {
   const earlier = snapshot.interrupted;
   asked.untilMs = nowMs + fields.timeout_ms;
   if (!earlier?.untilMs || earlier.row.name !== asked.row.name) return;

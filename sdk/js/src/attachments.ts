@@ -26,7 +26,8 @@ export class Parcel {
   /** `name` is what an error calls the value. */
   constructor(value: unknown, name: string) {
     const isBytes = bytesOf(value) || value instanceof Blob || isLocalFile(value);
-    const isPlain = typeof value !== "object" || isBytes || value instanceof Mailbox || value instanceof String;
+    const isPlain =
+      typeof value !== "object" || isBytes || value instanceof Mailbox || value instanceof String;
     const writeFile = (file: object) => {
       this.#places.push(file);
       return PLACE;
@@ -39,27 +40,44 @@ export class Parcel {
   }
 
   /** Upload the files in the fields. A received one stays where it is, unless only one of its two tasks is sealed. */
-  async store(isSealed: boolean, upload: (source: FileSource) => Promise<Reference>): Promise<Stored> {
+  async store(
+    isSealed: boolean,
+    upload: (source: FileSource) => Promise<Reference>,
+  ): Promise<Stored> {
     const files = new Map(
-      this.#places.map((item) => [item, item instanceof Blob ? new Attachment(item) : (item as Attachment)]),
+      this.#places.map((item) => [
+        item,
+        item instanceof Blob ? new Attachment(item) : (item as Attachment),
+      ]),
     );
     const references = new Map<unknown, Reference>();
     try {
       const count = new Set([...files.values()].map((file) => file.reference?.id ?? file)).size;
-      if (count > FILES_MAX) throw invalidRequest(`a value can contain up to ${FILES_MAX} files, not ${count}`);
+      if (count > FILES_MAX)
+        throw invalidRequest(`a value can contain up to ${FILES_MAX} files, not ${count}`);
       for (const [item, { reference, source, name, mediaType }] of files) {
-        const stored = reference && Boolean(reference.key) === isSealed ? reference : await upload(source);
+        const stored =
+          reference && Boolean(reference.key) === isSealed ? reference : await upload(source);
         const labels = { name: name || undefined, media_type: mediaType || undefined };
-        references.set(item, { ...stored, type: undefined, key: stored.key || undefined, ...labels });
+        references.set(item, {
+          ...stored,
+          type: undefined,
+          key: stored.key || undefined,
+          ...labels,
+        });
       }
     } finally {
       for (const { source } of files.values()) discard(source);
     }
     const fill = (write: (reference: Reference) => unknown) => {
-      const texts = this.#places.map((item) => encodeJson(write(references.get(item) as Reference), "")).values();
+      const texts = this.#places
+        .map((item) => encodeJson(write(references.get(item) as Reference), ""))
+        .values();
       return (this.value as Json).text.replaceAll(PLACE, () => texts.next().value as string);
     };
-    const entries = new Set([...references.values()].map(({ id, parts, mailbox }) => `${id} ${parts} ${mailbox}`));
+    const entries = new Set(
+      [...references.values()].map(({ id, parts, mailbox }) => `${id} ${parts} ${mailbox}`),
+    );
     return {
       value: new Json(fill((reference) => referenceFields(reference)[0])),
       headers: { [FILES]: [...entries].join(",") },

@@ -39,7 +39,9 @@ interface Runtime {
   process?: {
     versions?: Record<string, string>;
     nextTick(call: () => void): void;
-    getBuiltinModule?(name: string): { promiseHooks?: { createHook(hooks: object): unknown } } | undefined;
+    getBuiltinModule?(
+      name: string,
+    ): { promiseHooks?: { createHook(hooks: object): unknown } } | undefined;
   };
 }
 
@@ -53,7 +55,13 @@ const hooks = {
   init(promise: Traced, awaits?: Traced): void {
     if (!current) return;
     const creator = awaits ? undefined : captureCreator();
-    promise[TRACE] = { origin: current, awaits, awaitsBefore: awaits ? NO_LEAF : awaitCount, isLeaf: false, creator };
+    promise[TRACE] = {
+      origin: current,
+      awaits,
+      awaitsBefore: awaits ? NO_LEAF : awaitCount,
+      isLeaf: false,
+      creator,
+    };
     if (!awaits) return;
     const awaited = awaits[TRACE];
     if (awaited?.awaitsBefore === awaitCount) setLeaf(awaited, true);
@@ -65,7 +73,10 @@ const hooks = {
     current = undefined;
     if (!trace || trace.origin.branches.hasEnded) return;
     setLeaf(trace, false); // it was resolved with another promise
-    current = trace.origin = trace.origin.branches.joined(trace.origin, trace.awaits?.[TRACE]?.origin);
+    current = trace.origin = trace.origin.branches.joined(
+      trace.origin,
+      trace.awaits?.[TRACE]?.origin,
+    );
     trace.awaits = undefined;
   },
   after(): void {
@@ -95,7 +106,10 @@ function setLeaf(trace: Trace, isLeaf: boolean): void {
 }
 
 function captureCreator(): { stack?: string } {
-  const errors = Error as unknown as { stackTraceLimit: number; captureStackTrace(target: object, below: unknown): void };
+  const errors = Error as unknown as {
+    stackTraceLimit: number;
+    captureStackTrace(target: object, below: unknown): void;
+  };
   const creator = {};
   const limit = errors.stackTraceLimit;
   Reflect.set(errors, "stackTraceLimit", 2); // Node.js can have one frame between the creator and the hook
@@ -112,7 +126,9 @@ function isConstructed({ creator }: Trace): boolean {
 function installHooks(): boolean {
   try {
     const isNode = !process?.versions?.bun && !process?.versions?.deno;
-    return Boolean(isNode && process?.getBuiltinModule?.("node:v8")?.promiseHooks?.createHook(hooks));
+    return Boolean(
+      isNode && process?.getBuiltinModule?.("node:v8")?.promiseHooks?.createHook(hooks),
+    );
   } catch {
     return false; // an edge runtime has only the name
   }
@@ -155,7 +171,13 @@ export class Branches {
   readonly awaited = new Set<Trace>();
   /** The time before the latest stall is no lateness, or each run would wait twice as long. */
   stalledMs = 0;
-  readonly #start: Origin = { branches: this, id: 0, number: 0, timeMs: performance.now(), leafCount: 0 };
+  readonly #start: Origin = {
+    branches: this,
+    id: 0,
+    number: 0,
+    timeMs: performance.now(),
+    leafCount: 0,
+  };
   #latest = this.#start;
   #forgotten = 0; // the number of an origin
   #isInTurn = false;
@@ -197,7 +219,14 @@ export class Branches {
   /** The promise of a call is about to settle. Returns the origin of the code that awaits it. */
   onOutcome(promise: Traced, id: number, cause: Origin): Origin {
     const parent = cause.number > this.#forgotten ? cause : this.#start;
-    const origin = { branches: this, id, parent, number: this.#latest.number + 1, timeMs: performance.now(), leafCount: 0 };
+    const origin = {
+      branches: this,
+      id,
+      parent,
+      number: this.#latest.number + 1,
+      timeMs: performance.now(),
+      leafCount: 0,
+    };
     promise[TRACE] = { origin, awaitsBefore: NO_LEAF, isLeaf: false };
     this.#latest = origin;
     this.#beginTurn();

@@ -18,7 +18,11 @@ export const CLEANUP_OF = "mq9-cleanup"; // the header that names the first task
 export async function addCleanup(run: Run, plan: StepPlan, plans: StepPlan[]): Promise<void> {
   run.beginWait("onAbort");
   run.becomeDurable();
-  const fields = { name: run.storedName(plan.name), input: run.digest(plan.key ?? plan.input), keyed: Boolean(plan.key) };
+  const fields = {
+    name: run.storedName(plan.name),
+    input: run.digest(plan.key ?? plan.input),
+    keyed: Boolean(plan.key),
+  };
   plans.push({ ...plan, role: "cleanup" });
   return run.perform(
     { kind: "cleanup", ...fields, placed: true },
@@ -37,7 +41,11 @@ export function missingCleanups({ replay }: Run): string[] {
 }
 
 /** Run the steps. One that has failed for good does not stop the others. Throws TaskFailed unless all have ended well. */
-export async function cleanUp(collected: Run, plans: StepPlan[], step: (plan: StepPlan) => Promise<unknown>): Promise<void> {
+export async function cleanUp(
+  collected: Run,
+  plans: StepPlan[],
+  step: (plan: StepPlan) => Promise<unknown>,
+): Promise<void> {
   const problems: string[] = [];
   for (const plan of plans.toReversed()) {
     try {
@@ -48,6 +56,9 @@ export async function cleanUp(collected: Run, plans: StepPlan[], step: (plan: St
     }
   }
   const missing = missingCleanups(collected);
-  if (missing.length) problems.push(`the function has not reached \`onAbort\` for ${missing.join(", ")}: its code has changed`);
+  if (missing.length)
+    problems.push(
+      `the function has not reached \`onAbort\` for ${missing.join(", ")}: its code has changed`,
+    );
   if (problems.length) throw new TaskFailed(`the clean-up is not complete: ${problems.join("; ")}`);
 }

@@ -18,12 +18,23 @@ import { receiveLoops } from "./receive-loops.js";
 import type { ReplayOptions } from "./replay/machine.js";
 import { checkReplay, type Difference } from "./replay-check.js";
 import type { CallOptions } from "./retry.js";
-import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
+import {
+  NAME_DEFAULT,
+  type Schedule,
+  type ScheduleOptions,
+  scheduleFields,
+  scheduleFrom,
+} from "./schedules.js";
 import { DEFAULT_URL } from "./servers.js";
 import { type WatchOptions, watch } from "./tail.js";
 import { submitted, Task, type TaskPage } from "./task.js";
 import { submitGroup, TaskGroup } from "./task-group.js";
-import { type FindOptions, findTask, type SignalOrSubmitOptions, signalHeader } from "./task-identity.js";
+import {
+  type FindOptions,
+  findTask,
+  type SignalOrSubmitOptions,
+  signalHeader,
+} from "./task-identity.js";
 import {
   type BulkAction,
   type BulkOptions,
@@ -65,7 +76,10 @@ export class Client extends CommandClient {
   readonly #heartbeats = new Heartbeats(this);
 
   /** See `connect`. @internal */
-  static async connect(servers: string | Iterable<string>, options: ConnectOptions): Promise<Client> {
+  static async connect(
+    servers: string | Iterable<string>,
+    options: ConnectOptions,
+  ): Promise<Client> {
     const urls = typeof servers === "string" ? servers : [...servers];
     const complete = await withEnvironment(urls, options);
     const client = new Client(urls, complete);
@@ -98,17 +112,26 @@ export class Client extends CommandClient {
    * `ttlMs` is the deadline of the task. The same `msgId` returns the same task while it is open, and for a day after.
    * The fields of the payload can contain files: an Attachment, a File or a Blob.
    */
-  async submit(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Task> {
+  async submit(
+    mailAddress: Address | Capability,
+    payload: Payload,
+    options: SendOptions = {},
+  ): Promise<Task> {
     const reply = await this.#postTask(mailAddress, payload, options, NEW_TASK);
     return submitted(this, this.names.known(String(mailAddress)), reply, options.sealFor);
   }
 
   /** Signal the task with this `msgId`, and submit it in the same commit if it does not exist. Throws TaskEnded. */
-  async signalOrSubmit(mailAddress: Address, payload: Payload, options: SignalOrSubmitOptions): Promise<Task> {
+  async signalOrSubmit(
+    mailAddress: Address,
+    payload: Payload,
+    options: SignalOrSubmitOptions,
+  ): Promise<Task> {
     const address = checkMailbox(mailAddress, "signalOrSubmit");
     const headers = { ...NEW_TASK, "mq9-signal": await signalHeader(this, address, options) };
     const reply = await this.#postTask(address, payload, options, headers);
-    if (!reply.signal) throw brokerTooOld("`signalOrSubmit`, and has stored the task without the signal");
+    if (!reply.signal)
+      throw brokerTooOld("`signalOrSubmit`, and has stored the task without the signal");
     return submitted(this, this.names.known(address), reply, options.sealFor);
   }
 
@@ -129,7 +152,11 @@ export class Client extends CommandClient {
   }
 
   /** Open a task whose input is a file; see `sendFile` and `submit`. */
-  async submitFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Task> {
+  async submitFile(
+    mailAddress: Address | Capability,
+    file: FileSource,
+    options: SendOptions = {},
+  ): Promise<Task> {
     return this.submit(mailAddress, new Attachment(file), options);
   }
 
@@ -163,12 +190,19 @@ export class Client extends CommandClient {
   }
 
   /** How many tasks match a filter, by state and by error. */
-  async taskCount(mailAddress: Address, options: TaskFilter & CallOptions = {}): Promise<TaskCount> {
+  async taskCount(
+    mailAddress: Address,
+    options: TaskFilter & CallOptions = {},
+  ): Promise<TaskCount> {
     return countTasks(this, String(mailAddress), options);
   }
 
   /** Retry, cancel, resume or delete all tasks that match a filter. After an interruption, the same call does the rest. */
-  async taskBulk(mailAddress: Address, action: BulkAction, options: BulkOptions = {}): Promise<BulkResult> {
+  async taskBulk(
+    mailAddress: Address,
+    action: BulkAction,
+    options: BulkOptions = {},
+  ): Promise<BulkResult> {
     return changeTasks(this, String(mailAddress), action, options);
   }
 
@@ -179,7 +213,9 @@ export class Client extends CommandClient {
    * mailboxes take turns, also those that are created later.
    */
   consume(mailAddress: Address, options: ConsumeOptions = {}): Consumer {
-    return new Consumer(this, this.#keeper, mailAddress, options, undefined, (consumer) => this.#onConsumerStarted(consumer));
+    return new Consumer(this, this.#keeper, mailAddress, options, undefined, (consumer) =>
+      this.#onConsumerStarted(consumer),
+    );
   }
 
   /**
@@ -203,7 +239,11 @@ export class Client extends CommandClient {
   }
 
   /** Replay the open tasks of a mailbox with new code, for example in CI. No step runs, and nothing is stored. */
-  async checkReplay(mailAddress: Address, work: WorkFunction, options: ReplayOptions = {}): Promise<Difference[]> {
+  async checkReplay(
+    mailAddress: Address,
+    work: WorkFunction,
+    options: ReplayOptions = {},
+  ): Promise<Difference[]> {
     return checkReplay(this, checkMailbox(mailAddress, "checkReplay"), work, options);
   }
 
@@ -246,9 +286,15 @@ export class Client extends CommandClient {
     options: ScheduleOptions = {},
   ): Promise<Schedule> {
     const address = checkMailbox(mailAddress, "schedule");
-    const fields = scheduleFields(when, payload instanceof Blob ? await payload.arrayBuffer() : payload, options);
+    const fields = scheduleFields(
+      when,
+      payload instanceof Blob ? await payload.arrayBuffer() : payload,
+      options,
+    );
     const { timeoutMs, signal } = options;
-    return scheduleFrom((await this.command("SCHEDULE.SET", [address], fields, { timeoutMs, signal })).schedule);
+    return scheduleFrom(
+      (await this.command("SCHEDULE.SET", [address], fields, { timeoutMs, signal })).schedule,
+    );
   }
 
   /** All schedules of a mailbox. */
@@ -264,31 +310,55 @@ export class Client extends CommandClient {
   }
 
   /** Stop the runs of a schedule until `scheduleResume`. Throws NotFound. */
-  async schedulePause(mailAddress: Address, name?: string, options: CallOptions = {}): Promise<Schedule> {
+  async schedulePause(
+    mailAddress: Address,
+    name?: string,
+    options: CallOptions = {},
+  ): Promise<Schedule> {
     const fields = { name: name ?? NAME_DEFAULT, paused: true };
-    return scheduleFrom((await this.command("SCHEDULE.PAUSE", [String(mailAddress)], fields, options)).schedule);
+    return scheduleFrom(
+      (await this.command("SCHEDULE.PAUSE", [String(mailAddress)], fields, options)).schedule,
+    );
   }
 
   /** End the pause of a schedule. Throws NotFound. */
-  async scheduleResume(mailAddress: Address, name?: string, options: CallOptions = {}): Promise<Schedule> {
+  async scheduleResume(
+    mailAddress: Address,
+    name?: string,
+    options: CallOptions = {},
+  ): Promise<Schedule> {
     const fields = { name: name ?? NAME_DEFAULT, paused: false };
-    return scheduleFrom((await this.command("SCHEDULE.PAUSE", [String(mailAddress)], fields, options)).schedule);
+    return scheduleFrom(
+      (await this.command("SCHEDULE.PAUSE", [String(mailAddress)], fields, options)).schedule,
+    );
   }
 
   /** Remove a schedule. The messages of its earlier runs stay. Throws NotFound. */
-  async scheduleRemove(mailAddress: Address, name?: string, options: CallOptions = {}): Promise<void> {
+  async scheduleRemove(
+    mailAddress: Address,
+    name?: string,
+    options: CallOptions = {},
+  ): Promise<void> {
     await this.removeFrom(mailAddress, "SCHEDULE.REMOVE", { name: name ?? NAME_DEFAULT }, options);
   }
 
   /** Set or replace the webhook of a mailbox. Without `secret`, the mailbox keeps its secret, or gets a new one. */
-  async webhookSet(mailAddress: Address, url: string | URL, options: { secret?: string } & CallOptions = {}): Promise<Webhook> {
+  async webhookSet(
+    mailAddress: Address,
+    url: string | URL,
+    options: { secret?: string } & CallOptions = {},
+  ): Promise<Webhook> {
     const fields = { url: String(url), secret: options.secret };
-    return webhookFrom((await this.command("WEBHOOK.SET", [String(mailAddress)], fields, options)).webhook);
+    return webhookFrom(
+      (await this.command("WEBHOOK.SET", [String(mailAddress)], fields, options)).webhook,
+    );
   }
 
   /** The webhook of a mailbox. Throws NotFound. */
   async webhookGet(mailAddress: Address, options: CallOptions = {}): Promise<Webhook> {
-    return webhookFrom((await this.command("WEBHOOK.GET", [String(mailAddress)], {}, options)).webhook);
+    return webhookFrom(
+      (await this.command("WEBHOOK.GET", [String(mailAddress)], {}, options)).webhook,
+    );
   }
 
   /** Remove the webhook of a mailbox. Throws NotFound. */

@@ -24,7 +24,12 @@ import {
   UnavailableError,
 } from "./errors.js";
 import type { Reply } from "./frames.js";
-import { type MailboxOptions, type MailboxSettings, mailboxInfo, settingsFields } from "./mailbox-options.js";
+import {
+  type MailboxOptions,
+  type MailboxSettings,
+  mailboxInfo,
+  settingsFields,
+} from "./mailbox-options.js";
 import {
   type Address,
   type AgentFilter,
@@ -155,11 +160,13 @@ export class CommandClient {
   readonly sealer = new Sealer();
   /** @internal */
   readonly names = new Names(
-    async (name, options) => (await this.#command("AGENT.RESOLVE", [], { name }, options)).mail_address,
+    async (name, options) =>
+      (await this.#command("AGENT.RESOLVE", [], { name }, options)).mail_address,
   );
   /** @internal */
   readonly objects = new Objects(
-    (target, payload, options, headers) => this.#request(this.#attempts(options), target, payload, replyFields, headers),
+    (target, payload, options, headers) =>
+      this.#request(this.#attempts(options), target, payload, replyFields, headers),
     () => this.connection.payloadMax,
     this.names,
     (address) => this.ownAgents.complete(address),
@@ -225,10 +232,17 @@ export class CommandClient {
    * Send a command that has no method of its own, for example `command("TASK.DELETE", [address, id])`. Returns the fields of
    * the reply.
    */
-  async command(name: string, tokens: string[] = [], fields: object = {}, options: CommandOptions = {}): Promise<Fields> {
+  async command(
+    name: string,
+    tokens: string[] = [],
+    fields: object = {},
+    options: CommandOptions = {},
+  ): Promise<Fields> {
     const [first, ...others] = tokens;
     if (first === undefined) return await this.#command(name, tokens, fields, options);
-    return await this.#atMailbox(first, options, (address) => this.#command(name, [address, ...others], fields, options));
+    return await this.#atMailbox(first, options, (address) =>
+      this.#command(name, [address, ...others], fields, options),
+    );
   }
 
   #modelCommand(name: string, fields: object, options: CallOptions): Promise<Fields> {
@@ -240,7 +254,12 @@ export class CommandClient {
     return { ...options, timeoutMs: options.timeoutMs ?? MODEL_PATIENCE * this.timeoutMs };
   }
 
-  #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
+  #command(
+    name: string,
+    tokens: string[],
+    fields: object,
+    options: CommandOptions,
+  ): Promise<Fields> {
     let headers: Record<string, string> | undefined;
     if (options.msgId) headers = { ...options.headers, "mq9-msg-id": options.msgId };
     if (options.leaseId) headers = { "mq9-lease": options.leaseId };
@@ -254,10 +273,15 @@ export class CommandClient {
    * Run a command for the owner of a mailbox, which an address or a name selects. If the mailbox does not seem to exist, try the
    * agent key: it may belong to an agent that another program of this user runs.
    */
-  #atMailbox<T>(mailAddress: Address, options: CallOptions, run: (address: string) => Promise<T>): Promise<T> {
+  #atMailbox<T>(
+    mailAddress: Address,
+    options: CallOptions,
+    run: (address: string) => Promise<T>,
+  ): Promise<T> {
     return this.names.use(String(mailAddress), options, (address) =>
       run(address).catch(async (failure) => {
-        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.openWithKey(address))) throw failure;
+        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.openWithKey(address)))
+          throw failure;
         return run(address);
       }),
     );
@@ -266,7 +290,8 @@ export class CommandClient {
   /** Whether the agent key opens this mailbox, and the client did not know it. @internal */
   async openWithKey(address: string): Promise<boolean> {
     const key = await knownKey();
-    if (!key || !address || address.includes("~") || this.ownAgents.complete(address) !== address) return false;
+    if (!key || !address || address.includes("~") || this.ownAgents.complete(address) !== address)
+      return false;
     const complete = `${address}~${ownerToken(key, address)}`;
     try {
       await this.exactMailboxInfo(complete);
@@ -292,13 +317,24 @@ export class CommandClient {
     try {
       await this.#request(attempts, target, jsonBody(fields), replyFields);
     } catch (failure) {
-      if (!(failure instanceof NotFound && attempts.responsesLost) || failure.code === "MAILBOX_NOT_FOUND") throw failure;
+      if (
+        !(failure instanceof NotFound && attempts.responsesLost) ||
+        failure.code === "MAILBOX_NOT_FOUND"
+      )
+        throw failure;
     }
   }
 
   /** The same for a command of the owner of a mailbox. @internal */
-  protected async removeFrom(mailAddress: Address, command: string, fields: object, options: CallOptions): Promise<void> {
-    await this.#atMailbox(mailAddress, options, (address) => this.#remove(this.#target(command, address), fields, options));
+  protected async removeFrom(
+    mailAddress: Address,
+    command: string,
+    fields: object,
+    options: CallOptions,
+  ): Promise<void> {
+    await this.#atMailbox(mailAddress, options, (address) =>
+      this.#remove(this.#target(command, address), fields, options),
+    );
   }
 
   /** An idempotency key for one request and its retries. @internal */
@@ -333,16 +369,24 @@ export class CommandClient {
     try {
       const reply = await this.#request(attempts, subject("MAILBOX.CREATE"), body, replyFields);
       if (reply.is_agent_name) this.names.useAsAddress(reply.mail_address);
-      return new Mailbox(reply.mail_address, reply.is_new ?? true, (reply.ttl ?? 0) * 1000, (reply.expires_at ?? 0) * 1000);
+      return new Mailbox(
+        reply.mail_address,
+        reply.is_new ?? true,
+        (reply.ttl ?? 0) * 1000,
+        (reply.expires_at ?? 0) * 1000,
+      );
     } catch (failure) {
       if (!(failure instanceof AlreadyExists && attempts.responsesLost)) throw failure;
-      const note = "the response of an earlier attempt was lost, and that attempt may have created the mailbox";
+      const note =
+        "the response of an earlier attempt was lost, and that attempt may have created the mailbox";
       throw new AlreadyExists(failure.code, `${failure.text}; ${note}`);
     }
   }
 
   /** Mailboxes whose address begins with `prefix`, sorted: the public ones, or all if the server allows it. */
-  async mailboxList(options: { prefix?: string; limit?: number; after?: string } & CallOptions = {}): Promise<MailboxPage> {
+  async mailboxList(
+    options: { prefix?: string; limit?: number; after?: string } & CallOptions = {},
+  ): Promise<MailboxPage> {
     const { prefix, limit, after, ...call } = options;
     const reply = await this.command("MAILBOX.LS", [], { prefix, limit, after }, call);
     return { mailboxes: reply.mailboxes.map(mailboxInfo), next: reply.next ?? undefined };
@@ -360,18 +404,32 @@ export class CommandClient {
 
   /** Change these settings of a mailbox, and keep the others. Returns what `mailboxInfo` returns. Throws NotFound. */
   async mailboxUpdate(mailAddress: Address, settings: MailboxSettings = {}): Promise<MailboxInfo> {
-    return mailboxInfo(await this.command("MAILBOX.UPDATE", [String(mailAddress)], settingsFields(settings), settings));
+    return mailboxInfo(
+      await this.command(
+        "MAILBOX.UPDATE",
+        [String(mailAddress)],
+        settingsFields(settings),
+        settings,
+      ),
+    );
   }
 
   /** Remove a mailbox and all its messages. Throws NotFound. */
   async mailboxRemove(mailAddress: Address, options: CallOptions = {}): Promise<void> {
-    await this.names.use(String(mailAddress), options, (address) => this.#removeMailbox(address, options));
+    await this.names.use(String(mailAddress), options, (address) =>
+      this.#removeMailbox(address, options),
+    );
   }
 
   async #removeMailbox(mailAddress: string, options: CallOptions): Promise<void> {
     const attempts = this.#attempts(options);
     try {
-      await this.#request(attempts, this.#target("MAILBOX.REMOVE", mailAddress), jsonBody({}), replyFields);
+      await this.#request(
+        attempts,
+        this.#target("MAILBOX.REMOVE", mailAddress),
+        jsonBody({}),
+        replyFields,
+      );
     } catch (failure) {
       if (!(failure instanceof NotFound)) throw failure;
       if (await this.openWithKey(mailAddress)) await this.#removeMailbox(mailAddress, options);
@@ -380,7 +438,11 @@ export class CommandClient {
   }
 
   /** Remove a consumer group that nobody needs. The mailbox then stores no messages for it any more. Throws NotFound. */
-  async groupRemove(mailAddress: Address, groupName: string, options: CallOptions = {}): Promise<void> {
+  async groupRemove(
+    mailAddress: Address,
+    groupName: string,
+    options: CallOptions = {},
+  ): Promise<void> {
     await this.removeFrom(mailAddress, "GROUP.REMOVE", { group_name: groupName }, options);
   }
 
@@ -392,7 +454,11 @@ export class CommandClient {
    * Retries within the call are safe, because every attempt has the same `mq9-msg-id`. To make retries safe across calls and
    * processes, pass your own `msgId`.
    */
-  async send(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Receipt> {
+  async send(
+    mailAddress: Address | Capability,
+    payload: Payload,
+    options: SendOptions = {},
+  ): Promise<Receipt> {
     return receiptFrom(await this.post(mailAddress, payload, options).catch(recommend("sendFile")));
   }
 
@@ -401,8 +467,14 @@ export class CommandClient {
    *
    * A file with at most half of max_payload becomes an ordinary message. `timeoutMs` is the deadline of each request.
    */
-  async sendFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Receipt> {
-    return receiptFrom(await this.postFiles(mailAddress, new Parcel(new Attachment(file), ""), options));
+  async sendFile(
+    mailAddress: Address | Capability,
+    file: FileSource,
+    options: SendOptions = {},
+  ): Promise<Receipt> {
+    return receiptFrom(
+      await this.postFiles(mailAddress, new Parcel(new Attachment(file), ""), options),
+    );
   }
 
   /** The same as `post`, for a file or a value with files. @internal */
@@ -461,10 +533,16 @@ export class CommandClient {
   ): Promise<Fields> {
     checkSealOptions(options, "sealFor");
     const bytes = payload instanceof Blob ? await payload.arrayBuffer() : payload;
-    const [raw, headers] = encodeMessage(bytes, Object.assign(sendHeaders(options, this.nextId()), extra));
+    const [raw, headers] = encodeMessage(
+      bytes,
+      Object.assign(sendHeaders(options, this.nextId()), extra),
+    );
     const send = (address: string, target = subject("MSG.SEND", address)) =>
-      this.withSession(headers, options, () => this.#post(address, target, [raw, headers], options, head));
-    if (!(mailAddress instanceof Capability)) return await this.names.use(String(mailAddress), options, send);
+      this.withSession(headers, options, () =>
+        this.#post(address, target, [raw, headers], options, head),
+      );
+    if (!(mailAddress instanceof Capability))
+      return await this.names.use(String(mailAddress), options, send);
     Object.assign(headers, capabilityHeaders(mailAddress, options));
     options = this.#forModel(options);
     return await send("", subject("AGENT.SEND"));
@@ -473,23 +551,41 @@ export class CommandClient {
   /** Options with which all requests for this Capability get the same agent. @internal */
   pinned(to: Address | Capability, options: SendOptions): SendOptions {
     if (!(to instanceof Capability)) return options;
-    return { ...options, headers: { [ROUTE_ID]: options.msgId || this.nextId(), ...options.headers } };
+    return {
+      ...options,
+      headers: { [ROUTE_ID]: options.msgId || this.nextId(), ...options.headers },
+    };
   }
 
   /** Where messages with the options from `pinned` go. @internal */
   async mailboxOf(to: Address | Capability, options: SendOptions): Promise<string> {
-    return to instanceof Capability ? (await this.#route(to, options, options.headers?.[ROUTE_ID])).mailAddress : String(to);
+    return to instanceof Capability
+      ? (await this.#route(to, options, options.headers?.[ROUTE_ID])).mailAddress
+      : String(to);
   }
 
   async #route(capability: Capability, options: SendOptions, routeId?: string): Promise<Routing> {
-    const headers = { ...capabilityHeaders(capability, options), ...(routeId && { [ROUTE_ID]: routeId }) };
+    const headers = {
+      ...capabilityHeaders(capability, options),
+      ...(routeId && { [ROUTE_ID]: routeId }),
+    };
     const request = () =>
-      this.#request(this.#attempts(this.#forModel(options)), subject("AGENT.ROUTE"), jsonBody({}), replyFields, headers);
+      this.#request(
+        this.#attempts(this.#forModel(options)),
+        subject("AGENT.ROUTE"),
+        jsonBody({}),
+        replyFields,
+        headers,
+      );
     return routingFrom(await this.withSession(headers, options, request));
   }
 
   /** Make a request after the header of its session has got an address. @internal */
-  withSession<T>(headers: Record<string, string>, options: SendOptions, request: () => Promise<T>): Promise<T> {
+  withSession<T>(
+    headers: Record<string, string>,
+    options: SendOptions,
+    request: () => Promise<T>,
+  ): Promise<T> {
     if (!options.session) return request();
     return this.names.use(String(options.session), options, (address) => {
       headers["mq9-session"] = address;
@@ -497,14 +593,22 @@ export class CommandClient {
     });
   }
 
-  async #post(address: string, target: string, [raw, headers]: Encoded, options: SendOptions, head?: Head): Promise<Fields> {
+  async #post(
+    address: string,
+    target: string,
+    [raw, headers]: Encoded,
+    options: SendOptions,
+    head?: Head,
+  ): Promise<Fields> {
     const attempts = this.#attempts(options);
     if (options.sealFor === undefined || options.sealFor === null)
       return await this.#request(attempts, target, raw, replyFields, headers);
     head ??= newHead("message", address, newId(options.msgId));
     const call = this.sealer
       .inOrder(this.sealer.sealMessage(options.sealFor, head, [raw, headers])) // once for all attempts
-      .then(([envelope, sealedHeaders]) => this.#request(attempts, target, envelope, replyFields, sealedHeaders));
+      .then(([envelope, sealedHeaders]) =>
+        this.#request(attempts, target, envelope, replyFields, sealedHeaders),
+      );
     this.sealedCalls.add(call);
     return { ...(await call.finally(() => this.sealedCalls.delete(call))), sealed_id: head.id };
   }
@@ -530,7 +634,8 @@ export class CommandClient {
     const target = this.#target("MSG.FETCH", address);
     const attempts = this.#attempts(options, maxWaitMs);
     // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
-    const body = () => fetchBody({ ...options, maxWaitMs, hold: options.hold && !attempts.responsesLost });
+    const body = () =>
+      fetchBody({ ...options, maxWaitMs, hold: options.hold && !attempts.responsesLost });
     const { messages, leaseMs, sizeBytes } = await attempts.run(
       () => this.connection.request(attempts, target, body()),
       (reply) => ({ ...leasedMessages(reply), sizeBytes: reply.length }),
@@ -587,7 +692,8 @@ export class CommandClient {
       traceback: options.traceback,
     };
     const needsId = options.fence && outcome !== "working";
-    const isSingle = options.outcome !== undefined || Object.values(rest).some((value) => value !== undefined);
+    const isSingle =
+      options.outcome !== undefined || Object.values(rest).some((value) => value !== undefined);
     let lost: DeliveryLost | undefined;
     const selections = [...ackSelections(msgId, isSingle)];
     if (options.sends?.length && selections.length !== 1)
@@ -625,7 +731,12 @@ export class CommandClient {
     const { key, limit, since, tags } = options;
     const body = jsonBody({ key, limit, since, tags: tags && [...tags], encoding: "base64" });
     return await this.#atMailbox(mailAddress, options, async (address) => {
-      const messages = await this.#request(this.#attempts(options), this.#target("MSG.QUERY", address), body, jsonMessages);
+      const messages = await this.#request(
+        this.#attempts(options),
+        this.#target("MSG.QUERY", address),
+        body,
+        jsonMessages,
+      );
       await this.sealer.openMessages(messages, address, false);
       for (const message of messages) {
         message.mailAddress = publicAddress(address);
@@ -643,16 +754,29 @@ export class CommandClient {
   }
 
   /** Delete a delayed message, which its receipt or the `delayId` of it names. Throws NotFound if it is unknown, or due already. */
-  async delayedCancel(mailAddress: Address, delayId: string | Receipt, options: CallOptions = {}): Promise<void> {
+  async delayedCancel(
+    mailAddress: Address,
+    delayId: string | Receipt,
+    options: CallOptions = {},
+  ): Promise<void> {
     // Not as other removals: the broker remembers a cancellation, so NotFound for a repeated request means that it was too late.
-    await this.command("MSG.CANCEL", [checkMailbox(mailAddress, "delayedCancel"), delayToken(delayId)], {}, options);
+    await this.command(
+      "MSG.CANCEL",
+      [checkMailbox(mailAddress, "delayedCancel"), delayToken(delayId)],
+      {},
+      options,
+    );
   }
 
   /**
    * Make a delayed message due after `delayMs`, or `at` a time. Returns the new time in milliseconds since 1970. Throws NotFound if
    * the message is unknown, or due already.
    */
-  async delayedMove(mailAddress: Address, delayId: string | Receipt, options: DueOptions & CallOptions = {}): Promise<number> {
+  async delayedMove(
+    mailAddress: Address,
+    delayId: string | Receipt,
+    options: DueOptions & CallOptions = {},
+  ): Promise<number> {
     const tokens = [checkMailbox(mailAddress, "delayedMove"), delayToken(delayId)];
     return (await this.command("MSG.MOVE", tokens, dueFields(options), options)).due_ms;
   }
@@ -678,15 +802,26 @@ export class CommandClient {
   }
 
   /** Remove an agent from the registry. Throws NotFound. */
-  async agentUnregister(mailbox?: Address, options: { name?: string } & CallOptions = {}): Promise<void> {
-    const selection = this.ownAgents.withOwner({ mailbox: mailbox && String(mailbox), name: options.name });
+  async agentUnregister(
+    mailbox?: Address,
+    options: { name?: string } & CallOptions = {},
+  ): Promise<void> {
+    const selection = this.ownAgents.withOwner({
+      mailbox: mailbox && String(mailbox),
+      name: options.name,
+    });
     await this.#remove(subject("AGENT.UNREGISTER"), selection, options);
   }
 
   /** Agents that can do what `query` describes, the best match first. Without it: all agents, newest first. */
   async agentDiscover(query?: string, options: DiscoverOptions = {}): Promise<Agents> {
     const { keywords, limit = 20, page = 1, tags, status, minScore, explain, clusters } = options;
-    const fields = { [keywords ? "text" : "semantic"]: query, limit, page, tags: tags && [...tags] };
+    const fields = {
+      [keywords ? "text" : "semantic"]: query,
+      limit,
+      page,
+      tags: tags && [...tags],
+    };
     const more = { status, min_score: minScore, explain, clusters, ...filterFields(options) };
     const reply = await this.#modelCommand("AGENT.DISCOVER", { ...fields, ...more }, options);
     const found: Agents["agents"] = reply.agents ?? [];
@@ -699,8 +834,14 @@ export class CommandClient {
   }
 
   /** A dry run: the agent that would get a request for this Capability or description now, and why. Throws NO_AGENT. */
-  async agentRoute(capability: Capability | string, options: { session?: Address } & CallOptions = {}): Promise<Routing> {
-    return this.#route(capability instanceof Capability ? capability : new Capability(capability), options);
+  async agentRoute(
+    capability: Capability | string,
+    options: { session?: Address } & CallOptions = {},
+  ): Promise<Routing> {
+    return this.#route(
+      capability instanceof Capability ? capability : new Capability(capability),
+      options,
+    );
   }
 
   /** The access document: the users and the grants, one in each line. */
@@ -715,7 +856,12 @@ export class CommandClient {
   async accessSet(document: string, previous: string, options: CallOptions = {}): Promise<void> {
     const attempts = this.#attempts(options);
     attempts.final = UnavailableError; // the same request would fail again
-    await this.#request(attempts, subject("ACCESS.SET"), jsonBody({ document, previous }), replyFields);
+    await this.#request(
+      attempts,
+      subject("ACCESS.SET"),
+      jsonBody({ document, previous }),
+      replyFields,
+    );
   }
 }
 
@@ -740,13 +886,17 @@ function receiptFrom(reply: Fields): Receipt {
 export function recommend(call: string): (failure: unknown) => never {
   return (failure) => {
     if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
-    throw new RequestError(failure.code, `${failure.text}; send large content as a file, with \`${call}\``);
+    throw new RequestError(
+      failure.code,
+      `${failure.text}; send large content as a file, with \`${call}\``,
+    );
   };
 }
 
 function delayToken(delayId: string | Receipt): string {
   const token = typeof delayId === "string" ? delayId : delayId?.delayId;
-  if (!token) throw invalidRequest("this is no delayId: only the receipt of a `send` with `delayMs` has one");
+  if (!token)
+    throw invalidRequest("this is no delayId: only the receipt of a `send` with `delayMs` has one");
   return token;
 }
 

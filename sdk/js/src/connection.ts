@@ -25,7 +25,8 @@ const NO_RESPONDERS = "NATS/1.0 503";
 const END_PAUSE_MS = 250; // between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
 const FETCH = "$mq9.AI.MSG.FETCH.";
 /** The subjects of the requests that can wait, with their address. */
-const WAITS = /^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$/;
+const WAITS =
+  /^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$/;
 const LATE_MS = 10_000; // in a cluster, a message of a window can follow its last reply
 const SUGGESTION = "move"; // the token of the subject that gets the address of a better broker
 const INBOX_END = "-p-move"; // asks for suggestions, and says that the client stays on its path
@@ -135,8 +136,11 @@ export class Connection {
   ) {
     if (options.tenant && !TENANT.test(options.tenant))
       throw invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
-    const prefix = options.tenant ? `_INBOX_TENANT.${options.tenant}` : (options.inboxPrefix ?? "_INBOX");
-    if (/[\s*>]/.test(prefix)) throw invalidRequest("`inboxPrefix` cannot contain white space or wildcards");
+    const prefix = options.tenant
+      ? `_INBOX_TENANT.${options.tenant}`
+      : (options.inboxPrefix ?? "_INBOX");
+    if (/[\s*>]/.test(prefix))
+      throw invalidRequest("`inboxPrefix` cannot contain white space or wildcards");
     this.#inbox = `${prefix}.${randomHex(11)}${INBOX_END}.`;
     this.#dialer = new Dialer(servers, options);
     this.#silenceMs = options.silenceMs ?? 2000;
@@ -158,7 +162,9 @@ export class Connection {
     const text = [...new Set(failure.errors.map(({ message }) => message))].join("; ");
     const cause = failure.errors.length === 1 ? failure.errors[0] : failure;
     if (/authorization|authentication/i.test(text)) {
-      return new Forbidden("FORBIDDEN", "not allowed: the server rejected these credentials", { cause });
+      return new Forbidden("FORBIDDEN", "not allowed: the server rejected these credentials", {
+        cause,
+      });
     }
     const advice = text === "connection refused" ? ": start a server with `mq9 server`" : "";
     return unavailable(`cannot connect to ${this.where}: ${text}${advice}`, cause);
@@ -186,7 +192,8 @@ export class Connection {
   /** Wait until every running request has its reply. A FETCH waits for no more messages. */
   async waitIdle(): Promise<void> {
     while (this.#pending.size) {
-      for (const [token, { subject }] of this.#pending) if (subject.startsWith(FETCH)) this.#endWait(token, subject);
+      for (const [token, { subject }] of this.#pending)
+        if (subject.startsWith(FETCH)) this.#endWait(token, subject);
       this.#idle.clear();
       await this.#idle.wait(END_PAUSE_MS);
     }
@@ -195,7 +202,11 @@ export class Connection {
   /** If this request waits at the broker, it gets its reply at once, and its place there is free. */
   #endWait(token: string, subject: string): void {
     const found = WAITS.exec(subject);
-    if (found) this.publish(`$mq9.AI.WAIT.END.${found[1] ?? found[2]}`, new TextEncoder().encode(this.#inbox + token));
+    if (found)
+      this.publish(
+        `$mq9.AI.WAIT.END.${found[1] ?? found[2]}`,
+        new TextEncoder().encode(this.#inbox + token),
+      );
   }
 
   /** Close now. Waiting requests fail. Further calls have no effect. */
@@ -242,7 +253,11 @@ export class Connection {
     if (this.isClosed) return;
     this.#connected.clear();
     const text = `unavailable: the connection broke: ${link.serverError}`;
-    this.#failAll(() => (link.serverError ? new LinkRejected("UNAVAILABLE", text) : responseLost("the connection broke")));
+    this.#failAll(() =>
+      link.serverError
+        ? new LinkRejected("UNAVAILABLE", text)
+        : responseLost("the connection broke"),
+    );
   }
 
   async #reconnect(earliestMs: number): Promise<Link | undefined> {
@@ -254,7 +269,9 @@ export class Connection {
     for (const request of this.#pending.values()) {
       // If the server rejects the inbox, no reply can arrive.
       if (request.subject === subject || subject.startsWith(this.#inbox)) {
-        request.reject(new Forbidden("FORBIDDEN", `not allowed: permissions violation for ${request.subject}`));
+        request.reject(
+          new Forbidden("FORBIDDEN", `not allowed: permissions violation for ${request.subject}`),
+        );
       }
     }
   }
@@ -342,7 +359,8 @@ export class Connection {
     this.#pending.set(token, request);
     return {
       send: (payload) => {
-        if (!this.publish(subject, payload, this.#inbox + token)) onReply(responseLost("the connection broke"));
+        if (!this.publish(subject, payload, this.#inbox + token))
+          onReply(responseLost("the connection broke"));
       },
       end: () => {
         this.#forget(token);
@@ -363,9 +381,16 @@ export class Connection {
    * Throws ResponseLost if the connection breaks, UNAVAILABLE if no broker serves the subject, FORBIDDEN if the server
    * rejects the subject, and PAYLOAD_TOO_LARGE.
    */
-  request(attempts: Attempts, subject: string, payload: Uint8Array, headers?: Record<string, string>): Promise<Uint8Array> {
+  request(
+    attempts: Attempts,
+    subject: string,
+    payload: Uint8Array,
+    headers?: Record<string, string>,
+  ): Promise<Uint8Array> {
     if (!attempts.isSuspect) return this.#send(attempts, subject, payload, headers);
-    return this.#startCheck(attempts).then((end) => this.#send(attempts, subject, payload, headers, end).finally(end));
+    return this.#startCheck(attempts).then((end) =>
+      this.#send(attempts, subject, payload, headers, end).finally(end),
+    );
   }
 
   /** Wait until no other suspect is being checked. The caller must call the result. */
@@ -393,7 +418,12 @@ export class Connection {
     const link = this.#link;
     if (!link || this.isClosed) throw this.#closedError();
     const block = headers && headerBlock(headers);
-    checkSizes(subject, payload, block?.length ?? 0, link.info.max_payload ?? Number.POSITIVE_INFINITY);
+    checkSizes(
+      subject,
+      payload,
+      block?.length ?? 0,
+      link.info.max_payload ?? Number.POSITIVE_INFINITY,
+    );
     const { token } = attempts;
     let isChecked = !endCheck;
     const onPong = () => {
@@ -425,13 +455,15 @@ function headerBlock(fields: Record<string, string>): Uint8Array | undefined {
   let lines = "";
   for (const [name, value] of Object.entries(fields)) {
     const line = `${name}: ${String(value).trim()}`;
-    if (/[\r\n]/.test(line)) throw new RequestError("INVALID_HEADER", `invalid header ${name}: it contains a line break`);
+    if (/[\r\n]/.test(line))
+      throw new RequestError("INVALID_HEADER", `invalid header ${name}: it contains a line break`);
     lines += `${line}\r\n`;
   }
   if (!lines) return undefined;
   const block = encoder.encode(`NATS/1.0\r\n${lines}\r\n`);
   if (block.length > HEADERS_BYTES_MAX) {
-    const [longest] = Object.entries(fields).sort(([, one], [, other]) => other.length - one.length)[0] ?? [];
+    const [longest] =
+      Object.entries(fields).sort(([, one], [, other]) => other.length - one.length)[0] ?? [];
     const reason = `all headers together have ${block.length} bytes, and the limit is ${HEADERS_BYTES_MAX}`;
     throw new RequestError("INVALID_HEADER", `invalid header ${longest}: ${reason}`);
   }
@@ -439,15 +471,24 @@ function headerBlock(fields: Record<string, string>): Uint8Array | undefined {
 }
 
 /** A server closes the connection of a client that exceeds its limits, so the client must know them. */
-function checkSizes(subject: string, payload: Uint8Array, headerBytes: number, payloadMax: number): void {
+function checkSizes(
+  subject: string,
+  payload: Uint8Array,
+  headerBytes: number,
+  payloadMax: number,
+): void {
   const subjectBytes = utf8Length(subject);
   if (subjectBytes > SUBJECT_BYTES_MAX) {
     const reason = `the subject has ${subjectBytes} bytes, and the limit is ${SUBJECT_BYTES_MAX}`;
     throw new RequestError("INVALID_ADDRESS", `invalid mail_address: ${reason}`);
   }
   if (payload.length + headerBytes > payloadMax) {
-    const size = payload.length > payloadMax ? payload.length : `${payload.length} + ${headerBytes} header`;
-    throw new RequestError("PAYLOAD_TOO_LARGE", `payload too large: ${size} bytes, limit ${payloadMax}`);
+    const size =
+      payload.length > payloadMax ? payload.length : `${payload.length} + ${headerBytes} header`;
+    throw new RequestError(
+      "PAYLOAD_TOO_LARGE",
+      `payload too large: ${size} bytes, limit ${payloadMax}`,
+    );
   }
 }
 

@@ -107,7 +107,8 @@ export class Consumer implements AsyncIterable<Message> {
     private readonly onStart: (consumer: Consumer) => void,
   ) {
     const { concurrency = 1, numMsgs = FETCH_AHEAD_MAX } = options;
-    if (!(numMsgs >= 1 && concurrency >= 1)) throw invalidRequest("numMsgs and concurrency must be at least 1");
+    if (!(numMsgs >= 1 && concurrency >= 1))
+      throw invalidRequest("numMsgs and concurrency must be at least 1");
     checkSealOptions(options, "sealedOnly");
     if (options.sealedOnly) client.sealer.requireKeys();
     this.mailAddress = String(mailAddress);
@@ -118,11 +119,16 @@ export class Consumer implements AsyncIterable<Message> {
     if (work) this.#workers = new Workers(client, this, work, options);
     this.#options = { ...options, worker: this.#workers?.description };
     if (!isPattern(this.mailAddress)) return;
-    this.#pattern = new Pattern(client, this.mailAddress, Boolean(options.untilEmpty), (address) => {
-      const member = new Consumer(client, keeper, address, options, work, onStart);
-      member.#parent = this;
-      return member;
-    });
+    this.#pattern = new Pattern(
+      client,
+      this.mailAddress,
+      Boolean(options.untilEmpty),
+      (address) => {
+        const member = new Consumer(client, keeper, address, options, work, onStart);
+        member.#parent = this;
+        return member;
+      },
+    );
   }
 
   // --- Starting and stopping ------------------------------------------------------------------------------------
@@ -136,7 +142,8 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<Message, void, void> {
-    if (this.#workers) throw invalidRequest("the function gets the messages; use consume for a loop");
+    if (this.#workers)
+      throw invalidRequest("the function gets the messages; use consume for a loop");
     this.start();
     try {
       const next = () => (this.#pattern ? this.#nextOfMembers() : this.nextMessage());
@@ -225,7 +232,10 @@ export class Consumer implements AsyncIterable<Message> {
   async #run(): Promise<void> {
     const fetching = this.#fetchMessages();
     void this.#acks.run();
-    await Promise.race([this.#workers?.run() ?? this.#isCancelled.wait(), this.#isCancelled.wait()]);
+    await Promise.race([
+      this.#workers?.run() ?? this.#isCancelled.wait(),
+      this.#isCancelled.wait(),
+    ]);
     this.#stopFetching();
     this.#unhandled.release.push(...this.#inflight.clearBuffer());
     // A loop may have ended because it failed. Then the attempt must count, or the message returns for ever.
@@ -253,7 +263,10 @@ export class Consumer implements AsyncIterable<Message> {
     let windowLeaseMs: number | undefined; // if the last FETCH has probably found the last messages
     while (!this.#isStopping) {
       // Other members of the group can have the buffered messages while all workers are busy.
-      this.#unhandled.release.push(...this.#inflight.stopWaiting(nowS()), ...this.#inflight.clearSurplus());
+      this.#unhandled.release.push(
+        ...this.#inflight.stopWaiting(nowS()),
+        ...this.#inflight.clearSurplus(),
+      );
       await this.#returnUnhandled();
       if (this.#isStopping) return;
       const count = this.#inflight.fetchSize();
@@ -300,10 +313,14 @@ export class Consumer implements AsyncIterable<Message> {
     });
     this.#isReplyMissing = false;
     this.#hasFetched = true;
-    if (this.#options.untilEmpty && wasIdle && !messages.length && !(await this.#hasBacklog())) this.#stopFetching();
+    if (this.#options.untilEmpty && wasIdle && !messages.length && !(await this.#hasBacklog()))
+      this.#stopFetching();
     // The previous attempts of these messages still run here. The end of those would drop the new ones.
     const early = messages.filter((message) => this.#inflight.isNextAttempt(message, nowS()));
-    this.#take(early.length ? messages.filter((message) => !early.includes(message)) : messages, leaseMs);
+    this.#take(
+      early.length ? messages.filter((message) => !early.includes(message)) : messages,
+      leaseMs,
+    );
     if (early.length) {
       this.#unhandled.release.push(...early);
       await this.#returnUnhandled(NEXT_ATTEMPT_DELAY_MS);
@@ -317,7 +334,9 @@ export class Consumer implements AsyncIterable<Message> {
   async #hasBacklog(): Promise<boolean> {
     if (this.#options.tags) return false; // the broker also counts messages with other tags
     try {
-      const { groups } = await this.client.mailboxInfo(this.mailAddress, { signal: this.#fetching.signal });
+      const { groups } = await this.client.mailboxInfo(this.mailAddress, {
+        signal: this.#fetching.signal,
+      });
       return groups.some(({ name, lag, unacked }) => name === this.#groupName && lag > unacked);
     } catch (failure) {
       if (failure instanceof Forbidden) return false;
@@ -345,7 +364,14 @@ export class Consumer implements AsyncIterable<Message> {
     const { generation } = client;
     const maxWaitMs = this.#options.maxWaitMs ?? WAIT_MS;
     const endS = nowS() + Math.max(maxWaitMs, WAIT_MS) / 1000;
-    const options = { groupName: this.#groupName, forceDeliver: false, maxWaitMs, ackWaitMs: leaseMs, hold: true, fence: true };
+    const options = {
+      groupName: this.#groupName,
+      forceDeliver: false,
+      maxWaitMs,
+      ackWaitMs: leaseMs,
+      hold: true,
+      fence: true,
+    };
     let isIdle = this.#inflight.isEmpty;
     const window = new Window(
       client,
@@ -361,7 +387,12 @@ export class Consumer implements AsyncIterable<Message> {
       },
     );
     this.#window = window;
-    while (!this.#isStopping && (isIdle || nowS() < endS) && !this.#inflight.isStalled(nowS()) && window.fit()) {
+    while (
+      !this.#isStopping &&
+      (isIdle || nowS() < endS) &&
+      !this.#inflight.isStalled(nowS()) &&
+      window.fit()
+    ) {
       this.#inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
       await window.wait(isIdle ? undefined : STALLED_S * 1000);
     }
@@ -537,7 +568,9 @@ export class Consumer implements AsyncIterable<Message> {
 
   /** Forget a message, unless a later attempt has it. Returns the fencing token of its lease. */
   #onReturned(message: Message): string | undefined {
-    return this.#inflight.isReplaced(message) ? undefined : this.#inflight.onReturned(message.msgId, nowS());
+    return this.#inflight.isReplaced(message)
+      ? undefined
+      : this.#inflight.onReturned(message.msgId, nowS());
   }
 
   /** Another worker has the message, or will get it, or its task has ended. */
@@ -547,7 +580,9 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#workers) {
       this.#workers.stopFunction(msgId, reason);
     } else if (isInProgress) {
-      this.client.logger.warn(`the program should stop its work on message ${msgId} of ${this.mailAddress}: ${reason}`);
+      this.client.logger.warn(
+        `the program should stop its work on message ${msgId} of ${this.mailAddress}: ${reason}`,
+      );
     }
   }
 
@@ -560,9 +595,12 @@ export class Consumer implements AsyncIterable<Message> {
 
   /** See `Message.ack`. */
   async ack(message: Message): Promise<boolean> {
-    if (!this.#ended.isSet) return this.#scheduleAck(message, true) && (await this.#acks.wait(message.msgId));
+    if (!this.#ended.isSet)
+      return this.#scheduleAck(message, true) && (await this.#acks.wait(message.msgId));
     try {
-      await this.client.ack(this.mailAddress, this.#groupName, [message.msgId], { fence: message.fence || undefined });
+      await this.client.ack(this.mailAddress, this.#groupName, [message.msgId], {
+        fence: message.fence || undefined,
+      });
     } catch (failure) {
       if (failure instanceof DeliveryLost) return false;
       throw failure;
@@ -576,7 +614,10 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   /** Return a message to the group with this outcome. @internal */
-  async return(message: Message, options: NackOptions & Pick<AckOptions, "outcome" | "traceback">): Promise<void> {
+  async return(
+    message: Message,
+    options: NackOptions & Pick<AckOptions, "outcome" | "traceback">,
+  ): Promise<void> {
     const fence = this.#onReturned(message);
     this.#onRoom();
     if (fence === undefined && (!message.fence || this.#ended.isSet)) return;

@@ -11,7 +11,13 @@ const LOAD_BYTES_MAX = 256 * 1024 * 1024; // a sender must not exhaust the memor
 const READ_BYTES = 512 * 1024; // of one read from a file
 
 /** A path or a `file:` URL, a Blob or a File, bytes, or a stream of the web or of Node.js. Browsers have no paths. */
-export type FileSource = string | URL | Blob | Uint8Array | ReadableStream<Uint8Array> | AsyncIterable<Uint8Array | string>;
+export type FileSource =
+  | string
+  | URL
+  | Blob
+  | Uint8Array
+  | ReadableStream<Uint8Array>
+  | AsyncIterable<Uint8Array | string>;
 
 interface NodeStream {
   on(event: string, listener: () => void): void;
@@ -41,7 +47,10 @@ export class Attachment {
   /** @internal */
   static received(content: Content, reference?: Reference): Attachment {
     const source = { [Symbol.asyncIterator]: () => content.chunks({}) };
-    const file = new Attachment(source, { name: reference?.name, mediaType: reference?.media_type });
+    const file = new Attachment(source, {
+      name: reference?.name,
+      mediaType: reference?.media_type,
+    });
     file.#reference = reference;
     file.#content = content;
     return file;
@@ -74,7 +83,9 @@ export class Attachment {
   }
 
   #readable(): Content {
-    return this.#content ?? { size: 0, chunks: ({ signal }) => partsOf(this.source, READ_BYTES, signal) };
+    return (
+      this.#content ?? { size: 0, chunks: ({ signal }) => partsOf(this.source, READ_BYTES, signal) }
+    );
   }
 
   /** Also recognizes the class of another copy of this package. */
@@ -142,7 +153,8 @@ export async function* partsOf(
   let isFirst = true;
   for await (const chunk of abortable(await chunksOf(source), signal)) {
     let rest = typeof chunk === "string" ? new TextEncoder().encode(chunk) : bytesOf(chunk);
-    if (!rest) throw invalidRequest(`the stream of a file must contain bytes or text, not ${kindOf(chunk)}`);
+    if (!rest)
+      throw invalidRequest(`the stream of a file must contain bytes or text, not ${kindOf(chunk)}`);
     while (rest.length) {
       const taken: Uint8Array = rest.subarray(0, partBytes - filled);
       part.set(taken, filled);
@@ -159,7 +171,8 @@ export async function* partsOf(
 async function chunksOf(source: FileSource): Promise<AsyncIterable<unknown>> {
   if (typeof source === "string" || source instanceof URL) {
     const { fs } = await loadNode();
-    if ((await fs.stat(source)).isDirectory()) throw invalidRequest(`${source} is a directory, not a file`);
+    if ((await fs.stat(source)).isDirectory())
+      throw invalidRequest(`${source} is a directory, not a file`);
     return (await fs.open(source, "r")).createReadStream({ highWaterMark: READ_BYTES });
   }
   const bytes = bytesOf(source);
@@ -171,7 +184,10 @@ async function chunksOf(source: FileSource): Promise<AsyncIterable<unknown>> {
 }
 
 /** The same chunks, but a source that delivers nothing does not delay a cancellation. */
-async function* abortable(chunks: AsyncIterable<unknown>, signal?: AbortSignal): AsyncGenerator<unknown, void, void> {
+async function* abortable(
+  chunks: AsyncIterable<unknown>,
+  signal?: AbortSignal,
+): AsyncGenerator<unknown, void, void> {
   const iterator = chunks[Symbol.asyncIterator]();
   let interrupt: (reason: unknown) => void = () => {};
   const onAbort = () => interrupt(signal?.reason);
@@ -193,7 +209,9 @@ async function* abortable(chunks: AsyncIterable<unknown>, signal?: AbortSignal):
 }
 
 /** Not all browsers can use `for await` with a stream. */
-async function* readAll(stream: ReadableStream<Uint8Array>): AsyncGenerator<Uint8Array, void, void> {
+async function* readAll(
+  stream: ReadableStream<Uint8Array>,
+): AsyncGenerator<Uint8Array, void, void> {
   const reader = stream.getReader();
   try {
     for (let next = await reader.read(); !next.done; next = await reader.read()) yield next.value;
@@ -219,9 +237,15 @@ export function openContent(content: Content, options: CallOptions): ReadableStr
 }
 
 /** All bytes. Above LOAD_BYTES_MAX, throws PAYLOAD_TOO_LARGE with the `advice`. */
-export async function loadContent(content: Content, advice: string, options: CallOptions): Promise<Uint8Array> {
+export async function loadContent(
+  content: Content,
+  advice: string,
+  options: CallOptions,
+): Promise<Uint8Array> {
   if (content.size > LOAD_BYTES_MAX) {
-    throw payloadTooLarge(`the content has ${content.size} bytes, and the client loads up to ${LOAD_BYTES_MAX}; ${advice}`);
+    throw payloadTooLarge(
+      `the content has ${content.size} bytes, and the client loads up to ${LOAD_BYTES_MAX}; ${advice}`,
+    );
   }
   const data = new Uint8Array(content.size);
   let filled = 0;
@@ -233,7 +257,11 @@ export async function loadContent(content: Content, advice: string, options: Cal
 }
 
 /** Write a temporary file, and rename it. So the path never has a part of the content, or damaged content. */
-export async function saveContent(content: Content, path: string, options: CallOptions): Promise<void> {
+export async function saveContent(
+  content: Content,
+  path: string,
+  options: CallOptions,
+): Promise<void> {
   const node = await loadNode();
   const temporary = node.path.join(node.path.dirname(path), `.mq9-${randomHex(8)}.tmp`);
   const file = await node.fs.open(temporary, "wx").catch((failure: Error) => {

@@ -48,7 +48,9 @@ class SynchronousContext<Store> implements Context<Store> {
   }
 }
 
-const { process } = globalThis as { process?: { getBuiltinModule?(name: string): Hooks | undefined } };
+const { process } = globalThis as {
+  process?: { getBuiltinModule?(name: string): Hooks | undefined };
+};
 const hooks = process?.getBuiltinModule?.("node:async_hooks");
 const context = newContext<Scope>();
 

@@ -11,7 +11,10 @@ const CONTENT = /[\r\n]|---\s*BEGIN|^\s*SU[A-Z2-7]{40,}\s*$/;
 export async function authenticatorOf(credentials: string): Promise<Authenticator> {
   const isContent = CONTENT.test(credentials);
   // Keys have only ASCII characters, so this also reads UTF-16 and files with a byte-order mark.
-  const text = (isContent ? credentials : await readAscii(credentials)).replace(/[^\r\n\t -~]/g, "");
+  const text = (isContent ? credentials : await readAscii(credentials)).replace(
+    /[^\r\n\t -~]/g,
+    "",
+  );
   const [, seed = ""] = /^[\t ]*(SU[A-Z2-7]{56})[\t ]*$/m.exec(text) ?? [];
   const [, jwt] = /^[\t ]*(eyJ[\w.=-]+)[\t ]*$/m.exec(text) ?? []; // `{"` in base64
   const key = new TextEncoder().encode(seed);

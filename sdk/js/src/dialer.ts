@@ -30,9 +30,15 @@ export class Dialer {
     private readonly options: ConnectOptions,
   ) {
     const list = serverList(servers);
-    const needsTls = Boolean(options.tls || options.tlsFirst) || list.some(({ url }) => url.startsWith("tls:"));
+    const needsTls =
+      Boolean(options.tls || options.tlsFirst) || list.some(({ url }) => url.startsWith("tls:"));
     const configured = list.map(({ url }) => serverAt(url, needsTls));
-    if (configured.some(({ url, isWebSocket }) => (needsTls && url.startsWith("ws:")) || (isWebSocket && options.tls))) {
+    if (
+      configured.some(
+        ({ url, isWebSocket }) =>
+          (needsTls && url.startsWith("ws:")) || (isWebSocket && options.tls),
+      )
+    ) {
       throw invalidRequest("a WebSocket has no TLS options: use only wss://");
     }
     this.paths = new Paths(configured, options.announcedServers);
@@ -41,12 +47,16 @@ export class Dialer {
     this.#tls = { ...options.tls };
     const { user, password } = options.user ? options : (list.find((server) => server.user) ?? {});
     const token = options.token ?? (password === undefined ? user : undefined); // a URL can contain a token
-    this.#login = { name: options.name ?? "mq9-js", ...(token ? { auth_token: token } : { user, pass: password }) };
+    this.#login = {
+      name: options.name ?? "mq9-js",
+      ...(token ? { auth_token: token } : { user, pass: password }),
+    };
   }
 
   /** Throws INVALID_REQUEST. */
   async readFiles(): Promise<void> {
-    if (this.options.credentials) this.#authenticator = await authenticatorOf(this.options.credentials);
+    if (this.options.credentials)
+      this.#authenticator = await authenticatorOf(this.options.credentials);
     for (const name of ["ca", "cert", "key"]) {
       const path = this.#tls[`${name}File`]; // as in nats.js
       if (path) this.#tls[name] = await readAscii(String(path));
@@ -77,7 +87,12 @@ export class Dialer {
       redialMs,
       pauseMs: this.pauseMs,
       greet: (link) => within(greetingMs, link, this.#greet(link, greetingMs)),
-      logIn: (link) => within(this.#timeoutMs, link, link.logIn({ ...this.#login, ...this.#authenticator?.(link.info.nonce) })),
+      logIn: (link) =>
+        within(
+          this.#timeoutMs,
+          link,
+          link.logIn({ ...this.#login, ...this.#authenticator?.(link.info.nonce) }),
+        ),
     });
     return this.#race;
   }
@@ -85,7 +100,8 @@ export class Dialer {
   /** Returns when the server may get credentials. */
   async #greet(link: Link, timeoutMs: number): Promise<void> {
     const { server } = link;
-    if (!this.paths.permits(server)) throw new Error("the announced address would bypass the configured one");
+    if (!this.paths.permits(server))
+      throw new Error("the announced address would bypass the configured one");
     if (server.isWebSocket) {
       link.socket = openWebSocket(server.url, link);
       return checkGreeting(link);
@@ -111,7 +127,8 @@ export class Dialer {
     const { address, tlsName } = link.server;
     const isRequired = this.options.tlsFirst;
     const tls = await link.unlessLost(loadTls());
-    if (!isRequired && !this.#tlsFirstAt.has(address)) await link.unlessLost(link.greeted.wait(TLS_FIRST_WAIT_MS));
+    if (!isRequired && !this.#tlsFirstAt.has(address))
+      await link.unlessLost(link.greeted.wait(TLS_FIRST_WAIT_MS));
     const hasSpoken = link.chunksReceived > 0;
     if (!hasSpoken) {
       try {
@@ -155,5 +172,7 @@ function within(timeoutMs: number, link: Link, step: Promise<void>): Promise<voi
 
 function timeoutOf({ socket, greeted, server }: Link): Error {
   if (!socket?.ends || greeted.isSet) return new Error("no answer");
-  return new Error(`the server sent no greeting${server.needsTls ? "" : ": if it expects TLS first, use tls://"}`);
+  return new Error(
+    `the server sent no greeting${server.needsTls ? "" : ": if it expects TLS first, use tls://"}`,
+  );
 }

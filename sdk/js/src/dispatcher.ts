@@ -62,10 +62,18 @@ export class Dispatcher {
     operation.signal?.throwIfAborted();
     const follows = this.#failed.get(origin)?.call;
     const joins = !replay.open.size && branches.followsLatest;
-    const call = new Call({ cause, follows, joins, lateMs: branches.measureLateMs(origin), ...fields });
+    const call = new Call({
+      cause,
+      follows,
+      joins,
+      lateMs: branches.measureLateMs(origin),
+      ...fields,
+    });
     const pending = { operation, origin, onAbort: () => this.#drop(call) } as Pending;
     return untraced(() => {
-      pending.promise = new Promise((resolve, reject) => Object.assign(pending, { resolve, reject }));
+      pending.promise = new Promise((resolve, reject) =>
+        Object.assign(pending, { resolve, reject }),
+      );
       this.#pending.set(call, pending);
       operation.signal?.addEventListener("abort", pending.onAbort);
       this.#tell(() => {
@@ -80,7 +88,9 @@ export class Dispatcher {
   /** The calls whose errors are this one, or its causes. */
   causesOf(failure: unknown): Call[] {
     const chain = errorChain(failure);
-    return [...this.#failed.values()].filter((each) => chain.has(each.failure)).map(({ call }) => call);
+    return [...this.#failed.values()]
+      .filter((each) => chain.has(each.failure))
+      .map(({ call }) => call);
   }
 
   /** A parked run continues: each of its calls looks whether its wait has ended. */
@@ -122,7 +132,8 @@ export class Dispatcher {
     if (waits.ending) {
       void waits.ending.then(() => this.schedule());
     } else if (waits.isOver) {
-      for (const [call, { isExecuting }] of this.#pending) if (!isExecuting) this.#take(call)?.reject(waits.endReason());
+      for (const [call, { isExecuting }] of this.#pending)
+        if (!isExecuting) this.#take(call)?.reject(waits.endReason());
     } else {
       this.#tell(() => {
         this.#start(replay.toExecute());
@@ -166,7 +177,8 @@ export class Dispatcher {
       return { call, endMs: endMs ?? Number.MAX_SAFE_INTEGER };
     };
     const looked = await Promise.all(calls.map(look));
-    for (const { call } of looked.sort((one, other) => one.endMs - other.endMs)) void this.#execute(call);
+    for (const { call } of looked.sort((one, other) => one.endMs - other.endMs))
+      void this.#execute(call);
   }
 
   async #execute(call: Call): Promise<void> {
@@ -227,7 +239,10 @@ export class Dispatcher {
     clearTimeout(this.#stallTimer);
     if (!isStuck) return;
     const isCertain = this.branches.isBusy === false && !this.replay.lateMs();
-    this.#stallTimer = setTimeout(() => this.#onStalled(), isCertain ? SETTLE_MS : Math.min(patienceMs, TIMER_MAX_MS));
+    this.#stallTimer = setTimeout(
+      () => this.#onStalled(),
+      isCertain ? SETTLE_MS : Math.min(patienceMs, TIMER_MAX_MS),
+    );
   }
 
   /** Other work, such as a running step, can still lead to the expected call. */

@@ -22,7 +22,11 @@ const INFO = new TextEncoder().encode("mq9-sealed-1");
 const ECDSA = { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" };
 const ECDH = { name: "ECDH", namedCurve: "P-256" };
 
-const suite = new CipherSuite({ kem: new DhkemP256HkdfSha256(), kdf: new HkdfSha256(), aead: new Aes128Gcm() });
+const suite = new CipherSuite({
+  kem: new DhkemP256HkdfSha256(),
+  kdf: new HkdfSha256(),
+  aead: new Aes128Gcm(),
+});
 
 /** The name of an agent and its two public points. */
 export interface Key {
@@ -43,15 +47,30 @@ export interface OwnKey extends Key {
 /** The key in a public line. Throws an error if a point is not on the curve. */
 export async function publicKey(name: string, raw: Uint8Array): Promise<Key> {
   const points = raw.slice(0, PUBLIC_BYTES);
-  const verifying = await crypto.subtle.importKey("raw", joined([4], points.subarray(0, 64)), ECDSA, true, ["verify"]);
+  const verifying = await crypto.subtle.importKey(
+    "raw",
+    joined([4], points.subarray(0, 64)),
+    ECDSA,
+    true,
+    ["verify"],
+  );
   const encrypting = await crypto.subtle.importKey("raw", encryptionPoint(points), ECDH, true, []);
-  return { name, id: bytesToHex(sha256(encryptionPoint(points))).slice(0, 16), points, verifying, encrypting };
+  return {
+    name,
+    id: bytesToHex(sha256(encryptionPoint(points))).slice(0, 16),
+    points,
+    verifying,
+    encrypting,
+  };
 }
 
 /** The key in a private line. Throws an error if the secret numbers do not belong to the points. */
 export async function ownKey(name: string, raw: Uint8Array): Promise<OwnKey> {
   const number = (index: number) =>
-    base64(raw.subarray(32 * index, 32 * (index + 1))).replace(/[+/=]/g, (char) => ({ "+": "-", "/": "_" })[char] ?? "");
+    base64(raw.subarray(32 * index, 32 * (index + 1))).replace(
+      /[+/=]/g,
+      (char) => ({ "+": "-", "/": "_" })[char] ?? "",
+    );
   const jwk = (pair: number) => ({
     kty: "EC",
     crv: "P-256",
@@ -70,11 +89,19 @@ export async function ownKey(name: string, raw: Uint8Array): Promise<OwnKey> {
 }
 
 /** The envelope. This copies `body` at once, so the program may change it while the cryptography runs. */
-export async function seal(sender: OwnKey, recipient: Key, head: Uint8Array, body: Uint8Array): Promise<Uint8Array> {
+export async function seal(
+  sender: OwnKey,
+  recipient: Key,
+  head: Uint8Array,
+  body: Uint8Array,
+): Promise<Uint8Array> {
   const signed = joined(sender.points, [head.length >> 8, head.length & 0xff], head, body);
   const signature = await crypto.subtle.sign(ECDSA, sender.signing, signedText(recipient, signed));
   const content = joined(new Uint8Array(signature), signed);
-  const { enc, ct } = await suite.seal({ recipientPublicKey: recipient.encrypting, info: INFO }, content);
+  const { enc, ct } = await suite.seal(
+    { recipientPublicKey: recipient.encrypting, info: INFO },
+    content,
+  );
   return joined(new Uint8Array(enc), new Uint8Array(ct));
 }
 
@@ -86,20 +113,34 @@ export async function unseal(
 ): Promise<{ sender: string; head: Uint8Array; body: Uint8Array }> {
   const recipientKey = { privateKey: own.decrypting, publicKey: own.encrypting };
   const content = await suite
-    .open({ recipientKey, enc: envelope.slice(0, ENC_BYTES), info: INFO }, envelope.slice(ENC_BYTES))
+    .open(
+      { recipientKey, enc: envelope.slice(0, ENC_BYTES), info: INFO },
+      envelope.slice(ENC_BYTES),
+    )
     .catch(() => {
       throw notSealed("it is altered");
     });
   const signed = new Uint8Array(content).subarray(SIGNATURE_BYTES);
   const sender = known(signed.subarray(0, PUBLIC_BYTES));
   if (!sender) throw notSealed("the key of its sender is not in the list of agents");
-  if (!(await crypto.subtle.verify(ECDSA, sender.verifying, content.slice(0, SIGNATURE_BYTES), signedText(own, signed)))) {
+  if (
+    !(await crypto.subtle.verify(
+      ECDSA,
+      sender.verifying,
+      content.slice(0, SIGNATURE_BYTES),
+      signedText(own, signed),
+    ))
+  ) {
     throw notSealed("its signature is wrong");
   }
   const [high = 0, low = 0] = signed.subarray(PUBLIC_BYTES, HEAD_START);
   const bodyStart = HEAD_START + (high << 8) + low;
   if (bodyStart > signed.length) throw notSealed("its head is invalid");
-  return { sender: sender.name, head: signed.subarray(HEAD_START, bodyStart), body: signed.slice(bodyStart) };
+  return {
+    sender: sender.name,
+    head: signed.subarray(HEAD_START, bodyStart),
+    body: signed.slice(bodyStart),
+  };
 }
 
 /** It includes the key of the recipient, so that a recipient cannot pass the content on to another agent. */
@@ -112,5 +153,7 @@ function encryptionPoint(points: Uint8Array): Uint8Array<ArrayBuffer> {
 }
 
 function joined(...parts: (Uint8Array | number[])[]): Uint8Array<ArrayBuffer> {
-  return concatBytes(...parts.map((part) => (Array.isArray(part) ? Uint8Array.from(part) : part))) as Uint8Array<ArrayBuffer>;
+  return concatBytes(
+    ...parts.map((part) => (Array.isArray(part) ? Uint8Array.from(part) : part)),
+  ) as Uint8Array<ArrayBuffer>;
 }

@@ -6,10 +6,20 @@ import { variable } from "./files.js";
 import { DEFAULT_URL, serverList } from "./servers.js";
 
 /** The options, with what the program has not set. */
-export async function withEnvironment(servers: string | string[], options: ConnectOptions): Promise<ConnectOptions> {
+export async function withEnvironment(
+  servers: string | string[],
+  options: ConnectOptions,
+): Promise<ConnectOptions> {
   const hasUser = serverList(servers).some(({ user }) => user);
-  if (!contains(variable("MQ9_URL") ?? variable("NATS_URL") ?? DEFAULT_URL, servers)) return options;
-  const hasOwn = hasUser || options.token || options.user || options.password || options.credentials || options.tls?.cert;
+  if (!contains(variable("MQ9_URL") ?? variable("NATS_URL") ?? DEFAULT_URL, servers))
+    return options;
+  const hasOwn =
+    hasUser ||
+    options.token ||
+    options.user ||
+    options.password ||
+    options.credentials ||
+    options.tls?.cert;
   const complete = { ...options, tenant: options.tenant ?? variable("MQ9_TENANT") };
   if (!hasOwn) {
     const isNats = contains(variable("NATS_URL") ?? servers, servers);

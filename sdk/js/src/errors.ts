@@ -174,7 +174,8 @@ const CODES_BY_STATUS: Record<number, string> = {
 
 /** The error of an error reply. An unknown code, for example of a newer broker, becomes a RequestError. */
 export function errorFromReply(code: unknown, text: string): Mq9Error {
-  const name = (typeof code === "number" ? CODES_BY_STATUS[code] : undefined) ?? String(code || "UNKNOWN");
+  const name =
+    (typeof code === "number" ? CODES_BY_STATUS[code] : undefined) ?? String(code || "UNKNOWN");
   return new (CLASSES[name] ?? RequestError)(name, text);
 }
 

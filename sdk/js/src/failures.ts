@@ -13,13 +13,18 @@ export function hasCode<T extends Error = Mq9Error>(failure: unknown, code: stri
 export function deciding(failure: unknown, isFinal: (failure: unknown) => boolean): unknown {
   const leaves = leavesOf(failure);
   const waits = leaves.filter((each) => hasCode<RetryLater>(each, "RETRY_LATER"));
-  const longest = waits.length === leaves.length ? waits.sort((one, other) => other.delayMs - one.delayMs)[0] : undefined;
+  const longest =
+    waits.length === leaves.length
+      ? waits.sort((one, other) => other.delayMs - one.delayMs)[0]
+      : undefined;
   return leaves.find(isFinal) ?? longest ?? failure;
 }
 
 /** For an error that no attempt can repair. */
 export function asTaskFailed(failure: unknown): TaskFailed {
-  return hasCode<TaskFailed>(failure, "TASK_FAILED") ? failure : new TaskFailed((failure as Error).message);
+  return hasCode<TaskFailed>(failure, "TASK_FAILED")
+    ? failure
+    : new TaskFailed((failure as Error).message);
 }
 
 /** An error with its causes, and the members of each AggregateError. */
@@ -35,13 +40,21 @@ export function errorChain(failure: unknown): Set<unknown> {
 /** Whether the code is wrong, and not its environment. `fetch` throws a TypeError with a cause. */
 export function isProgrammingError(failure: unknown): boolean {
   if (!(failure instanceof Error) || failure.cause) return false;
-  return ["TypeError", "ReferenceError", "SyntaxError", "RangeError", "AssertionError", "ZodError"].includes(failure.name);
+  return [
+    "TypeError",
+    "ReferenceError",
+    "SyntaxError",
+    "RangeError",
+    "AssertionError",
+    "ZodError",
+  ].includes(failure.name);
 }
 
 function leavesOf(failure: unknown): unknown[] {
   const all = [failure];
   for (const each of all) {
-    if (each instanceof AggregateError && all.length < LEAVES_MAX) all.push(...each.errors.slice(0, LEAVES_MAX));
+    if (each instanceof AggregateError && all.length < LEAVES_MAX)
+      all.push(...each.errors.slice(0, LEAVES_MAX));
   }
   return all.filter((each) => !(each instanceof AggregateError));
 }

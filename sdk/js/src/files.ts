@@ -15,7 +15,11 @@ export interface Node {
     stat(path: string | URL): Promise<{ mode: number; isDirectory(): boolean }>;
     writeFile(path: string, text: string, options: object): Promise<void>;
   };
-  path: { dirname(path: string): string; join(...parts: string[]): string; resolve(path: string): string };
+  path: {
+    dirname(path: string): string;
+    join(...parts: string[]): string;
+    resolve(path: string): string;
+  };
   homedir(): string;
 }
 
@@ -27,7 +31,9 @@ interface FileHandle {
 }
 
 export async function loadNode(): Promise<Node> {
-  const { process } = globalThis as { process?: Pick<Node, "env" | "platform"> & { versions?: { node?: string } } };
+  const { process } = globalThis as {
+    process?: Pick<Node, "env" | "platform"> & { versions?: { node?: string } };
+  };
   if (!process?.versions?.node) throw new Error("browsers have no files");
   const [fs, path, { homedir }] = await Promise.all([
     import(/* webpackIgnore: true */ "node:fs/promises" as string),
@@ -44,7 +50,9 @@ export function variable(name: string): string | undefined {
 
 /** What the attempts of a task call this program. */
 export function workerName(): string {
-  const { process } = globalThis as { process?: { pid?: number; getBuiltinModule?(name: string): { hostname(): string } } };
+  const { process } = globalThis as {
+    process?: { pid?: number; getBuiltinModule?(name: string): { hostname(): string } };
+  };
   if (!process?.pid) return "browser";
   const os = "Deno" in globalThis ? undefined : process.getBuiltinModule?.("node:os"); // Deno would ask for a permission
   return `${os?.hostname() ?? variable("HOSTNAME") ?? "unknown"}:${process.pid}`;

@@ -52,7 +52,8 @@ export class FrameParser {
     }
     this.#sizeBytes = data.length - start;
     this.#parts = this.#sizeBytes ? [data.subarray(start)] : [];
-    if (!this.#neededBytes && this.#sizeBytes > LINE_BYTES_MAX) throw new Error("the server does not speak NATS");
+    if (!this.#neededBytes && this.#sizeBytes > LINE_BYTES_MAX)
+      throw new Error("the server does not speak NATS");
     return frames;
   }
 }

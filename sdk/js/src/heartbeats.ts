@@ -64,7 +64,8 @@ export class Heartbeats {
     let generation = this.client.generation;
     let sentMs = performance.now();
     this.#timer = setInterval(() => {
-      if (performance.now() - sentMs < HEARTBEAT_MS && generation === this.client.generation) return;
+      if (performance.now() - sentMs < HEARTBEAT_MS && generation === this.client.generation)
+        return;
       generation = this.client.generation;
       sentMs = performance.now();
       void this.#beat();
@@ -90,10 +91,14 @@ export class Heartbeats {
     if (!leased.length) return;
     let count: number | undefined = 0; // with an older broker
     try {
-      count = (await this.client.command("AGENT.KEEPALIVE", [], { lease }, { timeoutMs: HEARTBEAT_MS })).agents;
+      count = (
+        await this.client.command("AGENT.KEEPALIVE", [], { lease }, { timeoutMs: HEARTBEAT_MS })
+      ).agents;
     } catch (failure) {
       if (!isError(failure, "UNKNOWN_COMMAND")) {
-        this.client.logger.warn(`the heartbeat of ${leased.length} agents has failed: ${failure}; retrying`);
+        this.client.logger.warn(
+          `the heartbeat of ${leased.length} agents has failed: ${failure}; retrying`,
+        );
         return;
       }
     }
@@ -108,7 +113,8 @@ export class Heartbeats {
       try {
         if (this.agents.has(agent)) await agent.report();
       } catch (failure) {
-        if (this.agents.has(agent)) this.client.logger.warn(`agent ${agent.name}: ${failure}; retrying`);
+        if (this.agents.has(agent))
+          this.client.logger.warn(`agent ${agent.name}: ${failure}; retrying`);
       }
       this.#reporting.delete(agent);
     }

@@ -36,14 +36,23 @@ export function storedName(sealedId: string, name: string): string {
 
 /** The SHA-256 of the joined parts, as hexadecimal digits. */
 export function hash(...parts: (string | Uint8Array)[]): string {
-  return bytesToHex(sha256(concatBytes(...parts.map((part) => (typeof part === "string" ? encoder.encode(part) : part)))));
+  return bytesToHex(
+    sha256(
+      concatBytes(...parts.map((part) => (typeof part === "string" ? encoder.encode(part) : part))),
+    ),
+  );
 }
 
 /** Throws INVALID_REQUEST unless the program has passed a name. */
 export function checkName(name: unknown, call: string): void {
   if (typeof name === "string" && name && encoder.encode(name).length <= KEY_BYTES_MAX) return;
-  const given = typeof name === "string" ? JSON.stringify(name.slice(0, 60)) : `a value of the type ${typeof name}`;
-  throw invalidRequest(`\`${call}\` needs a name first: a text of 1 to ${KEY_BYTES_MAX} bytes, and not ${given}`);
+  const given =
+    typeof name === "string"
+      ? JSON.stringify(name.slice(0, 60))
+      : `a value of the type ${typeof name}`;
+  throw invalidRequest(
+    `\`${call}\` needs a name first: a text of 1 to ${KEY_BYTES_MAX} bytes, and not ${given}`,
+  );
 }
 
 /** A text that is equal for equal values, also in another process. Of a file, only its kind counts. */
@@ -63,7 +72,9 @@ function sortedJson(value: unknown): string {
 /** The value of a row with this result, as a later run reads it. `name` is what an error calls the result. */
 export function valueWith(result: unknown, name: string): Fields {
   const isBytes = result instanceof Uint8Array || result instanceof ArrayBuffer;
-  return isBytes ? { result: base64(new Uint8Array(result)), bytes: true } : { result: jsonCopy(result, name) };
+  return isBytes
+    ? { result: base64(new Uint8Array(result)), bytes: true }
+    : { result: jsonCopy(result, name) };
 }
 
 /** The inverse of `valueWith`. */

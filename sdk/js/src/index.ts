@@ -48,10 +48,27 @@ export { type Outcome, type Script, simulate } from "./simulation.js";
 export type { RunningStep, StepFunction, StepOptions, StepResult } from "./steps.js";
 export type { SubtaskOptions } from "./subtasks.js";
 export type { WatchOptions } from "./tail.js";
-export type { Attempt, Part, StoredStep, Task, TaskEvent, TaskNode, TaskPage, TaskState, TaskStatus } from "./task.js";
+export type {
+  Attempt,
+  Part,
+  StoredStep,
+  Task,
+  TaskEvent,
+  TaskNode,
+  TaskPage,
+  TaskState,
+  TaskStatus,
+} from "./task.js";
 export type { GroupTask, TaskGroup, TaskGroupStatus } from "./task-group.js";
 export type { FindOptions, SignalOrSubmitOptions } from "./task-identity.js";
-export type { BulkAction, BulkOptions, BulkResult, TaskCount, TaskFilter, TaskListOptions } from "./task-search.js";
+export type {
+  BulkAction,
+  BulkOptions,
+  BulkResult,
+  TaskCount,
+  TaskFilter,
+  TaskListOptions,
+} from "./task-search.js";
 export type { WaitForOptions } from "./task-signals.js";
 export type { DueOptions, Moment } from "./times.js";
 export type { Tokens, Usage } from "./usage.js";

@@ -59,7 +59,8 @@ export class InflightMessages {
   /** How many messages may be buffered or in progress. */
   get window(): number {
     if (this.parents) return this.workers + this.parents;
-    const soon = this.#slowestS > 0 ? Math.trunc((this.workers * SOON_S) / this.#slowestS) : this.#limit;
+    const soon =
+      this.#slowestS > 0 ? Math.trunc((this.workers * SOON_S) / this.#slowestS) : this.#limit;
     return Math.min(this.#limit, Math.max(this.workers, soon));
   }
 
@@ -136,7 +137,12 @@ export class InflightMessages {
   /** Whether the lease of this message belongs to a later attempt, which the end of this one must not change. */
   isReplaced({ msgId, fence }: Message): boolean {
     const lease = this.#leases.get(msgId);
-    return lease !== undefined && Boolean(fence) && fence !== lease.fence && fence !== this.#firstFences.get(msgId);
+    return (
+      lease !== undefined &&
+      Boolean(fence) &&
+      fence !== lease.fence &&
+      fence !== this.#firstFences.get(msgId)
+    );
   }
 
   // --- Handling -------------------------------------------------------------------------------------------------
@@ -256,7 +262,8 @@ export class InflightMessages {
   onAckRejected(message: Message, isFinished: boolean): void {
     this.remove(message.msgId);
     if (isFinished) this.#finished.set(message.msgId, message.createTimeMs);
-    if (this.#finished.size > PENDING_ACKS_MAX) this.#finished.delete(this.#finished.keys().next().value as number);
+    if (this.#finished.size > PENDING_ACKS_MAX)
+      this.#finished.delete(this.#finished.keys().next().value as number);
   }
 
   /** Whether this consumer has handled the message before, and needs only to acknowledge it again. */
@@ -270,7 +277,8 @@ export class InflightMessages {
   remove(msgId: number): void {
     this.#leases.get(msgId)?.unfinished.delete(msgId);
     this.#firstFences.delete(msgId);
-    for (const messages of [this.#leases, this.#startedS, this.#handled, this.reported, this.#kept]) messages.delete(msgId);
+    for (const messages of [this.#leases, this.#startedS, this.#handled, this.reported, this.#kept])
+      messages.delete(msgId);
   }
 
   /** Another worker has the message, or will get it. Returns whether it is in progress here. */
@@ -292,7 +300,9 @@ export class InflightMessages {
   clearSurplus(): Returned[] {
     if (!this.#isUnbuffered) return [];
     return this.#forget(
-      this.#buffer.splice(Math.max(0, this.workers + this.parents - this.#startedS.size)).map((message) => message.msgId),
+      this.#buffer
+        .splice(Math.max(0, this.workers + this.parents - this.#startedS.size))
+        .map((message) => message.msgId),
     );
   }
 
@@ -304,7 +314,10 @@ export class InflightMessages {
   #forget(msgIds: number[]): Returned[] {
     // A message without a lease was delivered again after a failure of the broker, and acknowledged meanwhile.
     const returned = msgIds.filter((msgId) => this.#leases.has(msgId));
-    const fences = returned.map((msgId) => ({ msgId, fence: this.#leases.get(msgId)?.fence ?? "" }));
+    const fences = returned.map((msgId) => ({
+      msgId,
+      fence: this.#leases.get(msgId)?.fence ?? "",
+    }));
     for (const msgId of msgIds) this.remove(msgId);
     return fences;
   }

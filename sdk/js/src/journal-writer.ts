@@ -48,7 +48,8 @@ export class JournalWriter {
     const { store } = this;
     const sent = writes.filter(({ row }) => store.hasJournal !== false || !needsJournal(row));
     const [first] = sent;
-    if (first && this.#orphans.length) first.row.order = [...this.#orphans.splice(0), ...(first.row.order ?? [])];
+    if (first && this.#orphans.length)
+      first.row.order = [...this.#orphans.splice(0), ...(first.row.order ?? [])];
     try {
       if (first) await store.add(sent);
       for (const { resolve } of writes) resolve();

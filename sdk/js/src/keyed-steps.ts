@@ -48,7 +48,11 @@ export class KeyedSteps {
   /** Whether an earlier run has stored a result or a final failure, and this run has not used it. */
   hasStep(name: string, key: string): boolean {
     const run = this.#run;
-    const records = run.replay.matcher.keyed({ kind: "step", name: run.storedName(name), input: run.digest(key) });
+    const records = run.replay.matcher.keyed({
+      kind: "step",
+      name: run.storedName(name),
+      input: run.digest(key),
+    });
     return records.some(({ ended }) => ended && (ended.final || !ended.error));
   }
 
@@ -66,7 +70,9 @@ export class KeyedSteps {
     const isInJournal = replay.journal.records.some(
       ({ began, ended, isClaimed }) => began.name === stored && ended && !isClaimed,
     );
-    return isInJournal || snapshot.answered.some((each) => each.row.name === stored && !each.stored);
+    return (
+      isInJournal || snapshot.answered.some((each) => each.row.name === stored && !each.stored)
+    );
   }
 
   /** Store a JSON value for later tasks. */
@@ -88,7 +94,9 @@ export class KeyedSteps {
   /** What another task of this mailbox has added. Throws NotFound if it is gone, and NOT_SEALED if it had another caller. */
   async historiesOf(earlierTask: string): Promise<Fields[]> {
     const store = new StepStore(this.#run.link, earlierTask, true);
-    const rows = (await store.load()).filter((row) => row.kind === "checkpoint" && row.ref === HISTORY);
+    const rows = (await store.load()).filter(
+      (row) => row.kind === "checkpoint" && row.ref === HISTORY,
+    );
     return Promise.all(rows.map(async (row) => (await store.value(row)).result));
   }
 
@@ -101,7 +109,9 @@ export class KeyedSteps {
   /** What the task and its subtasks have stored so far. */
   async usage(): Promise<Usage | undefined> {
     const { link } = this.#run;
-    return this.task.id ? usageIn(await link.read("TASK.GET", link.name, { limit: 0 })).usage : undefined;
+    return this.task.id
+      ? usageIn(await link.read("TASK.GET", link.name, { limit: 0 })).usage
+      : undefined;
   }
 
   /** The reply to TASK.LIST for this mailbox. */

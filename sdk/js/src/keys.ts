@@ -34,8 +34,12 @@ export class Keyring {
 
   /** `key` and `agents` are files or their content; both can be empty. Throws INVALID_REQUEST. */
   static async read(key: string, agents: string, logger: Logger): Promise<Keyring> {
-    if (!globalThis.crypto?.subtle) throw noKey("browsers can encrypt only on pages from `https://` or from localhost");
-    return new Keyring(await readKeys(key, PRIVATE, logger), await readKeys(agents, PUBLIC, logger));
+    if (!globalThis.crypto?.subtle)
+      throw noKey("browsers can encrypt only on pages from `https://` or from localhost");
+    return new Keyring(
+      await readKeys(key, PRIVATE, logger),
+      await readKeys(agents, PUBLIC, logger),
+    );
   }
 
   private constructor(
@@ -45,11 +49,14 @@ export class Keyring {
     for (const key of [...own, ...agents]) {
       const { name } = this.#byPoints.get(base64(key.points)) ?? key;
       if (name !== key.name)
-        throw invalidRequest(`one key has two names: ${JSON.stringify(name)} and ${JSON.stringify(key.name)}`);
+        throw invalidRequest(
+          `one key has two names: ${JSON.stringify(name)} and ${JSON.stringify(key.name)}`,
+        );
       this.#byPoints.set(base64(key.points), key);
       this.byName.set(key.name, key);
     }
-    if (new Set(own.map(({ name }) => name)).size > 1) throw invalidRequest("the lines of a key file must have the same name");
+    if (new Set(own.map(({ name }) => name)).size > 1)
+      throw invalidRequest("the lines of a key file must have the same name");
   }
 
   /** The name of an agent for an error text, unless it can be a key. */
@@ -82,30 +89,45 @@ async function readKeys<T>(source: string, form: Form<T>, logger: Logger): Promi
   const keys: T[] = [];
   for (const [index, untrimmed] of text.split(/\r\n?|\n/).entries()) {
     const line = untrimmed.trim(); // also removes a byte-order mark
-    if (line && !line.startsWith("#")) keys.push(await parseLine(line, form, `line ${index + 1} of ${place}`));
+    if (line && !line.startsWith("#"))
+      keys.push(await parseLine(line, form, `line ${index + 1} of ${place}`));
   }
   if (!keys.length) throw invalidRequest(`${place} contains no key`);
   return keys;
 }
 
-async function readFile(path: string, { option, prefix }: Form<unknown>, logger: Logger): Promise<string> {
+async function readFile(
+  path: string,
+  { option, prefix }: Form<unknown>,
+  logger: Logger,
+): Promise<string> {
   try {
     const { fs, platform } = await loadNode();
     const text = decodeText(await fs.readFile(path));
-    if (text.includes(PRIVATE.prefix) && platform !== "win32" && (await fs.stat(path)).mode & 0o044) {
+    if (
+      text.includes(PRIVATE.prefix) &&
+      platform !== "win32" &&
+      (await fs.stat(path)).mode & 0o044
+    ) {
       logger.warn(`other users can read the key file ${path}: run \`chmod 600\` on it`);
     }
     return text;
   } catch (failure) {
     if (PART_OF_KEY.test(path)) {
-      throw invalidRequest(`\`${option}\` is neither a readable text file nor \`NAME ${prefix}...\` with a complete key`);
+      throw invalidRequest(
+        `\`${option}\` is neither a readable text file nor \`NAME ${prefix}...\` with a complete key`,
+      );
     }
     const advice = failure instanceof TypeError ? "; save the file as UTF-8" : ""; // from TextDecoder
     throw invalidRequest(`cannot read ${path}: ${describe(failure)}${advice}`);
   }
 }
 
-async function parseLine<T>(line: string, { prefix, length, parse }: Form<T>, place: string): Promise<T> {
+async function parseLine<T>(
+  line: string,
+  { prefix, length, parse }: Form<T>,
+  place: string,
+): Promise<T> {
   const start = Math.max(line.lastIndexOf(" "), line.lastIndexOf("\t")) + 1;
   const name = line.slice(0, start).trim();
   const [, encoded] = new RegExp(`^${prefix}([\\w-]{${length}})$`).exec(line.slice(start)) ?? [];

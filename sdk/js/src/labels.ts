@@ -21,14 +21,26 @@ export interface Label {
 }
 
 /** The JSON of a part for `RunOutput`. A value that only looks like a labelled part stays a value. @internal */
-export function withLabel(json: string, { type = "text", source = "", id = "" }: Label = {}): string {
+export function withLabel(
+  json: string,
+  { type = "text", source = "", id = "" }: Label = {},
+): string {
   if (type === "text" && !source && !id && !json.startsWith(MARK)) return json;
-  if (!PART_TYPES.includes(type)) throw invalidRequest(`the type of a part is one of ${PART_TYPES.join(", ")}; it is ${type}`);
-  if (![source, id].every((each) => typeof each === "string" && [...each].length <= LABEL_CHARS_MAX)) {
-    throw invalidRequest(`\`source\` and \`id\` of a part are texts of up to ${LABEL_CHARS_MAX} characters`);
+  if (!PART_TYPES.includes(type))
+    throw invalidRequest(`the type of a part is one of ${PART_TYPES.join(", ")}; it is ${type}`);
+  if (
+    ![source, id].every((each) => typeof each === "string" && [...each].length <= LABEL_CHARS_MAX)
+  ) {
+    throw invalidRequest(
+      `\`source\` and \`id\` of a part are texts of up to ${LABEL_CHARS_MAX} characters`,
+    );
   }
-  if (type === "reasoning" && !json.startsWith('"')) throw invalidRequest("a part of the type reasoning must be a text");
-  return encodeJson({ $part: type, value: new Json(json), source: source || undefined, id: id || undefined }, "part");
+  if (type === "reasoning" && !json.startsWith('"'))
+    throw invalidRequest("a part of the type reasoning must be a text");
+  return encodeJson(
+    { $part: type, value: new Json(json), source: source || undefined, id: id || undefined },
+    "part",
+  );
 }
 
 function labelled(json: string): (Label & { value: unknown }) | undefined {
@@ -42,7 +54,10 @@ export function forRequest(json: string): { json: string; label?: string } {
   const part = labelled(json);
   if (!part) return { json };
   if (part.type !== "text") return { json: '""', label: encodeJson(part, "part") };
-  return { json: encodeJson(part.value, "part"), label: JSON.stringify({ source: part.source, id: part.id }) };
+  return {
+    json: encodeJson(part.value, "part"),
+    label: JSON.stringify({ source: part.source, id: part.id }),
+  };
 }
 
 /** The label of an item of TASK.STREAM. @internal */
@@ -69,11 +84,15 @@ export function joinedTokens(parts: string[]): string[] {
   for (const json of parts) {
     const { value, ...label } = labelled(json) ?? ({} as Label & { value?: unknown });
     const last = joined.at(-1);
-    if (typeof value !== "string" || !(label.type === "text" || label.type === "reasoning")) joined.push(json);
-    else if (typeof last === "object" && JSON.stringify(last.label) === JSON.stringify(label)) last.text += value;
+    if (typeof value !== "string" || !(label.type === "text" || label.type === "reasoning"))
+      joined.push(json);
+    else if (typeof last === "object" && JSON.stringify(last.label) === JSON.stringify(label))
+      last.text += value;
     else joined.push({ label, text: value });
   }
   return joined.flatMap((each) =>
-    typeof each === "string" ? each : [...pieces(each.text)].map((text) => withLabel(JSON.stringify(text), each.label)),
+    typeof each === "string"
+      ? each
+      : [...pieces(each.text)].map((text) => withLabel(JSON.stringify(text), each.label)),
   );
 }

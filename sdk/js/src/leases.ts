@@ -87,16 +87,24 @@ export class LeaseKeeper {
     this.#timer = setTimeout(async () => {
       const blockedS = nowS() - expectedS;
       if (blockedS > shortestMs / 3000) {
-        const effect = "so the client could not renew its leases, and other workers may get the same messages";
-        this.client.logger.warn(`the program blocked its event loop for ${blockedS.toFixed(1)} s, ${effect}`);
+        const effect =
+          "so the client could not renew its leases, and other workers may get the same messages";
+        this.client.logger.warn(
+          `the program blocked its event loop for ${blockedS.toFixed(1)} s, ${effect}`,
+        );
       }
-      await Promise.all([...this.#leases].filter((lease) => this.#isDue(lease)).map((lease) => this.#renew(lease)));
+      await Promise.all(
+        [...this.#leases].filter((lease) => this.#isDue(lease)).map((lease) => this.#renew(lease)),
+      );
       this.#schedule();
     }, pauseMs);
   }
 
   #isDue(lease: Lease): boolean {
-    return lease.generation !== this.client.generation || lease.endS - nowS() < (lease.lengthMs / 1000) * (2 / 3);
+    return (
+      lease.generation !== this.client.generation ||
+      lease.endS - nowS() < (lease.lengthMs / 1000) * (2 / 3)
+    );
   }
 
   /** Renew a lease for its first unfinished message, and report each message that it does not hold any more. */
@@ -104,13 +112,23 @@ export class LeaseKeeper {
     for (const msgId of lease.unfinished) {
       const generation = this.client.generation;
       const startS = nowS();
-      const options = { fence: lease.fence, ackWaitMs: lease.lengthMs, timeoutMs: RENEW_TIMEOUT_MS };
+      const options = {
+        fence: lease.fence,
+        ackWaitMs: lease.lengthMs,
+        timeoutMs: RENEW_TIMEOUT_MS,
+      };
       try {
-        await this.client.ack(lease.mailAddress, lease.groupName, msgId, { ...options, outcome: "working" });
+        await this.client.ack(lease.mailAddress, lease.groupName, msgId, {
+          ...options,
+          outcome: "working",
+        });
         lease.begin(startS, generation);
         return;
       } catch (failure) {
-        const isLost = failure instanceof DeliveryLost || failure instanceof NotFound || failure instanceof TaskEnded;
+        const isLost =
+          failure instanceof DeliveryLost ||
+          failure instanceof NotFound ||
+          failure instanceof TaskEnded;
         if (!isLost) return; // the next check repeats it
         if (lease.unfinished.delete(msgId)) lease.onLost(msgId, failure);
       }

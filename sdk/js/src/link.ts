@@ -64,9 +64,18 @@ export class Link implements SocketListener {
   }
 
   async logIn(fields: object): Promise<void> {
-    const protocol = { protocol: 1, lang: "javascript", verbose: false, pedantic: false, headers: true, no_responders: true };
+    const protocol = {
+      protocol: 1,
+      lang: "javascript",
+      verbose: false,
+      pedantic: false,
+      headers: true,
+      no_responders: true,
+    };
     this.#hasSentLogin = true;
-    this.#writeLine(`CONNECT ${JSON.stringify({ ...protocol, tls_required: this.socket?.hasTls, ...fields })}`);
+    this.#writeLine(
+      `CONNECT ${JSON.stringify({ ...protocol, tls_required: this.socket?.hasTls, ...fields })}`,
+    );
     await this.unlessLost(new Promise<void>((resolve) => this.ping(resolve)));
   }
 
@@ -76,10 +85,20 @@ export class Link implements SocketListener {
     this.#writeLine(`SUB ${subject} 1`);
   }
 
-  publish(subject: string, replyTo = "", payload: Uint8Array = new Uint8Array(), headers?: Uint8Array): void {
+  publish(
+    subject: string,
+    replyTo = "",
+    payload: Uint8Array = new Uint8Array(),
+    headers?: Uint8Array,
+  ): void {
     const subjects = replyTo ? `${subject} ${replyTo}` : subject;
     if (headers) {
-      this.#writeLine(`HPUB ${subjects} ${headers.length} ${headers.length + payload.length}`, headers, payload, CRLF);
+      this.#writeLine(
+        `HPUB ${subjects} ${headers.length} ${headers.length + payload.length}`,
+        headers,
+        payload,
+        CRLF,
+      );
     } else {
       this.#writeLine(`PUB ${subjects} ${payload.length}`, payload, CRLF);
     }
@@ -101,7 +120,8 @@ export class Link implements SocketListener {
   }
 
   #flush(): void {
-    if (this.#outputBytes && !this.lost.isSet) this.socket?.write(joined(this.#output, this.#outputBytes));
+    if (this.#outputBytes && !this.lost.isSet)
+      this.socket?.write(joined(this.#output, this.#outputBytes));
     this.#output = [];
     this.#outputBytes = 0;
   }

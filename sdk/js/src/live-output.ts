@@ -148,11 +148,16 @@ export class PartSender {
   async #contentOf(batch: Unsent[]): Promise<Content> {
     const parts = await Promise.all(batch.map(({ json }) => this.#valueOf(json)));
     if (!batch.some(({ label }) => label)) return { parts };
-    return { parts, labels: await Promise.all(batch.map(({ label }) => (label ? this.#valueOf(label) : null))) };
+    return {
+      parts,
+      labels: await Promise.all(batch.map(({ label }) => (label ? this.#valueOf(label) : null))),
+    };
   }
 
   async #valueOf(json: string): Promise<unknown> {
-    return this.seal ? this.client.sealer.sealValue(this.seal.agent, partHead(this.seal), json) : parseJson(json);
+    return this.seal
+      ? this.client.sealer.sealValue(this.seal.agent, partHead(this.seal), json)
+      : parseJson(json);
   }
 
   /** Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers. */
@@ -170,7 +175,12 @@ export class PartSender {
         );
         return;
       } catch (failure) {
-        if (signal.aborted || failure instanceof Closed || failure instanceof DeliveryLost || failure instanceof TaskEnded)
+        if (
+          signal.aborted ||
+          failure instanceof Closed ||
+          failure instanceof DeliveryLost ||
+          failure instanceof TaskEnded
+        )
           break;
         if (!(failure instanceof UnavailableError)) throw failure;
         if (!this.#isFlushing) continue;
@@ -182,7 +192,8 @@ export class PartSender {
   }
 
   #warn(reason: unknown): void {
-    if (!this.#hasWarned) this.client.logger.warn(`parts of the live output of a task are dropped: ${reason}`);
+    if (!this.#hasWarned)
+      this.client.logger.warn(`parts of the live output of a task are dropped: ${reason}`);
     this.#hasWarned = true;
   }
 }

@@ -60,7 +60,8 @@ export function settingsFields(settings: MailboxSettings): object {
     hold_key: settings.holdKey,
     rate_limit: settings.rateLimit,
     overtake_limit: settings.overtakeLimit,
-    task_keep: settings.taskKeepMs === 0 ? -1 : settings.taskKeepMs && Math.ceil(settings.taskKeepMs / 1000),
+    task_keep:
+      settings.taskKeepMs === 0 ? -1 : settings.taskKeepMs && Math.ceil(settings.taskKeepMs / 1000),
     retention: settings.retention,
   };
 }

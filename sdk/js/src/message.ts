@@ -1,6 +1,13 @@
 /** The records that the client returns. All times are in milliseconds, as everywhere in JavaScript. */
 
-import { Attachment, type Content, inlineContent, loadContent, openContent, saveContent } from "./content.js";
+import {
+  Attachment,
+  type Content,
+  inlineContent,
+  loadContent,
+  openContent,
+  saveContent,
+} from "./content.js";
 import { invalidRequest, notSealed, payloadTooLarge } from "./errors.js";
 import type { Reference } from "./objects.js";
 import type { CallOptions } from "./retry.js";
@@ -170,7 +177,8 @@ export class Message {
   /** The same as `value`, also for a message by reference. @internal */
   async loadValue(options: CallOptions): Promise<unknown> {
     if (!this.#object) return this.value;
-    const advice = "give `work` the option `loadInput: false`, and read it with `task.message.open()`";
+    const advice =
+      "give `work` the option `loadInput: false`, and read it with `task.message.open()`";
     return this.#decode(await loadContent(this.#object, advice, options));
   }
 
@@ -220,7 +228,9 @@ export class Message {
 
   #receivedBy(): MessageSource {
     if (!this.#source) {
-      throw invalidRequest("this message was read without a lease, so it cannot be acknowledged; use receive or consume");
+      throw invalidRequest(
+        "this message was read without a lease, so it cannot be acknowledged; use receive or consume",
+      );
     }
     return this.#source;
   }

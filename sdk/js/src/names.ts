@@ -31,13 +31,21 @@ export class Names {
   }
 
   /** Make a request with the address. If it finds no mailbox and the text leads to another one, repeat it once. */
-  async use<T>(text: string, options: CallOptions, request: (address: string) => Promise<T>): Promise<T> {
+  async use<T>(
+    text: string,
+    options: CallOptions,
+    request: (address: string) => Promise<T>,
+  ): Promise<T> {
     const isNew = !USUAL_ADDRESS.test(text) && this.isUnknown(text);
     const address = isNew ? await this.lookUp(text, options) : this.known(text);
     try {
       return await request(address);
     } catch (failure) {
-      if (NO_NAME.test(text) || !(isError(failure, "MAILBOX_NOT_FOUND") || isError(failure, "FORBIDDEN"))) throw failure;
+      if (
+        NO_NAME.test(text) ||
+        !(isError(failure, "MAILBOX_NOT_FOUND") || isError(failure, "FORBIDDEN"))
+      )
+        throw failure;
       this.#addresses.delete(text);
       if (isNew) throw failure;
       const other = await this.lookUp(text, options).catch((problem) => {
@@ -72,7 +80,8 @@ export class Names {
       if (!(failure instanceof RequestError)) throw failure;
       if (failure.code !== "UNKNOWN_COMMAND") return text;
     }
-    if (this.#addresses.size >= NAMES_MAX) this.#addresses.delete(this.#addresses.keys().next().value as string);
+    if (this.#addresses.size >= NAMES_MAX)
+      this.#addresses.delete(this.#addresses.keys().next().value as string);
     this.#addresses.set(text, address);
     return address;
   }

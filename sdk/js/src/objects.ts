@@ -13,7 +13,17 @@ import { publicAddress } from "./mailbox.js";
 import type { Message } from "./message.js";
 import type { Names } from "./names.js";
 import type { CallOptions } from "./retry.js";
-import { base64, FILES, type Fields, fromBase64, header, jsonBody, OBJECT, randomHex, subject } from "./wire.js";
+import {
+  base64,
+  FILES,
+  type Fields,
+  fromBase64,
+  header,
+  jsonBody,
+  OBJECT,
+  randomHex,
+  subject,
+} from "./wire.js";
 
 const PART_BYTES_MAX = 512 * 1024; // as base64, it fits into a reply with the default max_payload
 const OBJECT_BYTES_MAX = 4 * 1024 ** 3; // the limit of the broker
@@ -56,10 +66,17 @@ export interface Uploader {
 type GetPart = (part: number) => Promise<Uint8Array<ArrayBuffer>>;
 
 /** Sends a request until its deadline, and returns the fields of the reply. */
-type Request = (target: string, payload: Uint8Array, options: CallOptions, headers?: Record<string, string>) => Promise<Fields>;
+type Request = (
+  target: string,
+  payload: Uint8Array,
+  options: CallOptions,
+  headers?: Record<string, string>,
+) => Promise<Fields>;
 
 /** The value of a message or a result by reference, and the header that ties the object to it. */
-export function referenceFields(reference: Reference): [value: object, headers: Record<string, string>] {
+export function referenceFields(
+  reference: Reference,
+): [value: object, headers: Record<string, string>] {
   return [{ [FIELD]: reference }, { [OBJECT]: `${reference.id} ${reference.parts}` }];
 }
 
@@ -74,10 +91,24 @@ export function parseReference(payload: Uint8Array): Reference | undefined {
 
 /** The reference in a value. Throws DATA_DAMAGED if it has another form. */
 export function referenceIn(value: unknown): Reference {
-  const { id, mailbox, size, parts, sha256, type = "", key = "", name = "", media_type = "" } = Object(Object(value)[FIELD]);
-  const hasTexts = [id, mailbox, sha256, type, key, name, media_type].every((field) => typeof field === "string");
-  const hasNumbers = Number.isSafeInteger(size) && size >= 0 && Number.isSafeInteger(parts) && parts >= 1;
-  if (!hasTexts || !hasNumbers || !ID.test(id) || (key && !KEY.test(key))) throw damaged("its reference is invalid");
+  const {
+    id,
+    mailbox,
+    size,
+    parts,
+    sha256,
+    type = "",
+    key = "",
+    name = "",
+    media_type = "",
+  } = Object(Object(value)[FIELD]);
+  const hasTexts = [id, mailbox, sha256, type, key, name, media_type].every(
+    (field) => typeof field === "string",
+  );
+  const hasNumbers =
+    Number.isSafeInteger(size) && size >= 0 && Number.isSafeInteger(parts) && parts >= 1;
+  if (!hasTexts || !hasNumbers || !ID.test(id) || (key && !KEY.test(key)))
+    throw damaged("its reference is invalid");
   return { id, mailbox, size, parts, sha256, type, key, name, media_type };
 }
 
@@ -145,7 +176,9 @@ export class Objects {
       });
     const parts = partsOf(source, Math.min(PART_BYTES_MAX, this.#inlineBytesMax), options.signal);
     const { id, ...fields } = await upload(parts, isSealed, (data, headers) =>
-      task ? task.repeat(() => put(data, { ...headers, "mq9-for-task": task.name })) : put(data, headers),
+      task
+        ? task.repeat(() => put(data, { ...headers, "mq9-for-task": task.name }))
+        : put(data, headers),
     );
     return { id, mailbox, ...fields };
   }
@@ -153,10 +186,17 @@ export class Objects {
   /** The content of an object. Reading it throws DATA_DAMAGED if it differs from the reference, at the latest at its end. */
   content(reference: Reference): Content {
     const get = async (part: number, options: CallOptions) => {
-      const reply = await this.#inTurn(subject("OBJECT.GET", reference.mailbox), jsonBody({ id: reference.id, part }), options);
+      const reply = await this.#inTurn(
+        subject("OBJECT.GET", reference.mailbox),
+        jsonBody({ id: reference.id, part }),
+        options,
+      );
       return fromBase64(reply.data ?? "");
     };
-    return { size: reference.size, chunks: (options) => download(reference, (part) => get(part, options)) };
+    return {
+      size: reference.size,
+      chunks: (options) => download(reference, (part) => get(part, options)),
+    };
   }
 
   /** The value with an Attachment for each reference in it. */
@@ -165,7 +205,9 @@ export class Objects {
     if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
     const reference = fileIn(value);
     if (reference) return Attachment.received(this.content(reference), reference);
-    return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, this.withFiles(item)]));
+    return Object.fromEntries(
+      Object.entries(value).map(([name, item]) => [name, this.withFiles(item)]),
+    );
   }
 
   /** Give a message its content by reference, and its files. A sealed message must be opened before. */
@@ -180,7 +222,10 @@ export class Objects {
     const chunks = () => {
       throw damaged("its reference is invalid");
     };
-    message.setObject(reference ? this.content(reference) : { size: message.payload.length, chunks }, reference);
+    message.setObject(
+      reference ? this.content(reference) : { size: message.payload.length, chunks },
+      reference,
+    );
   }
 
   /** Send a request for a part when few others are in flight. Its deadline begins then. */
@@ -206,7 +251,8 @@ async function upload(
   put: PutPart,
 ): Promise<Omit<Reference, "mailbox">> {
   const secret = isSealed ? crypto.getRandomValues(new Uint8Array(KEY_BYTES)) : undefined;
-  const key = secret && (await crypto.subtle.importKey("raw", secret, "AES-GCM", false, ["encrypt"]));
+  const key =
+    secret && (await crypto.subtle.importKey("raw", secret, "AES-GCM", false, ["encrypt"]));
   const id = randomHex(16);
   const hash = sha256.create();
   const running: Promise<unknown>[] = [];
@@ -215,9 +261,12 @@ async function upload(
   try {
     for await (const part of parts) {
       size += part.length;
-      if (size > OBJECT_BYTES_MAX) throw payloadTooLarge(`a file can have up to ${OBJECT_BYTES_MAX} bytes`);
+      if (size > OBJECT_BYTES_MAX)
+        throw payloadTooLarge(`a file can have up to ${OBJECT_BYTES_MAX} bytes`);
       hash.update(part);
-      const data = key ? new Uint8Array(await crypto.subtle.encrypt(cipherOf(count), key, part)) : part;
+      const data = key
+        ? new Uint8Array(await crypto.subtle.encrypt(cipherOf(count), key, part))
+        : part;
       if (running.length === PARTS_IN_FLIGHT) await running.shift();
       running.push(handled(put(data, { [OBJECT]: id, "mq9-part": String(count) })));
       count += 1;
@@ -225,7 +274,9 @@ async function upload(
     await Promise.all(running);
   } catch (failure) {
     if (!isError(failure, "UNKNOWN_COMMAND")) throw failure;
-    throw payloadTooLarge("the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker");
+    throw payloadTooLarge(
+      "the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker",
+    );
   }
   const digest = bytesToHex(hash.digest());
   return { id, size, parts: count, sha256: digest, key: secret && base64(secret) };
@@ -233,8 +284,15 @@ async function upload(
 
 // --- Downloading --------------------------------------------------------------------------------------------------
 
-async function* download(reference: Reference, get: GetPart): AsyncGenerator<Uint8Array, void, void> {
-  const key = reference.key && (await crypto.subtle.importKey("raw", fromBase64(reference.key), "AES-GCM", false, ["decrypt"]));
+async function* download(
+  reference: Reference,
+  get: GetPart,
+): AsyncGenerator<Uint8Array, void, void> {
+  const key =
+    reference.key &&
+    (await crypto.subtle.importKey("raw", fromBase64(reference.key), "AES-GCM", false, [
+      "decrypt",
+    ]));
   const hash = sha256.create();
   const running: Promise<Uint8Array>[] = [];
   let size = 0;
@@ -245,15 +303,22 @@ async function* download(reference: Reference, get: GetPart): AsyncGenerator<Uin
     const stored = (await running.shift()) as Uint8Array<ArrayBuffer>;
     const part = key ? await decrypt(key, number, stored) : stored;
     size += part.length;
-    if (size > reference.size) throw damaged(`it has more than the ${reference.size} bytes of its reference`);
+    if (size > reference.size)
+      throw damaged(`it has more than the ${reference.size} bytes of its reference`);
     hash.update(part);
     if (part.length) yield part;
   }
-  if (size < reference.size) throw damaged(`it has ${size} bytes, and its reference says ${reference.size}`);
-  if (bytesToHex(hash.digest()) !== reference.sha256) throw damaged("its SHA-256 differs from that of its reference");
+  if (size < reference.size)
+    throw damaged(`it has ${size} bytes, and its reference says ${reference.size}`);
+  if (bytesToHex(hash.digest()) !== reference.sha256)
+    throw damaged("its SHA-256 differs from that of its reference");
 }
 
-async function decrypt(key: CryptoKey, number: number, stored: Uint8Array<ArrayBuffer>): Promise<Uint8Array> {
+async function decrypt(
+  key: CryptoKey,
+  number: number,
+  stored: Uint8Array<ArrayBuffer>,
+): Promise<Uint8Array> {
   try {
     return new Uint8Array(await crypto.subtle.decrypt(cipherOf(number), key, stored));
   } catch {

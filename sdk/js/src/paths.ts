@@ -20,7 +20,8 @@ class Entrance {
   constructor(private readonly link: Link) {
     const { info } = link;
     const ends = link.socket?.ends;
-    const isSameServer = ends !== undefined && ends.remoteIp === info.server_ip && ends.remotePort === info.port;
+    const isSameServer =
+      ends !== undefined && ends.remoteIp === info.server_ip && ends.remotePort === info.port;
     this.isDirect = isSameServer && ends.localPort === info.client_port;
     this.#cluster = info.cluster ?? "";
   }
@@ -65,7 +66,9 @@ export class Paths {
     const given = option || variable(MODE_VARIABLE)?.trim() || "auto";
     this.#mode = given.toLowerCase();
     if (!MODES.includes(this.#mode)) {
-      throw invalidRequest(`${option ? "`announcedServers`" : MODE_VARIABLE} must be auto, follow or ignore, not "${given}"`);
+      throw invalidRequest(
+        `${option ? "`announcedServers`" : MODE_VARIABLE} must be auto, follow or ignore, not "${given}"`,
+      );
     }
   }
 
@@ -104,9 +107,13 @@ export class Paths {
 
   /** The configured servers, and then the other announced ones. In each group, the latest one is last. */
   inOrder(): Server[] {
-    const others = this.#announced.filter(({ address }) => !this.configured.some((each) => each.address === address));
+    const others = this.#announced.filter(
+      ({ address }) => !this.configured.some((each) => each.address === address),
+    );
     const rank = ({ address }: Server) => Number(address === this.#latest);
-    return [this.configured, others].flatMap((group) => shuffled(group).sort((one, other) => rank(one) - rank(other)));
+    return [this.configured, others].flatMap((group) =>
+      shuffled(group).sort((one, other) => rank(one) - rank(other)),
+    );
   }
 }
 

@@ -31,15 +31,19 @@ export class Pattern {
   async follow(): Promise<void> {
     let pauseMs = await this.#match();
     this.hasMatched = true;
-    if (!this.#members.size) this.client.logger.warn(`no mailbox that the client may list matches ${this.pattern} yet`);
+    if (!this.#members.size)
+      this.client.logger.warn(`no mailbox that the client may list matches ${this.pattern} yet`);
     while (!this.untilEmpty || this.#members.size) {
       await this.#isStopping.wait(pauseMs);
       if (this.#failure) throw this.#failure;
       if (this.#isStopping.isSet) return;
       if (this.untilEmpty) continue;
       pauseMs = await this.#match().catch((failure) => {
-        if (this.#isStopping.isSet || (failure instanceof UnavailableError && !failure.retryable)) throw failure;
-        this.client.logger.warn(`cannot list the mailboxes of ${this.pattern}: ${failure}; retrying`);
+        if (this.#isStopping.isSet || (failure instanceof UnavailableError && !failure.retryable))
+          throw failure;
+        this.client.logger.warn(
+          `cannot list the mailboxes of ${this.pattern}: ${failure}; retrying`,
+        );
         return RETRY_MS;
       });
     }
@@ -55,16 +59,25 @@ export class Pattern {
   /** Wait until the members have ended, or stop them at this event. */
   async finish(isCancelled: Event): Promise<void> {
     const members = [...this.#members.values()];
-    await Promise.race([Promise.allSettled(members.map((member) => member.wait())), isCancelled.wait()]);
+    await Promise.race([
+      Promise.allSettled(members.map((member) => member.wait())),
+      isCancelled.wait(),
+    ]);
     await Promise.all(members.map((member) => member.stop()));
   }
 
   /** Make the members agree with the list of the broker. Returns the pause until the next list. */
   async #match(): Promise<number> {
-    const reply = await this.client.command("MAILBOX.MATCH", [], { pattern: this.pattern }, { signal: this.#matching.signal });
+    const reply = await this.client.command(
+      "MAILBOX.MATCH",
+      [],
+      { pattern: this.pattern },
+      { signal: this.#matching.signal },
+    );
     const addresses = new Set<string>(reply.addresses);
     for (const [address, member] of this.#members) if (!addresses.has(address)) void member.stop();
-    for (const address of addresses) if (!this.#members.has(address) && !this.#isStopping.isSet) void this.#run(address);
+    for (const address of addresses)
+      if (!this.#members.has(address) && !this.#isStopping.isSet) void this.#run(address);
     return reply.again_ms;
   }
 

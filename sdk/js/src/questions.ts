@@ -43,14 +43,22 @@ export interface Question {
 }
 
 /** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
-export function askFields({ choices, type, timeoutMs, default: preset }: AskOptions, isSealed: boolean): Fields | undefined {
+export function askFields(
+  { choices, type, timeoutMs, default: preset }: AskOptions,
+  isSealed: boolean,
+): Fields | undefined {
   checkType(type);
   if (choices !== undefined && !(Array.isArray(choices) && choices.length))
     throw invalidRequest("`choices` must be an array with values");
-  if (preset !== undefined && timeoutMs === undefined) throw invalidRequest("`default` needs `timeoutMs`");
+  if (preset !== undefined && timeoutMs === undefined)
+    throw invalidRequest("`default` needs `timeoutMs`");
   if (preset !== undefined && isSealed)
     throw invalidRequest("a sealed task has no `default`: the broker cannot sign an answer");
-  const fields = { ...(!isSealed && { choices, type }), timeout_ms: wholeMs(timeoutMs), default: preset };
+  const fields = {
+    ...(!isSealed && { choices, type }),
+    timeout_ms: wholeMs(timeoutMs),
+    default: preset,
+  };
   return Object.values(fields).some((value) => value !== undefined) ? fields : undefined;
 }
 
@@ -62,11 +70,21 @@ export function checkType(type: AskOptions["type"]): void {
 
 /** The broker checks this too, unless the task is sealed or the broker is older. */
 export function fits(answer: unknown, { choices, type }: AskOptions): boolean {
-  return (!type || TYPES[type](answer)) && (!choices || choices.some((choice) => isEqual(jsonCopy(choice, "choices"), answer)));
+  return (
+    (!type || TYPES[type](answer)) &&
+    (!choices || choices.some((choice) => isEqual(jsonCopy(choice, "choices"), answer)))
+  );
 }
 
 /** A question in a reply. */
 export function questionFrom(fields: Fields): Question {
-  const { id, question: value = null, agent = "", choices = [], type = "", deadline_ms: deadlineMs = 0 } = fields;
+  const {
+    id,
+    question: value = null,
+    agent = "",
+    choices = [],
+    type = "",
+    deadline_ms: deadlineMs = 0,
+  } = fields;
   return { id, value, agent, choices, type, default: fields.default ?? null, deadlineMs };
 }

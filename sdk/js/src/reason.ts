@@ -23,12 +23,18 @@ export function describe(failure: unknown): string {
 /** The stacks of an error and its causes. Of a long text, the beginning and the end. */
 export function traceback(failure: unknown): string {
   const stacks: string[] = [];
-  for (let error = failure; error !== undefined && stacks.length < CAUSES_MAX; error = Object(error).cause) {
+  for (
+    let error = failure;
+    error !== undefined && stacks.length < CAUSES_MAX;
+    error = Object(error).cause
+  ) {
     stacks.push(describe(Object(error).stack ?? error));
   }
   const text = stacks.join("\nCaused by: ");
   const half = TRACEBACK_CHARS_MAX / 2 - 3;
-  return text.length > TRACEBACK_CHARS_MAX ? `${text.slice(0, half)}\n...\n${text.slice(-half)}` : text;
+  return text.length > TRACEBACK_CHARS_MAX
+    ? `${text.slice(0, half)}\n...\n${text.slice(-half)}`
+    : text;
 }
 
 /** The class of whatever a function has thrown. Unlike its `name`, this cannot come from a message. */

@@ -35,12 +35,14 @@ class ReceiveLoops {
   add(client: Client, inboxes: Inboxes): void {
     if (!client.isConnected) return;
     // The listener is first and runs once, because those of some libraries end the program only if there is no other one.
-    if (!this.#clients.size && !this.isEnding) nodeProcess()?.prependOnceListener("SIGTERM", this.#onSignal);
+    if (!this.#clients.size && !this.isEnding)
+      nodeProcess()?.prependOnceListener("SIGTERM", this.#onSignal);
     this.#clients.set(client, inboxes);
   }
 
   remove(client: Client): void {
-    if (this.#clients.delete(client) && !this.#clients.size) nodeProcess()?.off("SIGTERM", this.#onSignal);
+    if (this.#clients.delete(client) && !this.#clients.size)
+      nodeProcess()?.off("SIGTERM", this.#onSignal);
   }
 
   get #hasMessage(): boolean {
@@ -62,7 +64,8 @@ class ReceiveLoops {
     this.isEnding = true;
     const endMs = performance.now() + GRACE_MS;
     const isWorking = () => this.#clients.size > 0 && (this.#hasMessage || !this.#isWaiting);
-    while (isWorking() && performance.now() < endMs) await new Promise((resolve) => setTimeout(resolve, CHECK_MS));
+    while (isWorking() && performance.now() < endMs)
+      await new Promise((resolve) => setTimeout(resolve, CHECK_MS));
     const timeoutMs = Math.max(0, endMs - performance.now());
     const ending = [...this.#clients].map(([client, { hasMessage }]) =>
       hasMessage ? client.close() : client.drain({ timeoutMs }),

@@ -67,9 +67,14 @@ class Inbox {
   }
 
   /** The next message. Acknowledges the previous one first. Throws RequestTimeout if none arrives in time. */
-  async receive({ timeoutMs = Number.POSITIVE_INFINITY, signal, sealedOnly }: ReceiveOptions): Promise<Message> {
+  async receive({
+    timeoutMs = Number.POSITIVE_INFINITY,
+    signal,
+    sealedOnly,
+  }: ReceiveOptions): Promise<Message> {
     if (this.#waiter) {
-      const advice = "to process several messages at the same time, use `client.work` with `concurrency`";
+      const advice =
+        "to process several messages at the same time, use `client.work` with `concurrency`";
       throw invalidRequest(`another call receives from ${this.mailAddress}; ${advice}`);
     }
     signal?.throwIfAborted();
@@ -116,7 +121,10 @@ class Inbox {
         await waiter.wait(Math.min(backoff.next(), Math.max(0, endMs - performance.now())));
       }
       if (!waiter.isSet && performance.now() >= endMs) {
-        throw new RequestTimeout("TIMEOUT", `no message arrived in ${this.mailAddress} within ${timeoutMs / 1000} s`);
+        throw new RequestTimeout(
+          "TIMEOUT",
+          `no message arrived in ${this.mailAddress} within ${timeoutMs / 1000} s`,
+        );
       }
     }
   }
@@ -138,14 +146,26 @@ class Inbox {
     }
     const reason = refusal(message, waiter.sealedOnly);
     if (reason) {
-      client.logger.error(`message ${message.msgId} of ${mailAddress} becomes a dead letter: ${reason}`);
+      client.logger.error(
+        `message ${message.msgId} of ${mailAddress} becomes a dead letter: ${reason}`,
+      );
       // If this fails, the group gets the message when its lease expires.
       await this.#return(message, { outcome: "dead", reason }).catch(() => {});
       return;
     }
     const onLost = (msgId: number, reason: Mq9Error) =>
-      client.logger.warn(`the program should stop its work on message ${msgId} of ${mailAddress}: ${reason}`);
-    this.#lease = new Lease(mailAddress, groupName, leaseMs, onLost, message.fence, client.generation, nowS());
+      client.logger.warn(
+        `the program should stop its work on message ${msgId} of ${mailAddress}: ${reason}`,
+      );
+    this.#lease = new Lease(
+      mailAddress,
+      groupName,
+      leaseMs,
+      onLost,
+      message.fence,
+      client.generation,
+      nowS(),
+    );
     this.#lease.unfinished.add(message.msgId);
     this.keeper.keep(this.#lease);
     message.setSource(this);
@@ -175,7 +195,10 @@ class Inbox {
     if (this.#lease?.fence === message.fence) this.#lease.unfinished.delete(message.msgId); // not that of a later attempt
     const fence = message.fence || undefined;
     try {
-      await this.client.ack(this.mailAddress, this.groupName, [message.msgId], { ...options, fence });
+      await this.client.ack(this.mailAddress, this.groupName, [message.msgId], {
+        ...options,
+        fence,
+      });
     } catch (failure) {
       if (failure instanceof UnavailableError) throw failure; // the program can try it again
       this.#forget(message);
@@ -192,9 +215,15 @@ class Inbox {
   async close(isHandled: boolean): Promise<void> {
     if (!this.#message) return;
     try {
-      await this.#return(this.#message, isHandled ? { outcome: "done" } : { outcome: "retry", delayMs: 0 });
+      await this.#return(
+        this.#message,
+        isHandled ? { outcome: "done" } : { outcome: "retry", delayMs: 0 },
+      );
     } catch (failure) {
-      if (isHandled) this.client.logger.warn(`the last message is not acknowledged, and may come again: ${failure}`);
+      if (isHandled)
+        this.client.logger.warn(
+          `the last message is not acknowledged, and may come again: ${failure}`,
+        );
     }
   }
 }
@@ -218,11 +247,15 @@ export class Inboxes {
     return [...this.#inboxes.values()].some((inbox) => inbox.isWaiting);
   }
 
-  async receive(mailAddress: Address, { groupName = GROUP_DEFAULT, ...options }: ReceiveOptions): Promise<Message> {
+  async receive(
+    mailAddress: Address,
+    { groupName = GROUP_DEFAULT, ...options }: ReceiveOptions,
+  ): Promise<Message> {
     checkSealOptions(options, "sealedOnly");
     if (options.sealedOnly) this.client.sealer.requireKeys();
     const key = `${mailAddress}\n${groupName}`;
-    const inbox = this.#inboxes.get(key) ?? new Inbox(this.client, this.keeper, String(mailAddress), groupName);
+    const inbox =
+      this.#inboxes.get(key) ?? new Inbox(this.client, this.keeper, String(mailAddress), groupName);
     this.#inboxes.delete(key);
     const [oldest] = this.#inboxes;
     if (oldest && this.#inboxes.size >= INBOXES_MAX) {

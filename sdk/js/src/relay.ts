@@ -18,7 +18,12 @@ interface Parent {
 }
 
 /** Returns the result of the child. @internal */
-export async function relay(child: Task, parent: Parent, options: RelayOptions, signal: AbortSignal): Promise<unknown> {
+export async function relay(
+  child: Task,
+  parent: Parent,
+  options: RelayOptions,
+  signal: AbortSignal,
+): Promise<unknown> {
   const idle = new AbortController();
   let timer: ReturnType<typeof setTimeout> | undefined;
   let after: string | undefined;
@@ -30,13 +35,18 @@ export async function relay(child: Task, parent: Parent, options: RelayOptions, 
 
   async function passOn(signal: AbortSignal): Promise<unknown> {
     renew();
-    for await (const { kind, value, cursor, type, source, id } of child.stream({ after, typed: true, signal })) {
+    for await (const { kind, value, cursor, type, source, id } of child.stream({
+      after,
+      typed: true,
+      signal,
+    })) {
       renew();
       after = cursor;
       const label = { type, source: sourcePath(options.source, source), id };
       if (kind === "result") return value;
       if (kind === "restart") parent.withdraw();
-      else for (const each of kind === "summary" ? pieces(value) : [value]) parent.emit(each, label);
+      else
+        for (const each of kind === "summary" ? pieces(value) : [value]) parent.emit(each, label);
     }
     return undefined;
   }

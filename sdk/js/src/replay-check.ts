@@ -53,12 +53,20 @@ async function openTask(
   options: ReplayOptions,
 ): Promise<RunningTask | undefined> {
   const name = id.slice(id.lastIndexOf("/") + 1);
-  const { input, steps } = await client.command("TASK.GET", [address, name], { limit: 0, details: true });
+  const { input, steps } = await client.command("TASK.GET", [address, name], {
+    limit: 0,
+    details: true,
+  });
   if (!steps) return undefined;
   if (!input) throw invalidRequest(`\`checkReplay\` cannot read the input of task ${id}`);
   const message = messageFrom({ msg_id: 0, ...input, task: name });
   await client.received([message], address, false);
-  if (message.sealError) throw invalidRequest(`\`checkReplay\` cannot open task ${id}: ${message.sealError}`);
+  if (message.sealError)
+    throw invalidRequest(`\`checkReplay\` cannot open task ${id}: ${message.sealError}`);
   const lease = { mailAddress: address } as Lease; // without a fencing token, the broker accepts no change
-  return new RunningTask(client, message, () => lease, { ...options, giveUp() {}, isLimited: true });
+  return new RunningTask(client, message, () => lease, {
+    ...options,
+    giveUp() {},
+    isLimited: true,
+  });
 }

@@ -112,7 +112,9 @@ export class Attempts {
   }
 
   /** A promise that `start` settles, unless the deadline or a cancellation is earlier. A call waits for one thing at a time. */
-  wait<T>(start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void): Promise<T> {
+  wait<T>(
+    start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void,
+  ): Promise<T> {
     return new Promise((resolve, reject) => {
       this.#endWait = reject;
       start(resolve, reject);
@@ -133,7 +135,10 @@ export class Attempts {
     this.signal?.throwIfAborted();
     const onAbort = () => this.#interrupt(this.signal?.reason);
     this.signal?.addEventListener("abort", onAbort);
-    const deadline = setTimeout(() => this.#interrupt(this.#deadlineError()), Math.min(this.timeoutMs, TIMER_MAX_MS));
+    const deadline = setTimeout(
+      () => this.#interrupt(this.#deadlineError()),
+      Math.min(this.timeoutMs, TIMER_MAX_MS),
+    );
     let pause: ReturnType<typeof setTimeout> | undefined;
     try {
       for (const backoff = new Backoff(); ; ) {
@@ -147,7 +152,8 @@ export class Attempts {
           pause = setTimeout(resolve, backoff.next());
         });
         // The reply would be late, and TIMEOUT would hide why the attempts have failed.
-        const isLate = this.timeoutMs - this.ageMs < Math.min(this.timeoutMs / 10, REPLY_TIME_MS_MAX);
+        const isLate =
+          this.timeoutMs - this.ageMs < Math.min(this.timeoutMs / 10, REPLY_TIME_MS_MAX);
         if (isLate && !(this.#lastFailure instanceof ResponseLost)) await this.wait(() => {});
       }
     } finally {
@@ -172,7 +178,10 @@ export class Attempts {
     if (this.#blockedBy) {
       this.#deadlineReached = unavailable(this.#blockedBy);
     } else if (!this.#lastFailure || this.#lastFailure instanceof ResponseLost) {
-      this.#deadlineReached = new RequestTimeout("TIMEOUT", `no reply within ${this.timeoutMs / 1000} s`);
+      this.#deadlineReached = new RequestTimeout(
+        "TIMEOUT",
+        `no reply within ${this.timeoutMs / 1000} s`,
+      );
     } else {
       this.#deadlineReached = this.#lastFailure;
     }

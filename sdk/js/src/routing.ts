@@ -33,19 +33,43 @@ export interface RoutingCandidate {
 }
 
 export function routingFrom(fields: Fields): Routing {
-  const { capability, min_confidence: minConfidence, agent, mail_address: mailAddress, confidence, reason } = fields;
-  return { capability, minConfidence, agent, mailAddress, confidence, reason, candidates: candidatesIn(fields) };
+  const {
+    capability,
+    min_confidence: minConfidence,
+    agent,
+    mail_address: mailAddress,
+    confidence,
+    reason,
+  } = fields;
+  return {
+    capability,
+    minConfidence,
+    agent,
+    mailAddress,
+    confidence,
+    reason,
+    candidates: candidatesIn(fields),
+  };
 }
 
 /** The inverse of `candidatesIn`. */
 export function candidateFields(candidates: RoutingCandidate[] = []): Fields {
-  return { candidates: candidates.map(({ mailAddress, ...others }) => ({ ...others, mail_address: mailAddress })) };
+  return {
+    candidates: candidates.map(({ mailAddress, ...others }) => ({
+      ...others,
+      mail_address: mailAddress,
+    })),
+  };
 }
 
 /** The headers that replace the address; none for an address. Throws INVALID_REQUEST. */
-export function capabilityHeaders(to: Address | Capability, { sealFor }: SendOptions): Record<string, string> {
+export function capabilityHeaders(
+  to: Address | Capability,
+  { sealFor }: SendOptions,
+): Record<string, string> {
   if (!(to instanceof Capability)) return {};
-  if (sealFor !== undefined && sealFor !== null) throw invalidRequest("`sealFor` and `Capability` exclude each other");
+  if (sealFor !== undefined && sealFor !== null)
+    throw invalidRequest("`sealFor` and `Capability` exclude each other");
   const filter = JSON.stringify(filterOf(to));
   return { [CAPABILITY]: wordsOf(to), ...(filter !== "{}" && { "mq9-agent-filter": filter }) };
 }
@@ -54,7 +78,9 @@ export function capabilityHeaders(to: Address | Capability, { sealFor }: SendOpt
 export function recipientName(to: Address | Capability): string {
   if (!(to instanceof Capability)) return publicAddress(String(to));
   const words = wordsOf(to);
-  return new TextEncoder().encode(words).length <= NAME_BYTES_MAX ? words : hash(words).slice(0, 32);
+  return new TextEncoder().encode(words).length <= NAME_BYTES_MAX
+    ? words
+    : hash(words).slice(0, 32);
 }
 
 /** What distinguishes capabilities with the same description, because it selects other agents. Usually empty. */
@@ -71,7 +97,10 @@ function wordsOf({ description }: Capability): string {
 /** Only what the program has set: older brokers reject the newer fields. */
 function filterOf({ filter }: Capability) {
   const minConfidence = filter.minConfidence ?? undefined;
-  if (minConfidence !== undefined && !(typeof minConfidence === "number" && minConfidence >= 0 && minConfidence <= 1)) {
+  if (
+    minConfidence !== undefined &&
+    !(typeof minConfidence === "number" && minConfidence >= 0 && minConfidence <= 1)
+  ) {
     throw invalidRequest(`\`minConfidence\` must be a number from 0 to 1; it is ${minConfidence}`);
   }
   const tags = typeof filter.tags === "string" ? [filter.tags] : [...(filter.tags ?? [])];

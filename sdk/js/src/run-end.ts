@@ -21,7 +21,10 @@ export function onReturned(run: Run): void {
 /** Undefined unless an earlier run has come further than this error. */
 export function earlyFailure({ replay, link }: Run, failure: unknown): Mismatch | undefined {
   const missing = replay.missing();
-  return missing && new Mismatch("raised", missing, undefined, link.seal ? className(failure) : describe(failure));
+  return (
+    missing &&
+    new Mismatch("raised", missing, undefined, link.seal ? className(failure) : describe(failure))
+  );
 }
 
 /** Throws the error for the worker, or sets `run.mismatch`. */
@@ -31,7 +34,8 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
   const causes = run.dispatcher.causesOf(failure);
   const isOtherVersion = replay.version !== replay.journal.version;
   // With `causes`, an earlier run has handled the same error.
-  if (isProgrammingError(failure) || causes.length || (isFinal && isOtherVersion)) run.mismatch ??= earlyFailure(run, failure);
+  if (isProgrammingError(failure) || causes.length || (isFinal && isOtherVersion))
+    run.mismatch ??= earlyFailure(run, failure);
   if (run.mismatch) return;
   const again = replay.fail(causes);
   await run.flush().catch(() => {}); // then the next run replays the error, and gets here again

@@ -99,8 +99,12 @@ export class Run {
     this.replay = new Replay(new Journal(store.rows, parts.snapshot.floor, store.retriedAt), parts);
     this.replay.matcher.hasReadSnapshot = this.snapshot.isRead;
     this.#writer = new JournalWriter(store);
-    this.#warned = new Set(store.rows.filter((row) => row.kind === "warning").map((row) => row.error));
-    this.tries = new Tries(link, (request) => this.waits.complete(() => this.#writer.inOrder(request)));
+    this.#warned = new Set(
+      store.rows.filter((row) => row.kind === "warning").map((row) => row.error),
+    );
+    this.tries = new Tries(link, (request) =>
+      this.waits.complete(() => this.#writer.inOrder(request)),
+    );
     this.dispatcher = new Dispatcher(this.replay, this.branches, this.waits, {
       onWarning: (warning) => this.warn(warning),
       onMismatch: (mismatch) => {
@@ -149,14 +153,22 @@ export class Run {
 
   /** Throws an error if the function cannot wait here. */
   beginWait(call: string): void {
-    if (!this.link.current.task) throw new TaskFailed(`\`${call}\` needs a task, but the message was not sent with \`submit\``);
+    if (!this.link.current.task)
+      throw new TaskFailed(
+        `\`${call}\` needs a task, but the message was not sent with \`submit\``,
+      );
     if (!this.step) return;
-    throw new TaskFailed(`\`${call}\` cannot be inside a step, because the step would begin again: call it between two steps`);
+    throw new TaskFailed(
+      `\`${call}\` cannot be inside a step, because the step would begin again: call it between two steps`,
+    );
   }
 
   /** Names a call for other systems: the same text in each run, and another one for each call. */
   stableKey({ name, key }: Identity): string {
-    return hash([this.link.current.task, this.store.round, this.floor, name, key].join("\n")).slice(0, 32);
+    return hash([this.link.current.task, this.store.round, this.floor, name, key].join("\n")).slice(
+      0,
+      32,
+    );
   }
 
   storedName(name: string): string {
@@ -192,14 +204,21 @@ export class Run {
 
   /** The timeline of the task gets each text once. */
   warn(warning: Mismatch): void {
-    if (this.#hasOtherWinner(warning)) throw new Mismatch("timing", warning.expected, warning.actual);
+    if (this.#hasOtherWinner(warning))
+      throw new Mismatch("timing", warning.expected, warning.actual);
     const error = differenceText(warning);
     if (this.isReadOnly) this.warnings.push(warning);
     if (this.isReadOnly || this.#warned.has(error) || this.#warned.size >= WARNINGS_MAX) return;
     this.#warned.add(error);
-    this.link.client.logger.warn(`in the task of message ${this.link.current.msgId} of ${this.link.address}, ${error}`);
+    this.link.client.logger.warn(
+      `in the task of message ${this.link.current.msgId} of ${this.link.address}, ${error}`,
+    );
     this.record(
-      newRow("warning", { name: (warning.expected?.began ?? warning.actual)?.name, key: warning.code }, { error }),
+      newRow(
+        "warning",
+        { name: (warning.expected?.began ?? warning.actual)?.name, key: warning.code },
+        { error },
+      ),
     ).catch(() => {}); // the log has it
   }
 
@@ -209,7 +228,9 @@ export class Run {
     const { journal } = this.replay;
     const { id, cause, shape } = expected.began;
     const hasOtherCause = actual.cause !== cause && actual.cause < id;
-    const wasCauseRemoved = !journal.records.some((each) => each.began.id === cause && each.isClaimed);
+    const wasCauseRemoved = !journal.records.some(
+      (each) => each.began.id === cause && each.isClaimed,
+    );
     return hasOtherCause && !wasCauseRemoved && shape === actual.shape;
   }
 
@@ -250,7 +271,10 @@ export class Run {
     if (this.isReadOnly) return;
     if (!this.isDurable) return void this.#unstored.push(row);
     if (this.link.hasEnded || this.waits.isSuspended) throw new Suspended();
-    const writes = [...this.#unstored.splice(0).map((each) => this.#writer.write(each)), this.#writer.write(row, extras)];
+    const writes = [
+      ...this.#unstored.splice(0).map((each) => this.#writer.write(each)),
+      this.#writer.write(row, extras),
+    ];
     try {
       await this.waits.complete(() => Promise.all(writes).then());
     } catch (failure) {
@@ -273,7 +297,9 @@ export class Run {
     matcher.restartCounts();
     if (position <= journal.lastSaved) return;
     const marksSave = (event: Fields) => event.is === "mark" && event.last >= position;
-    const row = this.store.rows.find(({ order, number }) => (order ? order.some(marksSave) : number === position));
+    const row = this.store.rows.find(({ order, number }) =>
+      order ? order.some(marksSave) : number === position,
+    );
     const last = row?.order?.findLast(marksSave)?.last ?? 0;
     const missing = this.replay.missing();
     if (row && (!missing || missing.began.id > last)) this.floor = row.number;
@@ -303,17 +329,23 @@ export class Run {
   /** Before new work. A question and its answer pass only between runs, so a busy branch must let the run end. */
   async #yieldToQuestion(name: string, signal?: AbortSignal): Promise<void> {
     const ageMs = this.waits.overdueQuestionMs;
-    await this.waits.wait({ untilMs: this.store.nowMs(), name }, (ended) => pause(ageMs, ended), signal);
+    await this.waits.wait(
+      { untilMs: this.store.nowMs(), name },
+      (ended) => pause(ageMs, ended),
+      signal,
+    );
   }
 
   /** Return when the clock of the broker has reached this time. */
   async sleepUntil(name: string, dueMs: number, signal?: AbortSignal): Promise<void> {
-    if (this.waits.overdueQuestionMs && this.store.hasJournal && !this.link.seal) await this.#yieldToQuestion(name, signal);
+    if (this.waits.overdueQuestionMs && this.store.hasJournal && !this.link.seal)
+      await this.#yieldToQuestion(name, signal);
     const remainingMs = dueMs - this.store.nowMs();
     if (remainingMs <= 0) return;
     await this.beginNewWork();
     const isLong = remainingMs > this.waits.owner.lingerMs;
-    if (isLong) await this.waits.wait({ untilMs: dueMs, name }, (ended) => pause(remainingMs, ended), signal);
+    if (isLong)
+      await this.waits.wait({ untilMs: dueMs, name }, (ended) => pause(remainingMs, ended), signal);
     else await this.waits.work(() => pause(remainingMs, signal));
     this.waits.checkOpen();
   }

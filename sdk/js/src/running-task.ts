@@ -20,7 +20,14 @@ import { addCleanup, CLEANUP_OF, cleanUp, missingCleanups } from "./cleanup.js";
 import type { CommandClient } from "./commands.js";
 import { runFunction, type Scope, scopeOf } from "./context.js";
 import { pauseTask } from "./differences.js";
-import { DeliveryLost, invalidRequest, isError, Mq9Error, TaskEnded, TaskFailed } from "./errors.js";
+import {
+  DeliveryLost,
+  invalidRequest,
+  isError,
+  Mq9Error,
+  TaskEnded,
+  TaskFailed,
+} from "./errors.js";
 import { errorChain, hasCode } from "./failures.js";
 import { checkName } from "./history.js";
 import { type Label, withLabel } from "./labels.js";
@@ -41,7 +48,14 @@ import { newSend, type Send, type SendItems, SentRows, sendItems } from "./sends
 import { sleep } from "./sleeps.js";
 import { isSame, loadSnapshot, Snapshot } from "./snapshots.js";
 import { StepStore } from "./step-store.js";
-import { planStep, Step, type StepFunction, type StepOptions, type StepPlan, type StepResult } from "./steps.js";
+import {
+  planStep,
+  Step,
+  type StepFunction,
+  type StepOptions,
+  type StepPlan,
+  type StepResult,
+} from "./steps.js";
 import { type Place, type SubtaskOptions, Subtasks } from "./subtasks.js";
 import { GENERATION_MAX, type Task, WAIT_MS } from "./task.js";
 import { TaskLink } from "./task-link.js";
@@ -92,7 +106,12 @@ export class RunningTask {
   #subtasks?: Subtasks;
 
   /** `lease` returns the lease of the message, or undefined if it has ended. @internal */
-  constructor(client: CommandClient, message: Message, lease: () => Lease | undefined, place: Place) {
+  constructor(
+    client: CommandClient,
+    message: Message,
+    lease: () => Lease | undefined,
+    place: Place,
+  ) {
     this.#link = new TaskLink(client, message, lease, (reason) => this.#onStopped(reason));
     this.#place = { ...place };
     this.#cleanupOf = message.task ? header(message.headers, CLEANUP_OF) : undefined;
@@ -141,7 +160,8 @@ export class RunningTask {
   countModelCall(model: string, tokens: Tokens = {}): void {
     this.#checked("countModelCall", () => {
       const step = this.#callersRun()?.step;
-      if (this.id && !step) throw invalidRequest("call `countModelCall` inside the step that calls the model");
+      if (this.id && !step)
+        throw invalidRequest("call `countModelCall` inside the step that calls the model");
       step?.modelCalls.push(modelCall(model, tokens));
     });
   }
@@ -177,7 +197,9 @@ export class RunningTask {
    * Call this before the step that it undoes, because the task can end during that step.
    */
   onAbort(name: string, work: StepFunction<unknown>, options: StepOptions = {}): Promise<void> {
-    return this.#call("onAbort", (run) => addCleanup(run, planStep("onAbort", name, work, options), this.#cleanups));
+    return this.#call("onAbort", (run) =>
+      addCleanup(run, planStep("onAbort", name, work, options), this.#cleanups),
+    );
   }
 
   /**
@@ -198,7 +220,11 @@ export class RunningTask {
    *
    * In a later run, the same call returns the same subtask. If the payload can differ between runs, the call needs a `name`.
    */
-  submit(mailAddress: Address | Capability, payload: Payload, options: SubtaskOptions = {}): Promise<Task> {
+  submit(
+    mailAddress: Address | Capability,
+    payload: Payload,
+    options: SubtaskOptions = {},
+  ): Promise<Task> {
     return this.#call("submit", (run) => this.#children(run).submit(mailAddress, payload, options));
   }
 
@@ -207,8 +233,12 @@ export class RunningTask {
    *
    * With a `name`, or after a step, the task waits without a worker.
    */
-  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
-  call(mailAddress: Address | Capability, payload: Payload, options: SubtaskOptions = {}): Promise<any> {
+  call(
+    mailAddress: Address | Capability,
+    payload: Payload,
+    options: SubtaskOptions = {},
+    // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  ): Promise<any> {
     const run = this.#openRun();
     const result = this.submit(mailAddress, payload, options).then((child) =>
       this.#children(run).result(mailAddress, (signal) => child.result({ signal }), options.signal),
@@ -222,7 +252,8 @@ export class RunningTask {
     const run = this.#openRun();
     const result = async () => {
       this.#checked("relay", () => {
-        if (typeof child?.stream !== "function") throw invalidRequest("`relay` needs the result of `await task.submit(...)`");
+        if (typeof child?.stream !== "function")
+          throw invalidRequest("`relay` needs the result of `await task.submit(...)`");
       });
       const address = child.id.slice(0, child.id.lastIndexOf("/"));
       return this.#children(run).result(address, (signal) => this.#passOn(child, options, signal));
@@ -286,14 +317,21 @@ export class RunningTask {
     });
   }
 
-  async #save(run: Run, { snapshot, copy, sends }: { snapshot: unknown; copy: unknown; sends?: SendItems }): Promise<void> {
+  async #save(
+    run: Run,
+    { snapshot, copy, sends }: { snapshot: unknown; copy: unknown; sends?: SendItems },
+  ): Promise<void> {
     const { link, store } = run;
     const stored = this.#stored;
     // The code after a `save` in a step is the rest of this step, so the journal must stay.
     const floor = run.step ? stored.floor : await run.cutJournal();
     const mayFree = stored.isRead && store.hasJournal && !run.step;
-    const replaced = mayFree ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row)) : [];
-    const freed = new Set(rowsToFree(replaced, [...run.prologue, ...run.replay.open], stored.floor));
+    const replaced = mayFree
+      ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row))
+      : [];
+    const freed = new Set(
+      rowsToFree(replaced, [...run.prologue, ...run.replay.open], stored.floor),
+    );
     const free = freeFields([...freed], store.rows);
     const first = link.first === link.current ? undefined : this.message;
     await link.update({ snapshot: stored.stored(copy, { first, floor }), sends, free });
@@ -355,8 +393,11 @@ export class RunningTask {
     const run = this.#callersRun();
     if (run?.waits.isCutOff) {
       run.waits.isCutOff = false;
-      const advice = "it continues only when its wait ends; move slow I/O into a step, or before the wait";
-      this.#link.client.logger.error(`a function calls \`${name}\` after its task was suspended: ${advice}`);
+      const advice =
+        "it continues only when its wait ends; move slow I/O into a step, or before the wait";
+      this.#link.client.logger.error(
+        `a function calls \`${name}\` after its task was suspended: ${advice}`,
+      );
     }
     if (run?.waits.refusesCall()) throw new Suspended();
     this.#link.checkRunning(name);
@@ -378,7 +419,10 @@ export class RunningTask {
   keyedStep(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
     this.#hasFramework = true;
     const result = async () =>
-      this.#step(this.run, { ...this.#checked("step", () => planStep("step", name, work, { key })), role: "framework" });
+      this.#step(this.run, {
+        ...this.#checked("step", () => planStep("step", name, work, { key })),
+        role: "framework",
+      });
     return this.run.forFunction(result());
   }
 
@@ -414,7 +458,9 @@ export class RunningTask {
 
   /** The pause before the next attempt, if a server has asked for one. @internal */
   retryDelayMs(failure: unknown): number | undefined {
-    const delaysMs = [...errorChain(failure)].map((each) => this.#link.retryDelaysMs?.get(each) ?? 0);
+    const delaysMs = [...errorChain(failure)].map(
+      (each) => this.#link.retryDelaysMs?.get(each) ?? 0,
+    );
     return Math.max(...delaysMs) || undefined;
   }
 
@@ -435,7 +481,11 @@ export class RunningTask {
 
   /** Whether another run would repeat the work, and get this error again. @internal */
   isFinal(failure: unknown): boolean {
-    return hasCode(failure, "TASK_FAILED") || hasCode(failure, "POLICY_VIOLATION") || this.#link.isInvalidCall(failure);
+    return (
+      hasCode(failure, "TASK_FAILED") ||
+      hasCode(failure, "POLICY_VIOLATION") ||
+      this.#link.isInvalidCall(failure)
+    );
   }
 
   /** Get what earlier runs have stored. Throws NOT_SEALED if the message and the snapshot do not belong together. @internal */
@@ -470,7 +520,9 @@ export class RunningTask {
     this.#link.work = program;
     let result: unknown;
     try {
-      result = await (this.#cleanupOf ? this.#cleanUp(work, this.#cleanupOf) : this.#untilSuspended(work));
+      result = await (this.#cleanupOf
+        ? this.#cleanUp(work, this.#cleanupOf)
+        : this.#untilSuspended(work));
       if (this.#run) onReturned(this.#run);
     } catch (failure) {
       const run = this.#run;
@@ -497,7 +549,9 @@ export class RunningTask {
     const branches = collecting?.branches ?? this.#branches;
     return new Promise((resolve, reject) => {
       const wasParked = this.#waiting && !this.#cleanupOf;
-      const waiting = wasParked ? Object.assign(this.#waiting as object, { resolve, reject }) : { resolve, reject };
+      const waiting = wasParked
+        ? Object.assign(this.#waiting as object, { resolve, reject })
+        : { resolve, reject };
       this.#waiting = waiting;
       if (wasParked) return this.#run?.dispatcher.restart();
       Promise.resolve(runFunction(scope, () => (this.id ? branches.start(work) : work())))
@@ -526,7 +580,9 @@ export class RunningTask {
     }
     ownRun.mismatch = collecting.mismatch;
     if (ownRun.mismatch) return undefined;
-    return this.#untilSuspended(() => cleanUp(collecting, this.#cleanups, (plan) => this.#step(ownRun, plan)));
+    return this.#untilSuspended(() =>
+      cleanUp(collecting, this.#cleanups, (plan) => this.#step(ownRun, plan)),
+    );
   }
 
   /** Replay the function as far as its journal goes. @internal */
@@ -549,7 +605,10 @@ export class RunningTask {
   }
 
   async #readOnlyRun(name: string): Promise<Run> {
-    this.#run = await openReadOnlyRun(this.#link, name, { ...this.#place, leave: () => this.#waiting?.resolve(undefined) });
+    this.#run = await openReadOnlyRun(this.#link, name, {
+      ...this.#place,
+      leave: () => this.#waiting?.resolve(undefined),
+    });
     this.#snapshot = this.#run.snapshot.value;
     return this.#run;
   }
@@ -564,7 +623,9 @@ export class RunningTask {
     await run.waits.finish(0);
     run.tries.abort(() => new Suspended());
     run.dispatcher.schedule();
-    this.#subtasks?.end(run.isDurable ? new Suspended() : invalidRequest("the function has ended before its subtask"));
+    this.#subtasks?.end(
+      run.isDurable ? new Suspended() : invalidRequest("the function has ended before its subtask"),
+    );
     if (this.#calls.size) await Promise.allSettled(this.#calls);
   }
 
@@ -591,7 +652,8 @@ export class RunningTask {
     run?.waits.stop(reason);
     run?.tries.abort(() => reason);
     run?.dispatcher.schedule();
-    if (run?.isDurable && (reason instanceof TaskEnded || reason instanceof DeliveryLost)) void run.tries.holdCleanup();
+    if (run?.isDurable && (reason instanceof TaskEnded || reason instanceof DeliveryLost))
+      void run.tries.holdCleanup();
     this.#subtasks?.end(reason);
     this.closeOutput();
   }
@@ -606,15 +668,23 @@ export class RunningTask {
     const sends = this.#takeSends();
     try {
       if (this.id) await storeResult(this.#link, result ?? null, sends);
-      else if (sends) await this.#link.acknowledge({ outcome: "done", sends: await Promise.all(sends) });
+      else if (sends)
+        await this.#link.acknowledge({ outcome: "done", sends: await Promise.all(sends) });
     } catch (failure) {
-      if (failure instanceof Closed || failure instanceof DeliveryLost || failure instanceof TaskEnded) throw failure;
+      if (
+        failure instanceof Closed ||
+        failure instanceof DeliveryLost ||
+        failure instanceof TaskEnded
+      )
+        throw failure;
       const text = failure instanceof Mq9Error ? failure.text : describe(failure);
       const hint =
         sends && isError(failure, "PAYLOAD_TOO_LARGE")
           ? "; the setting max_payload of the broker is the limit for `task.send`"
           : "";
-      throw new TaskFailed(`the function has ended, but its result cannot be stored: ${text}${hint}`);
+      throw new TaskFailed(
+        `the function has ended, but its result cannot be stored: ${text}${hint}`,
+      );
     }
     return Boolean(this.id || sends);
   }
@@ -624,7 +694,9 @@ export class RunningTask {
     const link = this.#link;
     const known = ["failed", "rejected", "canceled"].includes(state) ? state : "failed";
     const end = (fields: Fields) =>
-      this.id ? link.update({ state: known, ...fields }) : link.acknowledge({ outcome: "dead", reason: fields.reason });
+      this.id
+        ? link.update({ state: known, ...fields })
+        : link.acknowledge({ outcome: "dead", reason: fields.reason });
     const text = shortReason(reason);
     try {
       await end(link.seal ? { reason: "TaskFailed", result: text } : { reason: text, traceback }); // only the caller can open a result
@@ -662,7 +734,8 @@ export class RunningTask {
     const leave = () => this.#waiting?.resolve(undefined);
     const waits = new Waits({
       lingerMs: link.client.lingerMs,
-      busyMs: (mayHang) => (mayHang && !this.#hasFramework ? link.client.busyMsMax : link.client.busyMs),
+      busyMs: (mayHang) =>
+        mayHang && !this.#hasFramework ? link.client.busyMsMax : link.client.busyMs,
       isBusy: () => branches.isBusy,
       isInAHurry: async () => link.isDraining || this.#hasBacklog(),
       handOver: (waits) => this.#handOver(run, waits),
@@ -671,7 +744,13 @@ export class RunningTask {
         if (!waits.isParked) link.abort(new Suspended());
       },
     });
-    const run: Run = new Run(link, store, { ...this.#place, snapshot: this.#stored, waits, branches, leave });
+    const run: Run = new Run(link, store, {
+      ...this.#place,
+      snapshot: this.#stored,
+      waits,
+      branches,
+      leave,
+    });
     if (link.stoppedBy) waits.stop(link.stoppedBy);
     return run;
   }
@@ -716,7 +795,9 @@ export class RunningTask {
   async #handOver(run: Run, waits: Wait[]): Promise<void> {
     const stored = this.#stored;
     const questions = waits.flatMap((wait) => wait.question ?? []);
-    const asked = questions.find(({ row }) => stored.interrupted && isSame(row, stored.interrupted.row)) ?? questions[0];
+    const asked =
+      questions.find(({ row }) => stored.interrupted && isSame(row, stored.interrupted.row)) ??
+      questions[0];
     await run.flush();
     this.isHandedOver = waits.some((wait) => wait.isHeldBack);
     if (this.isHandedOver) return;
@@ -724,13 +805,19 @@ export class RunningTask {
     const fields: Fields = { sends: sendItems(sends) };
     if (run.isDurable) {
       fields.wait = waitFields(waits, Boolean(asked));
-      if (sends.length) fields.steps = await Promise.all(sends.map(({ row }) => run.store.item(row as Row)));
+      if (sends.length)
+        fields.steps = await Promise.all(sends.map(({ row }) => run.store.item(row as Row)));
     }
     // The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
     const isAsSaved = run.isDurable && this.#snapshot === stored.value;
     const value = isAsSaved ? stored.copy : jsonCopy(this.#snapshot, "snapshot");
     if (asked) {
-      Object.assign(fields, { state: "input-required", event: asked.question, ask: asked.fields, question_key: asked.key });
+      Object.assign(fields, {
+        state: "input-required",
+        event: asked.question,
+        ask: asked.fields,
+        question_key: asked.key,
+      });
       fields.snapshot = stored.stored(value, { first: this.message, asked });
     } else if (stored.isRecord) {
       fields.snapshot = stored.stored(value); // the next run gets the first message, and no answer
@@ -740,7 +827,9 @@ export class RunningTask {
     if (!run.isDurable) return;
     run.store.onAppended(sends.map(({ row }) => row as Row));
     if (run.branches.isBusy && !this.#hasFramework && !asked && !fields.wait?.children) {
-      this.#link.client.logger.warn("a task is suspended although a branch awaits I/O or a limiter: move slow I/O into a step");
+      this.#link.client.logger.warn(
+        "a task is suspended although a branch awaits I/O or a limiter: move slow I/O into a step",
+      );
     }
     run.waits.isCutOff = run.branches.isBusy !== false;
     run.waits.isParked = this.#mayPark(run);
@@ -748,7 +837,11 @@ export class RunningTask {
 
   /** A run stays in memory only if its function cannot tell: nothing in it goes on, or watches for its end. */
   #mayPark({ store, branches }: Run): boolean {
-    const isWorthIt = this.#place.mayPark && store.hasJournal && store.rows.length >= PARK_ROWS_MIN && !this.#cleanupOf;
+    const isWorthIt =
+      this.#place.mayPark &&
+      store.hasJournal &&
+      store.rows.length >= PARK_ROWS_MIN &&
+      !this.#cleanupOf;
     return Boolean(isWorthIt) && branches.isBusy === false && !this.#usesSignal;
   }
 }

@@ -5,7 +5,14 @@ import type { Payload } from "./message.js";
 import type { CallOptions } from "./retry.js";
 import { checkSealOptions } from "./sealing.js";
 import { fromSeconds, MOMENT_MS_MIN, momentS, toSeconds } from "./times.js";
-import { type AttemptOptions, encodeMessage, type Fields, messageFields, type SendOptions, sendHeaders } from "./wire.js";
+import {
+  type AttemptOptions,
+  encodeMessage,
+  type Fields,
+  messageFields,
+  type SendOptions,
+  sendHeaders,
+} from "./wire.js";
 
 export const NAME_DEFAULT = "default";
 
@@ -43,7 +50,11 @@ export interface Schedule {
 }
 
 /** The fields of a SCHEDULE.SET. */
-export function scheduleFields(when: string | number | Date, payload: Payload, options: ScheduleOptions): object {
+export function scheduleFields(
+  when: string | number | Date,
+  payload: Payload,
+  options: ScheduleOptions,
+): object {
   if ((options as SendOptions).sealFor) {
     throw invalidRequest(
       "`sealFor` and `schedule` exclude each other: the broker has no key with which it could seal each run",
@@ -52,14 +63,23 @@ export function scheduleFields(when: string | number | Date, payload: Payload, o
   checkSealOptions(options);
   const { name = NAME_DEFAULT, timezone, missed, task } = options;
   const headers = { ...sendHeaders(options), ...(task ? { "mq9-task": "new" } : {}) };
-  return { name, ...whenField(when), timezone, missed, message: messageFields(encodeMessage(payload, headers)) };
+  return {
+    name,
+    ...whenField(when),
+    timezone,
+    missed,
+    message: messageFields(encodeMessage(payload, headers)),
+  };
 }
 
 function whenField(when: string | number | Date): object {
   if (typeof when === "string") return { cron: when };
   if (when instanceof Date) return { at: momentS("when", when) };
-  if (typeof when === "number" && when > 0 && when < MOMENT_MS_MIN) return { every: toSeconds(when) };
-  throw invalidRequest(`when must be a cron text, the milliseconds between runs, or a Date for one run; it is ${when}`);
+  if (typeof when === "number" && when > 0 && when < MOMENT_MS_MIN)
+    return { every: toSeconds(when) };
+  throw invalidRequest(
+    `when must be a cron text, the milliseconds between runs, or a Date for one run; it is ${when}`,
+  );
 }
 
 /** A schedule in a reply. */

@@ -15,7 +15,18 @@ import type { Keyring } from "./keys.js";
 import type { Message } from "./message.js";
 import { parseReference, referenceFields } from "./objects.js";
 import { parseJson, TYPE } from "./values.js";
-import { base64, CONTEXT, type Encoded, FILES, fromBase64, header, OBJECT, randomHex, SEALED, withoutHeaders } from "./wire.js";
+import {
+  base64,
+  CONTEXT,
+  type Encoded,
+  FILES,
+  fromBase64,
+  header,
+  OBJECT,
+  randomHex,
+  SEALED,
+  withoutHeaders,
+} from "./wire.js";
 
 const VALUE = "$sealed"; // the only key of a sealed value
 const VERSION = "1";
@@ -23,7 +34,11 @@ const HEAD_BYTES_MAX = 0xffff;
 const ENVELOPE_BYTES = 65 + 64 + 128 + 2 + 16; // without head and body: the parts that envelope.ts lists, and the tag of AES-GCM
 const KEY_ID_CHARS = 16;
 // With these headers, the broker would need to read the message, or could give it to another agent.
-const EXCLUDED = { [CONTEXT]: "context", "mq9-alternatives": "mq9-alternatives", "mq9-capability": "Capability" };
+const EXCLUDED = {
+  [CONTEXT]: "context",
+  "mq9-alternatives": "mq9-alternatives",
+  "mq9-capability": "Capability",
+};
 const NOT_SIGNED = [SEALED, TYPE, CONTEXT]; // an opened message does not have these headers of the broker
 
 const encoder = new TextEncoder();
@@ -71,7 +86,10 @@ export function newHead(kind: string, address: string, id: string, re?: string):
 
 /** Whether a value of a task has the form that `Sealer.sealValue` returns. */
 export function isSealedValue(value: unknown): value is { [VALUE]: string } {
-  return typeof (value as { [VALUE]?: unknown } | null)?.[VALUE] === "string" && Object.keys(value as object).length === 1;
+  return (
+    typeof (value as { [VALUE]?: unknown } | null)?.[VALUE] === "string" &&
+    Object.keys(value as object).length === 1
+  );
 }
 
 /** The size as JSON of what `Sealer.sealValue` returns. Sealing is asynchronous, but some callers need the size at once. */
@@ -82,7 +100,9 @@ export function sealedValueBytes(head: Head, jsonBytes: number): number {
 
 /** Why a message becomes a dead letter before the program sees it; empty if it does not. */
 export function refusal(message: Message, sealedOnly = false): string {
-  const reason = message.sealError || (sealedOnly && !message.sender ? "this reader accepts only sealed messages" : "");
+  const reason =
+    message.sealError ||
+    (sealedOnly && !message.sender ? "this reader accepts only sealed messages" : "");
   return reason && `NOT_SEALED: ${reason}`;
 }
 
@@ -90,7 +110,8 @@ export function refusal(message: Message, sealedOnly = false): string {
 export function checkSealOptions(options: object, known?: "sealFor" | "sealedOnly"): void {
   for (const [name, value] of Object.entries(options)) {
     if (value && name !== known && /^seal/i.test(name)) {
-      const advice = "`send` and `submit` have `sealFor`; `work`, `consume` and `receive` have `sealedOnly`";
+      const advice =
+        "`send` and `submit` have `sealFor`; `work`, `consume` and `receive` have `sealedOnly`";
       throw invalidRequest(`this call has no option \`${name}\`: ${advice}`);
     }
   }
@@ -107,13 +128,15 @@ export class Sealer {
     this.#tenant = options.tenant;
     const key = String(options.key || variable("MQ9_KEY") || "");
     const agents = String(options.agents || variable("MQ9_AGENTS") || "");
-    if (key || agents) this.#keys = await (await import("./keys.js")).Keyring.read(key, agents, logger);
+    if (key || agents)
+      this.#keys = await (await import("./keys.js")).Keyring.read(key, agents, logger);
   }
 
   /** The keys, and the one that signs: the first, because other agents may not know a newer one yet. Throws NO_KEY. */
   requireKeys(): { keys: Keyring; own: OwnKey } {
     const own = this.#keys?.own[0];
-    if (!this.#keys || !own) throw noKey("the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`");
+    if (!this.#keys || !own)
+      throw noKey("the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`");
     return { keys: this.#keys, own };
   }
 
@@ -125,14 +148,20 @@ export class Sealer {
   recipient(name: string): Key {
     const { keys } = this.requireKeys();
     const key = keys.byName.get(name);
-    if (!key) throw noKey(`the list of agents (\`agents\` or MQ9_AGENTS) has no line for ${keys.quoted(name)}`);
+    if (!key)
+      throw noKey(
+        `the list of agents (\`agents\` or MQ9_AGENTS) has no line for ${keys.quoted(name)}`,
+      );
     return key;
   }
 
   /** The agent that has this key. Throws NO_KEY. */
   nameOf(keyId: string): string {
     const key = this.requireKeys().keys.byId(keyId);
-    if (!key) throw noKey(`the list of agents (\`agents\` or MQ9_AGENTS) has no line with the key ${keyId}`);
+    if (!key)
+      throw noKey(
+        `the list of agents (\`agents\` or MQ9_AGENTS) has no line with the key ${keyId}`,
+      );
     return key.name;
   }
 
@@ -144,18 +173,31 @@ export class Sealer {
   }
 
   /** The label, which names the version and the key, and the envelope. Mistakes of the program throw at once. */
-  #seal(name: string, head: Head, body: Uint8Array): Promise<[label: string, envelope: Uint8Array]> {
+  #seal(
+    name: string,
+    head: Head,
+    body: Uint8Array,
+  ): Promise<[label: string, envelope: Uint8Array]> {
     const recipient = this.recipient(name);
     const { keys, own } = this.requireKeys();
     const encoded = encoder.encode(JSON.stringify(head));
-    if (encoded.length > HEAD_BYTES_MAX) throw invalidRequest("the address or the type of the message is too long");
-    return keys.seal(own, recipient, encoded, body).then((envelope) => [`${VERSION} ${recipient.id}`, envelope]);
+    if (encoded.length > HEAD_BYTES_MAX)
+      throw invalidRequest("the address or the type of the message is too long");
+    return keys
+      .seal(own, recipient, encoded, body)
+      .then((envelope) => [`${VERSION} ${recipient.id}`, envelope]);
   }
 
-  async #open(label: string, envelope: Uint8Array): Promise<{ sender: string; head: Head; body: Uint8Array }> {
+  async #open(
+    label: string,
+    envelope: Uint8Array,
+  ): Promise<{ sender: string; head: Head; body: Uint8Array }> {
     check(label.startsWith(`${VERSION} `), "this client does not know its version");
     check(this.#keys, "it is encrypted, and this program has no key: set `key` or MQ9_KEY");
-    const { sender, head, body } = await this.#keys.unseal(label.slice(VERSION.length + 1), envelope);
+    const { sender, head, body } = await this.#keys.unseal(
+      label.slice(VERSION.length + 1),
+      envelope,
+    );
     return { sender, head: parseHead(head), body };
   }
 
@@ -164,36 +206,55 @@ export class Sealer {
   /** The payload and the headers for the broker. The type of the value moves into the head. Mistakes throw at once. */
   sealMessage(name: string, head: Head, [payload, headers]: Encoded): Promise<Encoded> {
     for (const [excluded, what] of Object.entries(EXCLUDED)) {
-      if (header(headers, excluded) !== undefined) throw invalidRequest(`\`sealFor\` and \`${what}\` exclude each other`);
+      if (header(headers, excluded) !== undefined)
+        throw invalidRequest(`\`sealFor\` and \`${what}\` exclude each other`);
     }
     const object = header(headers, OBJECT) !== undefined || undefined;
     const files = header(headers, FILES) !== undefined || undefined;
-    const sealing = this.#seal(name, { ...head, type: header(headers, TYPE) || undefined, object, files }, payload);
-    return sealing.then(([label, envelope]) => [envelope, { ...withoutHeaders(headers, NOT_SIGNED), [SEALED]: label }]);
+    const sealing = this.#seal(
+      name,
+      { ...head, type: header(headers, TYPE) || undefined, object, files },
+      payload,
+    );
+    return sealing.then(([label, envelope]) => [
+      envelope,
+      { ...withoutHeaders(headers, NOT_SIGNED), [SEALED]: label },
+    ]);
   }
 
   /** Replace the payload of each sealed message by its content. If that fails, set `sealError` and change nothing else. */
   async openMessages(messages: Message[], address: string, hasGroup: boolean): Promise<void> {
     const sealed = messages.filter(({ headers }) => header(headers, SEALED) !== undefined);
-    if (sealed.length) await Promise.all(sealed.map((message) => this.#openMessage(message, address, hasGroup)));
+    if (sealed.length)
+      await Promise.all(sealed.map((message) => this.#openMessage(message, address, hasGroup)));
   }
 
   async #openMessage(message: Message, address: string, hasGroup: boolean): Promise<void> {
     const { headers } = message;
     const origin = header(headers, "mq9-to") ?? header(headers, "mq9-dead-letter-from"); // of a copy that the broker has made
     try {
-      check(origin === undefined || !hasGroup, "it is a copy from another mailbox, which only readers without a group open");
-      const { sender, head, body } = await this.#open(header(headers, SEALED) ?? "", message.payload);
+      check(
+        origin === undefined || !hasGroup,
+        "it is a copy from another mailbox, which only readers without a group open",
+      );
+      const { sender, head, body } = await this.#open(
+        header(headers, SEALED) ?? "",
+        message.payload,
+      );
       check(head.kind === "message" || head.kind === "answer", "it is not a message");
       const to = signedAddress(origin ?? address);
       check(
         to === head.to || Boolean(origin && this.#tenant && to === `${this.#tenant}.${head.to}`),
         "it was sent to another address",
       );
-      message.headers = { ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT, FILES]), ...signedHeaders(head, body) };
+      message.headers = {
+        ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT, FILES]),
+        ...signedHeaders(head, body),
+      };
       message.setOpened(sender, head, body);
     } catch (failure) {
-      message.sealError = failure instanceof Mq9Error ? failure.text.replace(/^.*?: /, "") : "it is altered";
+      message.sealError =
+        failure instanceof Mq9Error ? failure.text.replace(/^.*?: /, "") : "it is altered";
     }
   }
 
@@ -206,14 +267,25 @@ export class Sealer {
   }
 
   /** The value, if `task.agent` has sealed it as this kind for this task. An empty `task.id` is any task at the address. */
-  async openValue(stored: unknown, kind: string, task: TaskSeal): Promise<{ value: unknown; head: Head }> {
+  async openValue(
+    stored: unknown,
+    kind: string,
+    task: TaskSeal,
+  ): Promise<{ value: unknown; head: Head }> {
     check(isSealedValue(stored), `the ${kind} of a sealed task is missing or plain`);
     const text = stored[VALUE];
     const end = text.lastIndexOf(" ");
     try {
-      const { sender, head, body } = await this.#open(text.slice(0, end), fromBase64(text.slice(end + 1)));
-      const isExpected = sender === task.agent && head.kind === kind && head.to === signedAddress(task.address);
-      check(isExpected && (!task.id || head.re === task.id), `the ${kind} belongs to another task, or is from another agent`);
+      const { sender, head, body } = await this.#open(
+        text.slice(0, end),
+        fromBase64(text.slice(end + 1)),
+      );
+      const isExpected =
+        sender === task.agent && head.kind === kind && head.to === signedAddress(task.address);
+      check(
+        isExpected && (!task.id || head.re === task.id),
+        `the ${kind} belongs to another task, or is from another agent`,
+      );
       return { value: parseJson(decoder.decode(body)), head };
     } catch (failure) {
       // Without a cause, because the errors of JSON.parse quote their input.
@@ -246,7 +318,12 @@ function parseHead(data: Uint8Array): Head {
       files = false,
     } = JSON.parse(decoder.decode(data));
     const hasTexts = [id, to, kind, re, type, caller].every((field) => typeof field === "string");
-    if (hasTexts && Number.isInteger(time) && typeof object === "boolean" && typeof files === "boolean")
+    if (
+      hasTexts &&
+      Number.isInteger(time) &&
+      typeof object === "boolean" &&
+      typeof files === "boolean"
+    )
       return { id, time, to, kind, re, type, caller, object, files };
   } catch {
     // The error could quote the head.

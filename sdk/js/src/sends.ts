@@ -33,11 +33,19 @@ export interface Send {
 }
 
 /** Throws the errors that need no broker. */
-export function newSend(link: TaskLink, to: Address | Capability, payload: Payload, options: SendOptions): Send {
+export function newSend(
+  link: TaskLink,
+  to: Address | Capability,
+  payload: Payload,
+  options: SendOptions,
+): Send {
   checkSealOptions(options, "sealFor");
   const { names, sealer } = link.client;
   const { sealFor, session = "", msgId } = options;
-  const [raw, headers] = encodeMessage(payload, { ...sendHeaders(options), ...capabilityHeaders(to, options) });
+  const [raw, headers] = encodeMessage(payload, {
+    ...sendHeaders(options),
+    ...capabilityHeaders(to, options),
+  });
   const isSealed = sealFor !== undefined && sealFor !== null;
   const mailAddress = to instanceof Capability ? "" : String(to);
   const build = (data: Uint8Array) => {
@@ -75,7 +83,8 @@ export class SentRows {
 
   constructor(private readonly run: Run) {
     for (const row of run.store.rows)
-      if (row.kind === "send") this.#byName.set(row.name, (this.#byName.get(row.name) ?? new Set()).add(row));
+      if (row.kind === "send")
+        this.#byName.set(row.name, (this.#byName.get(row.name) ?? new Set()).add(row));
   }
 
   /** Of the messages since the last snapshot, those that no run has sent, each with its new row. Equal payloads go first. */
@@ -87,11 +96,16 @@ export class SentRows {
     const calls = sends.map((send): [Send, Identity] => {
       const [name, digest] = [run.storedName(send.to), run.digest(send.input)];
       const key = `${digest}.${next(`${digest} ${name}`)}`;
-      send.row ??= this.#take(name, (row) => row.key === key && (isNewer(row) || Boolean(send.isInPrologue)));
+      send.row ??= this.#take(
+        name,
+        (row) => row.key === key && (isNewer(row) || Boolean(send.isInPrologue)),
+      );
       return [send, { name, key, place: next(` ${name}`) }];
     });
     for (const [send, call] of calls)
-      send.row ??= this.#take(call.name, (row) => row.place === call.place && isNewer(row)) ?? newRow("send", call);
+      send.row ??=
+        this.#take(call.name, (row) => row.place === call.place && isNewer(row)) ??
+        newRow("send", call);
     for (const { row, isInPrologue } of sends) if (row && isInPrologue) this.prologue.add(row);
     return sends.filter(({ row }) => !row?.number);
   }

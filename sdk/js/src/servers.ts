@@ -28,7 +28,16 @@ export function serverAt(url: string, needsTls: boolean): Server {
   const host = hostname.replace(/^\[|\]$/g, "");
   const port = Number(parsed.port || (DEFAULT_PORTS[parsed.protocol] ?? 4222));
   const dials = Math.floor(Math.random() * 2 ** 30);
-  return { url, host, port, address: `${hostname}:${port}`, isWebSocket: url.startsWith("ws"), needsTls, tlsName: host, dials };
+  return {
+    url,
+    host,
+    port,
+    address: `${hostname}:${port}`,
+    isWebSocket: url.startsWith("ws"),
+    needsTls,
+    tlsName: host,
+    dials,
+  };
 }
 
 interface GivenUrl {
@@ -40,11 +49,14 @@ interface GivenUrl {
 
 /** The URLs in `servers`: a list, or one string with commas. Throws INVALID_REQUEST if one is not a server URL. */
 export function serverList(servers: string | Iterable<string>): GivenUrl[] {
-  const parts = (typeof servers === "string" ? servers.split(",") : [...servers]).map((part) => part.trim()).filter(Boolean);
+  const parts = (typeof servers === "string" ? servers.split(",") : [...servers])
+    .map((part) => part.trim())
+    .filter(Boolean);
   if (!parts.length) throw invalidRequest("no server URL");
   return parts.map((part) => {
     const text = part.includes("://") ? part : `nats://${part}`;
-    const [, scheme, credentials, host] = /^(nats|tls|ws|wss):\/\/(?:(.*)@)?([^@]+)$/.exec(text) ?? [];
+    const [, scheme, credentials, host] =
+      /^(nats|tls|ws|wss):\/\/(?:(.*)@)?([^@]+)$/.exec(text) ?? [];
     if (!host || !URL.canParse(`http://${host}`) || new URL(`http://${host}`).port === "0") {
       throw invalidRequest(`not a server URL: ${text.replace(/\/\/.*@/, "//")}`);
     }

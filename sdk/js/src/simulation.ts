@@ -20,7 +20,12 @@ import type { WorkFunction } from "./workers.js";
 
 const ADDRESS = "simulation";
 const RUNS_MAX = 1000;
-const LEASE = { mailAddress: ADDRESS, groupName: "default", fence: "simulated", lengthMs: 30_000 } as Lease;
+const LEASE = {
+  mailAddress: ADDRESS,
+  groupName: "default",
+  fence: "simulated",
+  lengthMs: 30_000,
+} as Lease;
 
 /** What the world around a function does. */
 export interface Script {
@@ -57,7 +62,11 @@ export interface Outcome {
  *
  * Throws an ordinary error of the function, and an error for a question, a subtask or a wait that the script does not end.
  */
-export function simulate(work: WorkFunction, payload: Payload, script: Script = {}): Promise<Outcome> {
+export function simulate(
+  work: WorkFunction,
+  payload: Payload,
+  script: Script = {},
+): Promise<Outcome> {
   return new Simulation(work, payload, script).run();
 }
 
@@ -85,21 +94,28 @@ class Simulation {
   async run(): Promise<Outcome> {
     const broker = this.#broker;
     const { signals: given = [] } = this.script;
-    const signals = (Array.isArray(given) ? given : Object.entries(given)).map(([name, value], index) => {
-      return { number: index + 1, name, value, time_ms: broker.nowMs };
-    });
+    const signals = (Array.isArray(given) ? given : Object.entries(given)).map(
+      ([name, value], index) => {
+        return { number: index + 1, name, value, time_ms: broker.nowMs };
+      },
+    );
     const task: StoredTask = { rows: [], signals };
     const { state, result = null, reason = "" } = await this.#runTask("task", task, {});
     const output = broker.parts;
     if (state !== "completed" && task.rows.some(({ kind }) => kind === "cleanup")) {
       await this.#runTask("cleanup", { rows: [], signals: [] }, { [CLEANUP_OF]: "task" });
     }
-    const rows = [...broker.tasks.values()].flatMap((each) => each.rows).filter(({ kind }) => kind === "step");
+    const rows = [...broker.tasks.values()]
+      .flatMap((each) => each.rows)
+      .filter(({ kind }) => kind === "step");
     return {
       state,
       result,
       reason,
-      steps: rows.map(({ name, value, object }) => ({ name, result: object ? value : resultIn(value) })),
+      steps: rows.map(({ name, value, object }) => ({
+        name,
+        result: object ? value : resultIn(value),
+      })),
       questions: this.#questions,
       subtasks: this.#subtasks,
       sent: broker.sends.map(sentValue),
@@ -116,11 +132,23 @@ class Simulation {
     broker.tasks.set(name, task);
     let delivery: Delivery = { value: this.payload, headers: {} };
     for (let attempt = 1; attempt <= RUNS_MAX; attempt++) {
-      const [raw, all] = encodeMessage(delivery.value, { ...headers, ...delivery.headers, "mq9-attempt": String(attempt) });
-      await this.#runOnce({ msg_id: attempt, task: `${ADDRESS}/${name}`, headers: all, payload: base64(raw) });
+      const [raw, all] = encodeMessage(delivery.value, {
+        ...headers,
+        ...delivery.headers,
+        "mq9-attempt": String(attempt),
+      });
+      await this.#runOnce({
+        msg_id: attempt,
+        task: `${ADDRESS}/${name}`,
+        headers: all,
+        payload: base64(raw),
+      });
       if (this.#scriptError) throw this.#scriptError;
       const { state, wait, pause } = broker.lastUpdate;
-      if (pause) throw new Error(`the task is paused: ${pause.reason}; expected ${pause.expected}, and got ${pause.actual}`);
+      if (pause)
+        throw new Error(
+          `the task is paused: ${pause.reason}; expected ${pause.expected}, and got ${pause.actual}`,
+        );
       if (state === "input-required") {
         const answer = await this.#answer(broker.lastUpdate);
         if (!answer) return { state: "failed", reason: "nobody has answered before the deadline" };
@@ -137,13 +165,21 @@ class Simulation {
   async #runOnce(item: Fields): Promise<void> {
     const broker = this.#broker;
     const hasCrashed = new Event();
-    Object.assign(broker, { lastUpdate: {}, parts: [], isCrashDue: false, onCrash: () => hasCrashed.set() });
+    Object.assign(broker, {
+      lastUpdate: {},
+      parts: [],
+      isCrashDue: false,
+      onCrash: () => hasCrashed.set(),
+    });
     this.#runs += 1;
     const task = new SimulatedTask(broker, item);
     try {
       await task.load();
       const running = task.execute(this.work, task.message.value);
-      const result = await Promise.race([running, hasCrashed.wait().then(() => task.waitForSteps())]);
+      const result = await Promise.race([
+        running,
+        hasCrashed.wait().then(() => task.waitForSteps()),
+      ]);
       await task.end();
       await task.flushOutput();
       if (!task.isSuspended && !broker.isCrashDue) await task.complete(result);
@@ -157,20 +193,32 @@ class Simulation {
   }
 
   /** Undefined if the question has no answer and no default. */
-  async #answer({ event: question, ask = {}, wait, snapshot }: Fields): Promise<Delivery | undefined> {
+  async #answer({
+    event: question,
+    ask = {},
+    wait,
+    snapshot,
+  }: Fields): Promise<Delivery | undefined> {
     const { answers = {} } = this.script;
-    const key = [snapshot[RECORD].marks?.at(-1).name, question].find((each) => Object.hasOwn(answers, each));
+    const key = [snapshot[RECORD].marks?.at(-1).name, question].find((each) =>
+      Object.hasOwn(answers, each),
+    );
     this.#questions.push(question);
     if (key !== undefined) {
       const value = await scripted(answers[key], question);
-      if (!fits(value, ask)) throw new Error(`the answer in the script does not fit the question ${JSON.stringify(question)}`);
+      if (!fits(value, ask))
+        throw new Error(
+          `the answer in the script does not fit the question ${JSON.stringify(question)}`,
+        );
       return { value, headers: {} };
     }
     const deadlineMs = this.#broker.nowMs + (ask.timeout_ms ?? Number.POSITIVE_INFINITY);
     if (wait?.until_ms < deadlineMs) return this.#continuation(wait);
     if (!ask.timeout_ms) throw new Error(`the script has no answer to ${JSON.stringify(question)}`);
     this.#broker.elapsedMs += ask.timeout_ms;
-    return "default" in ask ? { value: ask.default, headers: { "mq9-default": "true" } } : undefined;
+    return "default" in ask
+      ? { value: ask.default, headers: { "mq9-default": "true" } }
+      : undefined;
   }
 
   #continuation({ until_ms: untilMs, signals }: Fields): Delivery {
@@ -184,8 +232,12 @@ class Simulation {
     const { address, value } = sentValue(item);
     this.#subtasks.push({ address, value });
     try {
-      if (!Object.hasOwn(subtasks, address)) throw new Error(`the script has no subtask for ${address}`);
-      return { state: "completed", result: jsonCopy(await scripted(subtasks[address], value), "result") };
+      if (!Object.hasOwn(subtasks, address))
+        throw new Error(`the script has no subtask for ${address}`);
+      return {
+        state: "completed",
+        result: jsonCopy(await scripted(subtasks[address], value), "result"),
+      };
     } catch (failure) {
       if (failure instanceof TaskFailed) return { state: failure.state, reason: failure.reason };
       this.#scriptError ??= failure; // the function must not be able to catch it
@@ -204,7 +256,11 @@ class SimulatedTask extends RunningTask {
     this.#broker = broker;
   }
 
-  override step<T>(name: string, work: StepFunction<T>, options?: StepOptions): Promise<StepResult<T>> {
+  override step<T>(
+    name: string,
+    work: StepFunction<T>,
+    options?: StepOptions,
+  ): Promise<StepResult<T>> {
     if (typeof work !== "function" || this.stepKey) return super.step(name, work, options);
     const unlessCrashed: StepFunction<T> = (step) => {
       if (this.#broker.isCrashDue) return new Promise<T>(() => this.#broker.onCrash());
@@ -225,9 +281,15 @@ function scripted(entry: unknown, input: unknown): unknown {
   return typeof entry === "function" ? entry(input) : entry;
 }
 
-function sentValue({ to, payload, encoding, headers }: Fields): { address: string; value: unknown } {
+function sentValue({ to, payload, encoding, headers }: Fields): {
+  address: string;
+  value: unknown;
+} {
   return {
     address: to || headers[CAPABILITY],
-    value: decodePayload(encoding ? fromBase64(payload) : new TextEncoder().encode(payload), headers),
+    value: decodePayload(
+      encoding ? fromBase64(payload) : new TextEncoder().encode(payload),
+      headers,
+    ),
   };
 }

@@ -11,14 +11,24 @@ import { momentS, wholeMs } from "./times.js";
 const CLOCK_ERROR_MS = 2000; // between two workers
 
 /** See `RunningTask.sleep`. */
-export async function sleep(run: Run, name: string, when: number | Date, signal?: AbortSignal): Promise<void> {
+export async function sleep(
+  run: Run,
+  name: string,
+  when: number | Date,
+  signal?: AbortSignal,
+): Promise<void> {
   checkName(name, "sleep");
   const isTime = when instanceof Date;
-  if (!isTime && typeof when !== "number") throw invalidRequest("`sleep` needs a name, and then milliseconds or a Date");
+  if (!isTime && typeof when !== "number")
+    throw invalidRequest("`sleep` needs a name, and then milliseconds or a Date");
   const nowMs = Date.now();
-  const endMs = isTime ? Math.round(momentS("the end of a sleep", when) * 1000) : nowMs + (wholeMs(when) ?? 0);
+  const endMs = isTime
+    ? Math.round(momentS("the end of a sleep", when) * 1000)
+    : nowMs + (wholeMs(when) ?? 0);
   if (endMs - nowMs > DELAY_MS_MAX) {
-    throw invalidRequest("a sleep can last 365 days: sleep several times for more, and pass a point in time as a Date");
+    throw invalidRequest(
+      "a sleep can last 365 days: sleep several times for more, and pass a point in time as a Date",
+    );
   }
   run.beginWait("sleep");
   run.becomeDurable();

@@ -51,7 +51,11 @@ export interface Asked {
 
 /** Of a question without a name in a run that is not durable. Equal ones get their answers in order, so it has no count. */
 export function unnamedQuestion(secret: string, question: unknown): Identity {
-  return { name: storedName(secret, "question"), key: `${digestOf(secret, inputJson(question))}.0`, place: 0 };
+  return {
+    name: storedName(secret, "question"),
+    key: `${digestOf(secret, inputJson(question))}.0`,
+    place: 0,
+  };
 }
 
 export function isSame(one: Identity, other: Identity): boolean {
@@ -83,7 +87,8 @@ export class Snapshot {
     const saved = this.answered.filter((each) => each.isSaved);
     const newer = this.answered.filter((each) => !each.isSaved);
     const isLoop = newer.some(({ row }) => saved.some((each) => isSame(each.row, row)));
-    this.#startsFromTop = !isLoop && (newer.length > 0 || store.rows.some((row) => row.number > this.floor));
+    this.#startsFromTop =
+      !isLoop && (newer.length > 0 || store.rows.some((row) => row.number > this.floor));
     // Format 1 has not recorded the call, so the replay must find the answer by its key or its place.
     const { row } = newer.at(-1) ?? {};
     if (row?.place && !store.rows.some((each) => each.order)) {
@@ -107,9 +112,13 @@ export class Snapshot {
   }
 
   /** The next snapshot for the broker. With `floor`, the function saves. With `asked`, it asks. */
-  stored(value: unknown, { first, asked, floor }: { first?: Message; asked?: Asked; floor?: number } = {}): unknown {
+  stored(
+    value: unknown,
+    { first, asked, floor }: { first?: Message; asked?: Asked; floor?: number } = {},
+  ): unknown {
     // The counts restart at a snapshot, so the answer to a canceled question would go to a later one.
-    const isStale = ({ row, stored }: Asked) => floor !== undefined && !stored && !row.key.endsWith(".0");
+    const isStale = ({ row, stored }: Asked) =>
+      floor !== undefined && !stored && !row.key.endsWith(".0");
     this.answered = this.answered.filter((each) => !isStale(each));
     const kept = this.answered.filter(isNeeded).concat(asked ?? []);
     const marks = kept.map((each, index) => marksOf(each, index + 1, floor !== undefined));
@@ -117,7 +126,15 @@ export class Snapshot {
     if (!kept.length && !steps && !first) return value;
     const hasMarks = marks.some((each) => Object.values(each).some(Boolean));
     const message = first && messageItem(first);
-    return { [RECORD]: { message, questions: kept.map(entryOf), snapshot: value, marks: hasMarks ? marks : undefined, steps } };
+    return {
+      [RECORD]: {
+        message,
+        questions: kept.map(entryOf),
+        snapshot: value,
+        marks: hasMarks ? marks : undefined,
+        steps,
+      },
+    };
   }
 
   /** The broker has the result of `stored` for this value and floor. */
@@ -141,7 +158,11 @@ function entryOf({ question, row: { value } }: Asked): unknown[] {
   return value.default ? [question, value.result, DEFAULT] : [question, value.result];
 }
 
-function marksOf({ row, untilMs, isSaved, stored }: Asked, position: number, isSaving: boolean): Marks {
+function marksOf(
+  { row, untilMs, isSaved, stored }: Asked,
+  position: number,
+  isSaving: boolean,
+): Marks {
   const { name, key, place, ref } = row;
   return {
     ...(key.endsWith(".0") ? {} : { name, key, place }),
@@ -155,7 +176,10 @@ function marksOf({ row, untilMs, isSaved, stored }: Asked, position: number, isS
 export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   const { current } = link;
   const { sealedHead: head } = current;
-  const reply = current.task && current.attempt !== 1 ? await link.command("TASK.GET", { limit: 0, objects: true }) : {};
+  const reply =
+    current.task && current.attempt !== 1
+      ? await link.command("TASK.GET", { limit: 0, objects: true })
+      : {};
   let stored = reply.snapshot_object ? await link.downloadJson(reply.snapshot) : reply.snapshot;
   const isContinued = header(current.headers, CONTINUED) !== undefined;
   if (isContinued) current.headers = withoutHeaders(current.headers, [CONTINUED]);
@@ -190,7 +214,9 @@ export async function readSnapshot(link: TaskLink, name: string): Promise<Snapsh
   const reply = await link.read("TASK.STEPS", name, { limit: 1, snapshot: true });
   let stored = reply.snapshot_object ? await link.downloadJson(reply.snapshot) : reply.snapshot;
   if (seal && stored)
-    stored = (await client.sealer.openValue(stored, "snapshot", { ...seal, agent: client.sealer.ownName })).value;
+    stored = (
+      await client.sealer.openValue(stored, "snapshot", { ...seal, agent: client.sealer.ownName })
+    ).value;
   const snapshot = new Snapshot();
   snapshot.value = stored?.[RECORD] ? stored[RECORD].snapshot : stored;
   snapshot.floor = stored?.[RECORD]?.steps ?? 0;
@@ -207,11 +233,23 @@ async function addAnswer({ current, seal, signal }: TaskLink, asked: Asked): Pro
 
 function questionsIn(record: Fields, secret: string): Asked[] {
   return record.questions.map(([question, ...answer]: unknown[], index: number) => {
-    const { name, key = "", place = 0, ref, until_ms: untilMs = 0, saved }: Marks = record.marks?.[index] ?? {};
+    const {
+      name,
+      key = "",
+      place = 0,
+      ref,
+      until_ms: untilMs = 0,
+      saved,
+    }: Marks = record.marks?.[index] ?? {};
     const call = name ? { name, key, place } : unnamedQuestion(secret, question);
     const row = newRow("answer", call, { ref: ref || index + 1 });
     const [result, remark] = answer;
-    if (answer.length) row.value = { result, bytes: remark === BASE64 || undefined, default: remark === DEFAULT || undefined };
+    if (answer.length)
+      row.value = {
+        result,
+        bytes: remark === BASE64 || undefined,
+        default: remark === DEFAULT || undefined,
+      };
     return { question, row, untilMs, isSaved: saved };
   });
 }
@@ -238,7 +276,11 @@ async function open(
   const record = (value as Fields | null)?.[RECORD];
   const expectsAnswer = Boolean(record?.message) && !isContinued;
   const isWaiting = expectsAnswer && record.questions?.at(-1)?.length === 1;
-  if (saved.caller !== link.current.sender || expectsAnswer !== isAnswer || (isWaiting && head.re !== saved.id)) {
+  if (
+    saved.caller !== link.current.sender ||
+    expectsAnswer !== isAnswer ||
+    (isWaiting && head.re !== saved.id)
+  ) {
     throw notSealed("the message and the snapshot do not belong together");
   }
   return { value, firstId: saved.re ?? "" };

@@ -64,14 +64,24 @@ export class TcpSocket implements Socket {
     for (const address of [...addresses.slice(first), ...addresses.slice(0, first)]) {
       if (this.#isAborted) break;
       const socket: NodeSocket = net.connect({ host: address, port: server.port });
-      const timer = setTimeout(() => socket.destroy(new Error("no answer")), timeoutMs / addresses.length);
+      const timer = setTimeout(
+        () => socket.destroy(new Error("no answer")),
+        timeoutMs / addresses.length,
+      );
       try {
         await this.#use(socket, "connect");
         socket.setNoDelay();
-        this.ends = { localPort: socket.localPort, remoteIp: socket.remoteAddress, remotePort: socket.remotePort };
+        this.ends = {
+          localPort: socket.localPort,
+          remoteIp: socket.remoteAddress,
+          remotePort: socket.remotePort,
+        };
         return;
       } catch (cause) {
-        failure = (cause as { code?: string }).code === "ECONNREFUSED" ? new Error("connection refused", { cause }) : cause;
+        failure =
+          (cause as { code?: string }).code === "ECONNREFUSED"
+            ? new Error("connection refused", { cause })
+            : cause;
       } finally {
         clearTimeout(timer);
       }
@@ -80,9 +90,17 @@ export class TcpSocket implements Socket {
   }
 
   /** `tls` is the module of Node.js: nothing must arrive between the decision for TLS and its handshake. */
-  async startTls(tls: { connect(options: object): NodeSocket }, name: string, options: object = {}): Promise<void> {
+  async startTls(
+    tls: { connect(options: object): NodeSocket },
+    name: string,
+    options: object = {},
+  ): Promise<void> {
     const socket = this.#socket?.removeAllListeners("data").removeAllListeners("close");
-    const defaults = { host: name, servername: isIp(name) ? undefined : name, rejectUnauthorized: true };
+    const defaults = {
+      host: name,
+      servername: isIp(name) ? undefined : name,
+      rejectUnauthorized: true,
+    };
     await this.#use(tls.connect({ ...defaults, ...options, socket }), "secureConnect");
     this.hasTls = true;
   }
@@ -127,7 +145,8 @@ export function openWebSocket(url: string, listener: SocketListener): Socket {
   const socket = new WebSocket(url);
   socket.binaryType = "arraybuffer";
   socket.onmessage = ({ data }) => listener.onData(new Uint8Array(data));
-  socket.onerror = (event) => listener.onEnd(new Error((event as ErrorEvent).message || "the WebSocket failed"));
+  socket.onerror = (event) =>
+    listener.onEnd(new Error((event as ErrorEvent).message || "the WebSocket failed"));
   socket.onclose = ({ reason }) => listener.onEnd(reason ? new Error(reason) : undefined);
   return {
     hasTls: url.startsWith("wss:"),

@@ -57,14 +57,27 @@ export class StandIn extends CommandClient {
     return Date.now() + this.elapsedMs;
   }
 
-  override async command(name: string, [address, id = ""]: string[] = [], body = {}, options: CommandOptions = {}) {
+  override async command(
+    name: string,
+    [address, id = ""]: string[] = [],
+    body = {},
+    options: CommandOptions = {},
+  ) {
     const fields = jsonCopy(body, "") as Fields;
     const task = this.tasks.get(id);
     if (!task) return jsonCopy(this.#children.get(`${address}/${id}`), "") as Fields;
-    return { ...(jsonCopy(await this.#execute(name, task, fields, options), "") as Fields), now_ms: this.nowMs };
+    return {
+      ...(jsonCopy(await this.#execute(name, task, fields, options), "") as Fields),
+      now_ms: this.nowMs,
+    };
   }
 
-  async #execute(name: string, task: StoredTask, fields: Fields, { headers, signal }: CommandOptions): Promise<Fields> {
+  async #execute(
+    name: string,
+    task: StoredTask,
+    fields: Fields,
+    { headers, signal }: CommandOptions,
+  ): Promise<Fields> {
     switch (name) {
       case "TASK.UPDATE":
         return this.#update(task, fields, Boolean(headers?.[OBJECT]));
@@ -77,7 +90,9 @@ export class StandIn extends CommandClient {
         return { signals: task.signals.slice(fields.after) };
       case "TASK.EMIT":
         if (fields.first === fields.number) this.parts = [];
-        this.parts.push(...fields.parts.filter((_: unknown, index: number) => !fields.labels?.[index]?.type));
+        this.parts.push(
+          ...fields.parts.filter((_: unknown, index: number) => !fields.labels?.[index]?.type),
+        );
         return {};
       default:
         return { snapshot: task.snapshot, steps: task.rows.length, backlog: true };

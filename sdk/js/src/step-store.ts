@@ -68,20 +68,29 @@ export class StepStore {
     this.rows = rows;
     this.onReply(reply);
     // The broker must not be able to change the order.
-    if (this.link.seal && !this.isEarlierTask) for (const row of rows) if (row.order) row.plain = await this.value(row);
+    if (this.link.seal && !this.isEarlierTask)
+      for (const row of rows) if (row.order) row.plain = await this.value(row);
     return rows;
   }
 
   /** Whether the broker has the rows that this run knows, and no retry has happened. */
   async isCurrent(link: TaskLink): Promise<boolean> {
-    const reply = await link.read("TASK.STEPS", this.name, { after: this.rows.at(-1)?.number, limit: 1 });
+    const reply = await link.read("TASK.STEPS", this.name, {
+      after: this.rows.at(-1)?.number,
+      limit: 1,
+    });
     this.onReply(reply);
-    return reply.count === this.rows.length && (reply.round ?? 0) === this.round && (reply.retried_at ?? 0) === this.retriedAt;
+    return (
+      reply.count === this.rows.length &&
+      (reply.round ?? 0) === this.round &&
+      (reply.retried_at ?? 0) === this.retriedAt
+    );
   }
 
   /** The broker has appended these rows with a wait. */
   onAppended(rows: Row[]): void {
-    for (const row of rows) this.rows.push(Object.assign(row, { number: (this.rows.at(-1)?.number ?? 0) + 1 }));
+    for (const row of rows)
+      this.rows.push(Object.assign(row, { number: (this.rows.at(-1)?.number ?? 0) + 1 }));
   }
 
   /** The value of a row. Throws NOT_SEALED if this agent has not sealed it for this row. */
@@ -106,8 +115,14 @@ export class StepStore {
     let headers: Record<string, string> | undefined;
     for (const { row, extras } of rows) {
       const { durationMs, modelCalls, delayMs, atMs } = extras;
-      const item: Fields = { ...(await this.item(row)), duration_ms: durationMs, delay_ms: delayMs, at_ms: atMs };
-      if (modelCalls?.length) Object.assign(item, usageFields(modelCalls, { isSealed: Boolean(link.seal) }));
+      const item: Fields = {
+        ...(await this.item(row)),
+        duration_ms: durationMs,
+        delay_ms: delayMs,
+        at_ms: atMs,
+      };
+      if (modelCalls?.length)
+        Object.assign(item, usageFields(modelCalls, { isSealed: Boolean(link.seal) }));
       const json = new TextEncoder().encode(item.value?.text);
       if (json.length > Math.min(INLINE_BYTES_MAX, link.client.objects.payloadMax() / 2)) {
         if (rows.length > 1) throw payloadTooLarge("a row with an object needs its own request");
@@ -116,8 +131,12 @@ export class StepStore {
       steps.push(item);
     }
     const sends = rows.flatMap(({ extras }) => extras.sends ?? []);
-    const reply = await link.sendUpdate({ steps, sends: sends.length ? await Promise.all(sends) : undefined }, headers);
-    if (!reply.last_step) throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
+    const reply = await link.sendUpdate(
+      { steps, sends: sends.length ? await Promise.all(sends) : undefined },
+      headers,
+    );
+    if (!reply.last_step)
+      throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
     this.hasJournal = Boolean(reply.journal);
     this.onReply(reply);
     for (const [index, { row, extras }] of rows.entries()) {
@@ -138,13 +157,46 @@ export class StepStore {
       value = await client.sealer.sealValue(client.sealer.ownName, head, content);
     }
     const json = value && new Json(encodeJson(value, "step"));
-    return { kind, name, key, place: place || undefined, ref: ref || undefined, error: error || undefined, order, value: json };
+    return {
+      kind,
+      name,
+      key,
+      place: place || undefined,
+      ref: ref || undefined,
+      error: error || undefined,
+      order,
+      value: json,
+    };
   }
 }
 
 function rowFrom(item: Fields): Row {
-  const { kind, name, key = "", place = 0, ref = 0, value, error, number, due_ms: dueMs = 0, object: isObject } = item;
-  return { kind, name, key, place, ref, value, error, number, dueMs, isObject, round: item.round, order: item.order };
+  const {
+    kind,
+    name,
+    key = "",
+    place = 0,
+    ref = 0,
+    value,
+    error,
+    number,
+    due_ms: dueMs = 0,
+    object: isObject,
+  } = item;
+  return {
+    kind,
+    name,
+    key,
+    place,
+    ref,
+    value,
+    error,
+    number,
+    dueMs,
+    isObject,
+    round: item.round,
+    order: item.order,
+  };
 }
 
 function signedFields({ kind, name, key, place, ref }: Row): unknown[] {

@@ -92,14 +92,26 @@ export interface StepPlan {
 }
 
 /** Throws INVALID_REQUEST. */
-export function planStep(call: string, name: string, work: StepFunction<unknown>, options: StepOptions): StepPlan {
+export function planStep(
+  call: string,
+  name: string,
+  work: StepFunction<unknown>,
+  options: StepOptions,
+): StepPlan {
   checkName(name, call);
   if (typeof work !== "function") {
     Promise.resolve(work).catch(() => {}); // the program has called the function already
-    throw invalidRequest(`\`${call}\` needs a function, and not its result: ${call}("${name}", () => write(topic))`);
+    throw invalidRequest(
+      `\`${call}\` needs a function, and not its result: ${call}("${name}", () => write(topic))`,
+    );
   }
-  if (typeof options !== "object" || Object.keys(options ?? {}).some((each) => !OPTIONS.includes(each))) {
-    throw invalidRequest(`\`${call}\` has only the options ${OPTIONS.join(", ")}; pass arguments with () => write(topic)`);
+  if (
+    typeof options !== "object" ||
+    Object.keys(options ?? {}).some((each) => !OPTIONS.includes(each))
+  ) {
+    throw invalidRequest(
+      `\`${call}\` has only the options ${OPTIONS.join(", ")}; pass arguments with () => write(topic)`,
+    );
   }
   const { input, key, attempts, retryDelayMs, timeoutMs } = options ?? {};
   if (key === "" || !["undefined", "string", "number"].includes(typeof key))
@@ -107,8 +119,11 @@ export function planStep(call: string, name: string, work: StepFunction<unknown>
   if (attempts !== undefined && !(Number.isInteger(attempts) && attempts >= 1)) {
     throw invalidRequest(`attempts must be a whole number from 1; it is ${attempts}`);
   }
-  if (retryDelayMs !== undefined && !attempts) throw invalidRequest("`retryDelayMs` of a step needs `attempts`");
-  const delaysMs = [retryDelayMs ?? RETRY_DELAYS_MS].flat().map((each) => Math.min(wholeMs(each) ?? 0, DELAY_MS_MAX));
+  if (retryDelayMs !== undefined && !attempts)
+    throw invalidRequest("`retryDelayMs` of a step needs `attempts`");
+  const delaysMs = [retryDelayMs ?? RETRY_DELAYS_MS]
+    .flat()
+    .map((each) => Math.min(wholeMs(each) ?? 0, DELAY_MS_MAX));
   return {
     name,
     work,
@@ -135,7 +150,8 @@ export class Step {
 
   async result(): Promise<unknown> {
     const { run } = this;
-    if (!run.link.current.task || run.step) return resultIn(this.#valueOf(await this.#tryWithoutRows()));
+    if (!run.link.current.task || run.step)
+      return resultIn(this.#valueOf(await this.#tryWithoutRows()));
     run.becomeDurable();
     for (;;) {
       const value = await run.perform(this.#fields(), {
@@ -168,7 +184,8 @@ export class Step {
     const row = lastRowOf(call);
     const value = await run.value(row);
     if (row.kind === "step") {
-      if (!row.isOwn && !run.isReadOnly) for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
+      if (!row.isOwn && !run.isReadOnly)
+        for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
       return value;
     }
     if (row.isOwn) throw this.#thrown;
@@ -204,10 +221,15 @@ export class Step {
       state: "running",
     };
     const startedMs = performance.now();
-    const measured = () => ({ durationMs: Math.round(performance.now() - startedMs), modelCalls: step.modelCalls });
+    const measured = () => ({
+      durationMs: Math.round(performance.now() - startedMs),
+      modelCalls: step.modelCalls,
+    });
     let value: Fields;
     try {
-      value = this.#valueOf(await this.#callFunction(new StepKeys(step.key, this.#sharesKey), step, call.name));
+      value = this.#valueOf(
+        await this.#callFunction(new StepKeys(step.key, this.#sharesKey), step, call.name),
+      );
     } catch (failure) {
       step.state = "failed";
       if (step.source.parts().length) this.output().withdraw(step.source);
@@ -220,7 +242,10 @@ export class Step {
     await run.end(call, row, { sends: sendItems(step.sends), ...measured() });
   }
 
-  async #onFailure(call: Call, tried: { failure: unknown; number: number; measured: RowExtras }): Promise<void> {
+  async #onFailure(
+    call: Call,
+    tried: { failure: unknown; number: number; measured: RowExtras },
+  ): Promise<void> {
     const { run } = this;
     const { failure, number, measured } = tried;
     if (run.link.hasEnded) throw new Suspended();
@@ -246,7 +271,9 @@ export class Step {
     const { name, attempts } = this.plan;
     if (hasCode<TaskFailed>(failure, "TASK_FAILED")) return failure;
     if (!attempts || number < attempts) return undefined;
-    const final = new TaskFailed(`the step ${name} has failed in try ${number}: ${describe(failure)}`);
+    const final = new TaskFailed(
+      `the step ${name} has failed in try ${number}: ${describe(failure)}`,
+    );
     final.cause = failure;
     return final;
   }
@@ -290,7 +317,10 @@ export class Step {
       return await new Promise((resolve, reject) => {
         if (timeoutMs && timeoutMs <= TIMER_MAX_MS) {
           const text = `the step ${name} took longer than ${timeoutMs / 1000} s`;
-          timer = setTimeout(() => stopping.abort(new DOMException(text, "TimeoutError")), timeoutMs);
+          timer = setTimeout(
+            () => stopping.abort(new DOMException(text, "TimeoutError")),
+            timeoutMs,
+          );
           stopping.signal.addEventListener("abort", () => reject(stopping.signal.reason));
         }
         const call = () => this.#asCaller(() => runFunction(scope, () => work(running)));

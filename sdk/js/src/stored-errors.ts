@@ -18,7 +18,12 @@ const MESSAGE_CHARS_MAX = 32 * 1024;
 const SYMBOL = "@@"; // before the key of a registered symbol
 
 const LOST = { $lost: true };
-const HARMLESS_READS: unknown[] = ["then", "toJSON", Symbol.toStringTag, Symbol.for("nodejs.util.inspect.custom")];
+const HARMLESS_READS: unknown[] = [
+  "then",
+  "toJSON",
+  Symbol.toStringTag,
+  Symbol.for("nodejs.util.inspect.custom"),
+];
 
 const prototypes = new Map<string, object>(); // by `lineageOf`
 const restored = new WeakMap<object, string>(); // with the lineage of the original
@@ -27,7 +32,11 @@ const restored = new WeakMap<object, string>(); // with the lineage of the origi
 export function storedError(failure: unknown): Fields {
   const encoder = new Encoder();
   if (failure instanceof Error) return encoder.error(failure, 0);
-  return { type: "", message: describe(failure).slice(0, MESSAGE_CHARS_MAX), value: encoder.value(failure, 0) };
+  return {
+    type: "",
+    message: describe(failure).slice(0, MESSAGE_CHARS_MAX),
+    value: encoder.value(failure, 0),
+  };
 }
 
 /** Keeps data. It marks what is too deep, too large or no data, so that a replay cannot use it by mistake. */
@@ -48,7 +57,12 @@ class Encoder {
     const size = ITEM_CHARS + (typeof value === "string" ? value.length : 0);
     if (size > this.#room || depth > DEPTH_MAX || this.#path.has(value as object)) return LOST;
     this.#room -= size;
-    if (value === null || ["string", "boolean", "bigint"].includes(typeof value) || Number.isFinite(value)) return value;
+    if (
+      value === null ||
+      ["string", "boolean", "bigint"].includes(typeof value) ||
+      Number.isFinite(value)
+    )
+      return value;
     if (typeof value === "number") return { $number: String(value) };
     if (typeof value !== "object") return undefined;
     this.#path.add(value);
@@ -64,30 +78,44 @@ class Encoder {
     if (ArrayBuffer.isView(value)) return LOST;
     if (value instanceof Error) return { $error: this.error(value, depth) };
     if (value instanceof Date) return { $date: value.toJSON() };
-    if (value instanceof Headers) return { $headers: this.value(Object.fromEntries(value), depth) ?? {} };
-    if (value instanceof Response) return this.#fields(value, ["ok", "status", "statusText", "headers"], depth);
+    if (value instanceof Headers)
+      return { $headers: this.value(Object.fromEntries(value), depth) ?? {} };
+    if (value instanceof Response)
+      return this.#fields(value, ["ok", "status", "statusText", "headers"], depth);
     if (Array.isArray(value)) return this.#items(value, depth);
     const isPlain = [Object.prototype, null].includes(Object.getPrototypeOf(value));
     return isPlain ? this.#fields(value, Object.keys(value), depth) : this.#instance(value, depth);
   }
 
   #items(items: unknown[], depth: number): unknown {
-    return items.length * ITEM_CHARS > this.#room ? LOST : items.map((item) => this.value(item, depth + 1) ?? null);
+    return items.length * ITEM_CHARS > this.#room
+      ? LOST
+      : items.map((item) => this.value(item, depth + 1) ?? null);
   }
 
   /** It can be a connection, so only its simple fields remain. */
   #instance(value: object, depth: number): Fields {
     const entries = Object.keys(value).map((name) => {
       const item = read(value, name);
-      return [name, SECRET_NAMES.test(name) || (typeof item === "object" && item) ? LOST : this.value(item, depth + 1)];
+      return [
+        name,
+        SECRET_NAMES.test(name) || (typeof item === "object" && item)
+          ? LOST
+          : this.value(item, depth + 1),
+      ];
     });
     return entries.length * ITEM_CHARS > this.#room ? LOST : Object.fromEntries(entries);
   }
 
   /** Simple values go first, so that a large body does not displace a status. */
   #fields(owner: object, names: (string | symbol)[], depth: number): Fields {
-    const entries = names.filter((name) => !isOmitted(owner, name)).map((name) => ({ name, value: read(owner, name) }));
-    entries.sort((one, other) => Number(typeof one.value === "object") - Number(typeof other.value === "object"));
+    const entries = names
+      .filter((name) => !isOmitted(owner, name))
+      .map((name) => ({ name, value: read(owner, name) }));
+    entries.sort(
+      (one, other) =>
+        Number(typeof one.value === "object") - Number(typeof other.value === "object"),
+    );
     return Object.fromEntries(
       entries.map(({ name, value }) => [
         typeof name === "symbol" ? SYMBOL + Symbol.keyFor(name) : name,
@@ -99,7 +127,10 @@ class Encoder {
 
 function isOmitted(owner: object, name: string | symbol): boolean {
   if (typeof name === "symbol") return Symbol.keyFor(name) === undefined;
-  return SECRET_FIELDS.includes(name) || (owner instanceof Error && (name === "stack" || name === "message"));
+  return (
+    SECRET_FIELDS.includes(name) ||
+    (owner instanceof Error && (name === "stack" || name === "message"))
+  );
 }
 
 /** With the getters of its classes, which can read private fields. */
@@ -107,7 +138,11 @@ function fieldNames(error: Error): (string | symbol)[] {
   const inherited = chainOf(Object.getPrototypeOf(error)).flatMap((each) =>
     Object.entries(Object.getOwnPropertyDescriptors(each)),
   );
-  return ["name", ...Reflect.ownKeys(error), ...inherited.flatMap(([name, { get }]) => (get ? name : []))];
+  return [
+    "name",
+    ...Reflect.ownKeys(error),
+    ...inherited.flatMap(([name, { get }]) => (get ? name : [])),
+  ];
 }
 
 function read(owner: object, name: string | symbol): unknown {
@@ -119,7 +154,9 @@ function read(owner: object, name: string | symbol): unknown {
 }
 
 function chainOf(prototype: object | null): object[] {
-  return prototype && prototype !== Object.prototype ? [prototype, ...chainOf(Object.getPrototypeOf(prototype))] : [];
+  return prototype && prototype !== Object.prototype
+    ? [prototype, ...chainOf(Object.getPrototypeOf(prototype))]
+    : [];
 }
 
 /** The names of a class and its bases. */
@@ -130,15 +167,27 @@ function lineageOf(prototype: object): string {
 }
 
 /** The inverse of `storedError`. */
-export function restoredError({ type, bases = ["Error"], message, fields = {}, value }: Fields): unknown {
+export function restoredError({
+  type,
+  bases = ["Error"],
+  message,
+  fields = {},
+  value,
+}: Fields): unknown {
   if (!type) return decoded(value);
-  const error = type === "DOMException" ? new DOMException(message, fields.name) : new Error(message);
+  const error =
+    type === "DOMException" ? new DOMException(message, fields.name) : new Error(message);
   const lineage = [type, ...bases].join(" ");
   Object.setPrototypeOf(error, prototypeOf(lineage));
   for (const [name, item] of Object.entries(fields)) {
     const key = name.startsWith(SYMBOL) ? Symbol.for(name.slice(SYMBOL.length)) : name;
     const enumerable = name !== "cause" && !(key in error);
-    Object.defineProperty(error, key, { value: decoded(item), enumerable, writable: true, configurable: true });
+    Object.defineProperty(error, key, {
+      value: decoded(item),
+      enumerable,
+      writable: true,
+      configurable: true,
+    });
   }
   if (standardPrototype(lineage)) return error;
   restored.set(error, lineage);
@@ -166,7 +215,9 @@ function decoded(value: unknown): unknown {
 function lostValue(): unknown {
   const get = (_: object, name: string | symbol) => {
     if (HARMLESS_READS.includes(name)) return undefined;
-    throw new TypeError("a replayed error lacks this value: catch the error inside the step, and return what you need");
+    throw new TypeError(
+      "a replayed error lacks this value: catch the error inside the step, and return what you need",
+    );
   };
   return new Proxy({}, { get });
 }

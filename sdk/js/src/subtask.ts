@@ -61,7 +61,9 @@ export class Subtask extends Task {
   }
 
   /** The run does not end meanwhile, because its task would not continue for a part. */
-  protected override async *parts(options: StreamOptions): AsyncGenerator<Part, string | undefined, void> {
+  protected override async *parts(
+    options: StreamOptions,
+  ): AsyncGenerator<Part, string | undefined, void> {
     const { waits, isReadOnly } = this.#run;
     if (isReadOnly) return undefined;
     waits.addWork(1);
@@ -93,7 +95,13 @@ export class Subtask extends Task {
       this.#end ??= await this.#waitForEnd(options);
     } catch (failure) {
       if (failure instanceof RequestTimeout) {
-        return run.end(call, newRow("result", began, { value: { exception: storedError(failure) }, error: failure.code }));
+        return run.end(
+          call,
+          newRow("result", began, {
+            value: { exception: storedError(failure) },
+            error: failure.code,
+          }),
+        );
       }
       if (!(failure instanceof TaskFailed)) throw failure;
       this.#end = failure;

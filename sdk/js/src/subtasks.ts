@@ -26,7 +26,14 @@ import { type Child, Subtask } from "./subtask.js";
 import { submitted, type Task } from "./task.js";
 import { TYPE } from "./values.js";
 import { pause } from "./waits.js";
-import { type Encoded, encodeMessage, errorIn, type SendOptions, sendHeaders, sendItem } from "./wire.js";
+import {
+  type Encoded,
+  encodeMessage,
+  errorIn,
+  type SendOptions,
+  sendHeaders,
+  sendItem,
+} from "./wire.js";
 
 const FIRST_CHECK_MS = 50; // most parents have ended before they would ask whether their children are blocked
 const CHECK_MS_MAX = 1000;
@@ -65,7 +72,10 @@ interface Content {
 }
 
 function contentOf({ to, options }: Submission, stored: Stored): Content {
-  const [raw, headers] = encodeMessage(stored.value, { ...sendHeaders({ ...options, msgId: undefined }), ...stored.headers });
+  const [raw, headers] = encodeMessage(stored.value, {
+    ...sendHeaders({ ...options, msgId: undefined }),
+    ...stored.headers,
+  });
   Object.assign(headers, capabilityHeaders(to, options));
   const content = stored.identity ?? raw;
   return {
@@ -86,14 +96,20 @@ export class Subtasks {
     private readonly run: Run,
     private readonly place: Place,
   ) {
-    this.#lastNumber = run.store.rows.reduce((last, row) => (row.kind === "subtask" ? Math.max(last, row.ref) : last), 0);
+    this.#lastNumber = run.store.rows.reduce(
+      (last, row) => (row.kind === "subtask" ? Math.max(last, row.ref) : last),
+      0,
+    );
   }
 
   /** Start a child, or find it. */
   async submit(to: Address | Capability, payload: Payload, options: SubtaskOptions): Promise<Task> {
     const { run } = this;
     const { name, msgId, sealFor } = options;
-    if (!run.link.current.task) throw new TaskFailed("there can be no subtask, because the message was not sent with `submit`");
+    if (!run.link.current.task)
+      throw new TaskFailed(
+        "there can be no subtask, because the message was not sent with `submit`",
+      );
     if (name !== undefined) checkName(name, "submit");
     checkSealOptions(options, "sealFor");
     capabilityHeaders(to, options); // wrong options must not cost a row
@@ -103,11 +119,15 @@ export class Subtasks {
         "a subtask with `sealFor` needs a `name` or a `msgId`: a hash would tell the broker about its content",
       );
     }
-    const parcel = new Parcel(payload instanceof Blob ? await payload.arrayBuffer() : payload, "payload");
+    const parcel = new Parcel(
+      payload instanceof Blob ? await payload.arrayBuffer() : payload,
+      "payload",
+    );
     options.signal?.throwIfAborted();
     const submission: Submission = { to, parcel, options, step: run.step };
     if (run.step) return new Subtask(run, await run.waits.work(() => this.#send(submission)));
-    if (!parcel.hasFiles) submission.content = contentOf(submission, { value: parcel.value, headers: {} });
+    if (!parcel.hasFiles)
+      submission.content = contentOf(submission, { value: parcel.value, headers: {} });
     const fields = name
       ? this.#named(name, to, sealFor ? null : payload)
       : this.#unnamed(submission, submission.content ?? (await this.#upload(submission)));
@@ -118,7 +138,9 @@ export class Subtasks {
   /** A sealed payload is null, because a hash would let the broker guess it. */
   #named(name: string, to: Address | Capability, payload: Payload): CallFields {
     const { run } = this;
-    const input = run.digest(`${inputJson(recipientName(to) + selectionOf(to))},${inputJson(payload, "payload")}`);
+    const input = run.digest(
+      `${inputJson(recipientName(to) + selectionOf(to))},${inputJson(payload, "payload")}`,
+    );
     run.becomeDurable();
     return { kind: "subtask", name: run.storedName(name), input, placed: true };
   }
@@ -159,7 +181,12 @@ export class Subtasks {
     const [row] = record.rows;
     const { name, key } = record.began;
     if (row) await run.value(row); // checks the seal
-    const call: CallFields = { kind: "result", name, input: row ? String(row.ref) : key, keyed: true };
+    const call: CallFields = {
+      kind: "result",
+      name,
+      input: row ? String(row.ref) : key,
+      keyed: true,
+    };
     for (const { ended, dropped, rows } of run.replay.matcher.keyed(call)) {
       if (!ended || dropped) continue;
       const { id } = await run.value(rows.at(-1) as Row);
@@ -180,8 +207,15 @@ export class Subtasks {
     return run.perform(fields as CallFields, {
       async execute(call) {
         const { code, text, candidates } = refusal as Mq9Error;
-        const value = { id: "", state: "failed", reason: text, ...(candidates && candidateFields(candidates)) };
-        await run.end(call, newRow("result", recordOf(call).began, { value, error: code }), { final: code === "NO_AGENT" });
+        const value = {
+          id: "",
+          state: "failed",
+          reason: text,
+          ...(candidates && candidateFields(candidates)),
+        };
+        await run.end(call, newRow("result", recordOf(call).began, { value, error: code }), {
+          final: code === "NO_AGENT",
+        });
       },
       async outcome(call) {
         const row = lastRowOf(call);
@@ -197,7 +231,8 @@ export class Subtasks {
     const { link, waits } = this.run;
     const { to, parcel, options } = submission;
     if (link.isCheck) await this.run.halt();
-    const store = () => link.client.storeFiles(to instanceof Capability ? link.address : to, parcel, options, link);
+    const store = () =>
+      link.client.storeFiles(to instanceof Capability ? link.address : to, parcel, options, link);
     submission.content = contentOf(submission, await waits.work(store));
     return submission.content;
   }
@@ -230,7 +265,9 @@ export class Subtasks {
         throw failure;
       }
     };
-    return to instanceof Capability ? start(to) : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
+    return to instanceof Capability
+      ? start(to)
+      : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
   }
 
   /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
@@ -240,7 +277,12 @@ export class Subtasks {
     return floor ? `${given}.${floor}` : given;
   }
 
-  async #start(to: string | Capability, given: string, message: Encoded, options: SubtaskOptions): Promise<Child> {
+  async #start(
+    to: string | Capability,
+    given: string,
+    message: Encoded,
+    options: SubtaskOptions,
+  ): Promise<Child> {
     const { link } = this.run;
     const { client } = link;
     const { msgId, sealFor, timeoutMs } = options;
@@ -250,10 +292,16 @@ export class Subtasks {
     const isOwn = link.address === publicAddress(address);
     if (isOwn && !options.priority) message[1]["mq9-priority"] ??= "urgent"; // begun work ends before new work begins
     const head = newHead("message", address, newId(`${link.current.task}/${key}`));
-    const sends = [sendItem(address, sealFor ? await client.sealer.sealMessage(sealFor, head, message) : message)];
+    const sends = [
+      sendItem(
+        address,
+        sealFor ? await client.sealer.sealMessage(sealFor, head, message) : message,
+      ),
+    ];
     const reply = await link.command("TASK.SUBMIT", { key, sends }, { timeoutMs });
     if (isOwn || reply.mail_address === link.address) this.place.giveUp();
-    else if (!this.place.isLimited && !this.#isWatching) this.#giveUpPlaceWhenBlocked().catch(() => {}); // then the run ends too
+    else if (!this.place.isLimited && !this.#isWatching)
+      this.#giveUpPlaceWhenBlocked().catch(() => {}); // then the run ends too
     const { id } = submitted(client, address, { ...reply, sealed_id: head.id }, sealFor);
     return { id, node: reply.node, isKnown: reply.duplicate };
   }
@@ -281,10 +329,14 @@ export class Subtasks {
     signal?: AbortSignal,
   ): Promise<unknown> {
     try {
-      return await this.#untilEnd((ended) => read(signal ? AbortSignal.any([signal, ended]) : ended));
+      return await this.#untilEnd((ended) =>
+        read(signal ? AbortSignal.any([signal, ended]) : ended),
+      );
     } catch (failure) {
       if (!(failure instanceof TaskFailed)) throw failure;
-      const own = new TaskFailed(`subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`);
+      const own = new TaskFailed(
+        `subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`,
+      );
       own.cause = failure;
       throw own;
     }

@@ -32,13 +32,20 @@ export async function* watch(
 ): AsyncGenerator<Message, void, void> {
   checkSealOptions(options);
   const { urgentFirst, signal, tags } = options;
-  let start: StartOptions = { deliver: options.deliver, fromId: options.fromId, fromTime: options.fromTime };
+  let start: StartOptions = {
+    deliver: options.deliver,
+    fromId: options.fromId,
+    fromTime: options.fromTime,
+  };
   let last: Message | undefined; // the message with the highest id
   for (let backoff = new Backoff(); ; ) {
     try {
       if (start.deliver === "latest") {
         // An id, so that the tail misses no message between the first two reads.
-        start = { deliver: "from_id", fromId: (await client.mailboxInfo(mailAddress, { signal })).lastMsgId + 1 };
+        start = {
+          deliver: "from_id",
+          fromId: (await client.mailboxInfo(mailAddress, { signal })).lastMsgId + 1,
+        };
       }
       const fetched = { ...start, tags, signal, numMsgs: MESSAGES_MAX, maxWaitMs: WAIT_MS };
       let { messages, sizeBytes } = await client.fetchLeased(mailAddress, fetched);

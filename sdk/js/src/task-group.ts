@@ -58,7 +58,11 @@ export class TaskGroup {
   }
 
   /** Each task when it has ended, also without a result. `task.index` is the position of its payload. */
-  async *asCompleted({ signal }: { signal?: AbortSignal } = {}): AsyncGenerator<GroupTask, void, void> {
+  async *asCompleted({
+    signal,
+  }: {
+    signal?: AbortSignal;
+  } = {}): AsyncGenerator<GroupTask, void, void> {
     for await (const { tasks } of this.#pages(Number.POSITIVE_INFINITY, signal)) yield* tasks;
   }
 
@@ -66,18 +70,32 @@ export class TaskGroup {
    * Each task that waits for an answer, once for each question, until the group has ended. With `follow: false`, only those that
    * wait now. `task.question` is what it or one of its subtasks asks, and `task.answer` answers this question.
    */
-  async *questions(options: { follow?: boolean; signal?: AbortSignal } = {}): AsyncGenerator<GroupTask, void, void> {
+  async *questions(
+    options: { follow?: boolean; signal?: AbortSignal } = {},
+  ): AsyncGenerator<GroupTask, void, void> {
     const { follow = true, signal } = options;
     // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
-    const fields = { after: TASKS_MAX, questions_after: 0, limit: BATCH_REQUESTS_MAX, max_wait_ms: 0, subtasks: true };
+    const fields = {
+      after: TASKS_MAX,
+      questions_after: 0,
+      limit: BATCH_REQUESTS_MAX,
+      max_wait_ms: 0,
+      subtasks: true,
+    };
     for (;;) {
-      const reply = await followRequest(this.#client, `task group ${this.id}`, Number.POSITIVE_INFINITY, () =>
-        this.#command("TASKGROUP.GET", fields, { signal }),
+      const reply = await followRequest(
+        this.#client,
+        `task group ${this.id}`,
+        Number.POSITIVE_INFINITY,
+        () => this.#command("TASKGROUP.GET", fields, { signal }),
       );
-      if (!reply.questions) throw invalidRequest("the broker lists no questions, and must be upgraded");
+      if (!reply.questions)
+        throw invalidRequest("the broker lists no questions, and must be upgraded");
       for (const item of reply.questions) {
         const task = this.#task(item) as GroupTask;
-        const isOpen = item.question ? task.setQuestion(item.question) : task.readQuestion(item.generation, signal);
+        const isOpen = item.question
+          ? task.setQuestion(item.question)
+          : task.readQuestion(item.generation, signal);
         if (await isOpen) yield task;
       }
       if (reply.ended || (reply.next_question === fields.questions_after && !follow)) return;
@@ -92,33 +110,52 @@ export class TaskGroup {
    * Throws TaskFailed as soon as one task has ended without a result; the error has its `index`. Throws RequestTimeout after
    * `timeoutMs`, which is unlimited by default. The other tasks continue in both cases.
    */
-  // biome-ignore lint/suspicious/noExplicitAny: the programs define them
-  async results({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions = {}): Promise<any[]> {
+  async results({
+    timeoutMs = Number.POSITIVE_INFINITY,
+    signal,
+    // biome-ignore lint/suspicious/noExplicitAny: the programs define them
+  }: CallOptions = {}): Promise<any[]> {
     const endMs = performance.now() + timeoutMs;
     const results = new Map<number, unknown>();
     let count = 0;
     for await (const page of this.#pages(endMs, signal)) {
       count = page.count;
       await forAll(page.tasks, signal, async (task, signal) => {
-        results.set(task.index, await task.result({ timeoutMs: endMs - performance.now(), signal }));
+        results.set(
+          task.index,
+          await task.result({ timeoutMs: endMs - performance.now(), signal }),
+        );
       });
       if (!page.isLast && performance.now() >= endMs) {
-        throw new RequestTimeout("TIMEOUT", `not all results after ${timeoutMs / 1000} s: ${results.size} tasks are completed`);
+        throw new RequestTimeout(
+          "TIMEOUT",
+          `not all results after ${timeoutMs / 1000} s: ${results.size} tasks are completed`,
+        );
       }
     }
     if (results.size < count) {
-      throw new TaskFailed(`the group has ended without ${count - results.size} of its ${count} tasks`, "canceled");
+      throw new TaskFailed(
+        `the group has ended without ${count - results.size} of its ${count} tasks`,
+        "canceled",
+      );
     }
     return Array.from({ length: count }, (_, index) => results.get(index));
   }
 
   /** Cancel all tasks that have not ended. */
   async cancel(reason?: string, options: CallOptions = {}): Promise<void> {
-    await this.#command("TASKGROUP.CANCEL", { reason: shortReason(reason ?? "") || undefined }, options);
+    await this.#command(
+      "TASKGROUP.CANCEL",
+      { reason: shortReason(reason ?? "") || undefined },
+      options,
+    );
   }
 
   /** The tasks in the order of their ends, and the number of all tasks. No request waits beyond `endMs`. */
-  async *#pages(endMs: number, signal?: AbortSignal): AsyncGenerator<{ tasks: GroupTask[]; count: number; isLast: boolean }> {
+  async *#pages(
+    endMs: number,
+    signal?: AbortSignal,
+  ): AsyncGenerator<{ tasks: GroupTask[]; count: number; isLast: boolean }> {
     for (let after = 0, isLast = false, isQuestionLogged = false; !isLast; ) {
       const fields = { after, limit: BATCH_REQUESTS_MAX };
       const reply = await followRequest(this.#client, `task group ${this.id}`, endMs, () =>
@@ -131,13 +168,21 @@ export class TaskGroup {
       }
       after = reply.next;
       isLast = reply.ended && (!reply.tasks.length || after >= reply.sent);
-      yield { tasks: reply.tasks.map((item: Fields) => this.#task(item)), count: reply.count, isLast };
+      yield {
+        tasks: reply.tasks.map((item: Fields) => this.#task(item)),
+        count: reply.count,
+        isLast,
+      };
     }
   }
 
   #task({ task, index }: Fields): Task {
     const { address, keyId, sealedId } = this.#parts;
-    return new Task(this.#client, `${address}/${task}${keyId && `.${keyId}.${firstId(sealedId, index)}`}`, index);
+    return new Task(
+      this.#client,
+      `${address}/${task}${keyId && `.${keyId}.${firstId(sealedId, index)}`}`,
+      index,
+    );
   }
 
   async #command(name: string, fields: Fields, options: CallOptions): Promise<Fields> {
@@ -160,8 +205,11 @@ export async function submitGroup(
   options: SendOptions,
 ): Promise<TaskGroup> {
   if (String(to).includes("@"))
-    throw invalidRequest("`submitMany` needs a mailbox of this cluster: use `submit` for each task");
-  if (options.key) throw invalidRequest("`submitMany` has no `key`: each task would replace the one before it");
+    throw invalidRequest(
+      "`submitMany` needs a mailbox of this cluster: use `submit` for each task",
+    );
+  if (options.key)
+    throw invalidRequest("`submitMany` has no `key`: each task would replace the one before it");
   checkSealOptions(options, "sealFor");
   const { msgId, sealFor, timeoutMs, signal } = options;
   const items = await encodeAll(payloads, sendHeaders(options));
@@ -174,7 +222,12 @@ export async function submitGroup(
   const seal = isSealed ? `.${client.sealer.recipient(sealFor).id}.${sealedId}` : "";
 
   const creation = { msgId: msgId || client.nextId(), timeoutMs, signal };
-  const reply = await client.command("TASKGROUP.CREATE", [address], { count: items.length }, creation);
+  const reply = await client.command(
+    "TASKGROUP.CREATE",
+    [address],
+    { count: items.length },
+    creation,
+  );
   address = client.names.known(address);
   const group = new TaskGroup(client, `${publicAddress(address)}/${reply.group}${seal}`);
   if (reply.duplicate) {
@@ -182,7 +235,12 @@ export async function submitGroup(
     if (canceled || sent === count) return group;
   }
   const send = async ({ index, message: [raw, headers] }: Item, signal?: AbortSignal) => {
-    const extra = { ...headers, "mq9-msg-id": client.nextId(), "mq9-task": "new", "mq9-task-group": `${reply.group}.${index}` };
+    const extra = {
+      ...headers,
+      "mq9-msg-id": client.nextId(),
+      "mq9-task": "new",
+      "mq9-task-group": `${reply.group}.${index}`,
+    };
     await client.post(
       to instanceof Capability ? to : address,
       raw,
@@ -203,8 +261,12 @@ export async function submitGroup(
 }
 
 /** Throws INVALID_REQUEST for a value that is probably one payload. */
-async function encodeAll(payloads: Iterable<Payload>, headers: Record<string, string>): Promise<Item[]> {
-  const isSingle = typeof payloads === "string" || ArrayBuffer.isView(payloads) || payloads instanceof Map;
+async function encodeAll(
+  payloads: Iterable<Payload>,
+  headers: Record<string, string>,
+): Promise<Item[]> {
+  const isSingle =
+    typeof payloads === "string" || ArrayBuffer.isView(payloads) || payloads instanceof Map;
   if (isSingle || typeof payloads?.[Symbol.iterator] !== "function") {
     throw invalidRequest("payloads must be an array with one payload for each task");
   }
@@ -214,7 +276,13 @@ async function encodeAll(payloads: Iterable<Payload>, headers: Record<string, st
     const index = items.length;
     if (index === TASKS_MAX) throw invalidRequest(`payloads has too many items: ${range}`); // a generator may have no end
     try {
-      items.push({ index, message: encodeMessage(payload instanceof Blob ? await payload.arrayBuffer() : payload, headers) });
+      items.push({
+        index,
+        message: encodeMessage(
+          payload instanceof Blob ? await payload.arrayBuffer() : payload,
+          headers,
+        ),
+      });
     } catch (failure) {
       throw withIndex(failure, index);
     }
@@ -230,7 +298,8 @@ function* batches(items: Item[]): Generator<Item[]> {
   for (const { index, message } of items) {
     const end = index + 1;
     sizeBytes += message[0].length;
-    if (end - first < BATCH_REQUESTS_MAX && sizeBytes < BATCH_BYTES_MAX && end < items.length) continue;
+    if (end - first < BATCH_REQUESTS_MAX && sizeBytes < BATCH_BYTES_MAX && end < items.length)
+      continue;
     yield items.slice(first, end);
     first = end;
     sizeBytes = 0;
@@ -253,10 +322,13 @@ async function forAll<T extends { index: number }>(
     for (const controller of controllers) controller.abort(signal?.reason);
   };
   signal?.addEventListener("abort", onAbort);
-  const outcomes = await Promise.allSettled(items.map((item, position) => call(item, controllers[position]?.signal)));
+  const outcomes = await Promise.allSettled(
+    items.map((item, position) => call(item, controllers[position]?.signal)),
+  );
   signal?.removeEventListener("abort", onAbort);
   for (const [position, outcome] of outcomes.entries()) {
-    if (outcome.status === "rejected") throw withIndex(outcome.reason, (items[position] as T).index);
+    if (outcome.status === "rejected")
+      throw withIndex(outcome.reason, (items[position] as T).index);
   }
 }
 

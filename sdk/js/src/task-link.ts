@@ -6,7 +6,15 @@
 
 import type { AckOptions, CommandClient, CommandOptions } from "./commands.js";
 import { type FileSource, loadContent, resultValue } from "./content.js";
-import { DeliveryLost, invalidRequest, isError, Mq9Error, RequestError, TaskEnded, UnavailableError } from "./errors.js";
+import {
+  DeliveryLost,
+  invalidRequest,
+  isError,
+  Mq9Error,
+  RequestError,
+  TaskEnded,
+  UnavailableError,
+} from "./errors.js";
 import type { Lease } from "./leases.js";
 import type { Message } from "./message.js";
 import { type Reference, referenceFields, referenceIn } from "./objects.js";
@@ -115,7 +123,9 @@ export class TaskLink {
   /** Send a TASK.UPDATE. `headers` are those of a result by reference or with files. */
   async update(fields: Fields, headers?: Record<string, string>): Promise<void> {
     const needsSeal = this.seal || this.hasLateSends;
-    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, headers)) : fields;
+    const body = needsSeal
+      ? await this.client.sealer.inOrder(this.#sealed(fields, headers))
+      : fields;
     try {
       await this.sendUpdate(body, headers);
     } catch (failure) {
@@ -141,11 +151,23 @@ export class TaskLink {
     const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
       if (!this.seal) return [name, jsonCopy(fields[name], name)];
       const { address, id, agent } = this.seal;
-      const head = newHead(name === "result" && fields.state !== "completed" ? "reason" : name, address, updateId, id);
+      const head = newHead(
+        name === "result" && fields.state !== "completed" ? "reason" : name,
+        address,
+        updateId,
+        id,
+      );
       if (name === "snapshot") head.caller = agent;
       if (name === "result" && headers[OBJECT]) head.object = true;
       if (name === "result" && headers[FILES]) head.files = true;
-      return [name, await sealer.sealValue(name === "snapshot" ? sealer.ownName : agent, head, encodeJson(fields[name], name))];
+      return [
+        name,
+        await sealer.sealValue(
+          name === "snapshot" ? sealer.ownName : agent,
+          head,
+          encodeJson(fields[name], name),
+        ),
+      ];
     });
     const sealed = Object.fromEntries(await Promise.all(values));
     return { ...fields, ...sealed, sends: fields.sends && (await Promise.all(fields.sends)) };
@@ -167,7 +189,10 @@ export class TaskLink {
   /** The inverse of `uploadJson`, for the reference in a reply. */
   async downloadJson(reference: unknown): Promise<unknown> {
     const content = this.client.objects.content(referenceIn(reference));
-    return resultValue(await this.repeat(() => loadContent(content, "save less", { signal: this.signal })), "json");
+    return resultValue(
+      await this.repeat(() => loadContent(content, "save less", { signal: this.signal })),
+      "json",
+    );
   }
 
   // --- Requests -------------------------------------------------------------------------------------------------
@@ -175,7 +200,10 @@ export class TaskLink {
   async acknowledge(options: AckOptions): Promise<void> {
     const { msgId } = this.current;
     await this.repeat((lease) =>
-      this.client.ack(lease.mailAddress, lease.groupName, msgId, { ...options, fence: lease.fence }),
+      this.client.ack(lease.mailAddress, lease.groupName, msgId, {
+        ...options,
+        fence: lease.fence,
+      }),
     );
   }
 
@@ -192,7 +220,9 @@ export class TaskLink {
   /** Send a command that needs no fencing token, about a task of this mailbox. */
   read(name: string, task: string, fields: Fields, signal?: AbortSignal): Promise<Fields> {
     const options = { waitMs: fields.max_wait_ms, signal };
-    return this.repeat((lease) => this.client.command(name, [lease.mailAddress, task], fields, options));
+    return this.repeat((lease) =>
+      this.client.command(name, [lease.mailAddress, task], fields, options),
+    );
   }
 
   /** `backlog`: other tasks wait for a worker. `blocked`: the subtasks of this task will not end soon. */
@@ -210,17 +240,26 @@ export class TaskLink {
     for (const backoff = new Backoff(); ; ) {
       const lease = this.lease();
       if (!lease || this.stoppedBy)
-        throw this.stoppedBy ?? new DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
+        throw (
+          this.stoppedBy ?? new DeliveryLost("DELIVERY_LOST", "the lease of this message has ended")
+        );
       this.lastLease = lease;
       try {
         return await request(lease);
       } catch (failure) {
         if (failure instanceof DeliveryLost || failure instanceof TaskEnded) this.stop(failure);
-        if (!(failure instanceof Mq9Error) || failure instanceof RequestError || failure instanceof Closed) throw failure;
+        if (
+          !(failure instanceof Mq9Error) ||
+          failure instanceof RequestError ||
+          failure instanceof Closed
+        )
+          throw failure;
         if (!(failure instanceof UnavailableError)) {
           const canWait = (this.hasEnded || waitsForRoom) && performance.now() < endMs;
           if (!canWait) throw failure;
-          this.client.logger.warn(`cannot store the result for message ${this.current.msgId}: ${failure}; retrying`);
+          this.client.logger.warn(
+            `cannot store the result for message ${this.current.msgId}: ${failure}; retrying`,
+          );
         }
       }
       await new Event().wait(backoff.next());

@@ -8,14 +8,21 @@ import type { SendItems } from "./sends.js";
 import type { TaskLink } from "./task-link.js";
 
 /** The result is in the request if it fits, so that also older clients can read it. */
-export async function storeResult(link: TaskLink, value: unknown, sends?: SendItems): Promise<void> {
+export async function storeResult(
+  link: TaskLink,
+  value: unknown,
+  sends?: SendItems,
+): Promise<void> {
   if (isLocalFile(value)) return storeObject(link, [value.source, "bytes"], { sends });
   const parcel = new Parcel(value, "result");
-  const stored = parcel.hasFiles ? await parcel.store(Boolean(link.seal), (source) => link.upload(source)) : undefined;
+  const stored = parcel.hasFiles
+    ? await parcel.store(Boolean(link.seal), (source) => link.upload(source))
+    : undefined;
   const result = (stored ?? parcel).value;
   const files = stored?.headers;
   const content = link.seal && resultContent(result); // sealing a very large value for nothing would block the program
-  if (content && content[0].length > link.client.objects.payloadMax()) return storeObject(link, content, { sends, files });
+  if (content && content[0].length > link.client.objects.payloadMax())
+    return storeObject(link, content, { sends, files });
   try {
     await link.update({ state: "completed", result, sends }, files);
   } catch (failure) {

@@ -10,7 +10,17 @@ import { pause } from "./waits.js";
 import type { Fields } from "./wire.js";
 
 const NEWER_FILTERS = ["msg_id", "tags", "waiting", "error", "error_group"]; // a broker before 0.7 ignores them
-const FILTERS = ["state", "session", "since", "until", "msgId", "tags", "waiting", "error", "errorGroup"] as const;
+const FILTERS = [
+  "state",
+  "session",
+  "since",
+  "until",
+  "msgId",
+  "tags",
+  "waiting",
+  "error",
+  "errorGroup",
+] as const;
 const COUNT_OPTIONS: string[] = [...FILTERS, "timeoutMs", "signal"];
 
 /** Selects the tasks that match all of its fields. */
@@ -69,11 +79,20 @@ export interface BulkResult {
 }
 
 /** See `Client.taskList`. */
-export async function listTasks(client: CommandClient, mailAddress: string, options: TaskListOptions): Promise<TaskPage> {
+export async function listTasks(
+  client: CommandClient,
+  mailAddress: string,
+  options: TaskListOptions,
+): Promise<TaskPage> {
   const { limit, after, timeoutMs, signal } = options;
   const filter = filterFields(options);
   const reply = await withSession(client, options, (session) =>
-    client.command("TASK.LIST", [mailAddress], { ...filter, session, limit, after, why: true }, { timeoutMs, signal }),
+    client.command(
+      "TASK.LIST",
+      [mailAddress],
+      { ...filter, session, limit, after, why: true },
+      { timeoutMs, signal },
+    ),
   );
   const newer = NEWER_FILTERS.find((name) => filter[name] !== undefined);
   if (newer && !reply.filtered) throw brokerTooOld(`the filter ${newer}`);
@@ -90,7 +109,11 @@ export async function countTasks(
   address: string,
   options: TaskFilter & CallOptions,
 ): Promise<TaskCount> {
-  const { total = 0, states = {}, errors = [] } = await lastReply(client, { name: "TASK.COUNT", address }, options);
+  const {
+    total = 0,
+    states = {},
+    errors = [],
+  } = await lastReply(client, { name: "TASK.COUNT", address }, options);
   return { total, states, errors };
 }
 
@@ -103,15 +126,26 @@ export async function changeTasks(
 ): Promise<BulkResult> {
   const { dryRun, rate, fromStep, reason, onProgress, ...filter } = options;
   const empty = FILTERS.find((name) => name in filter && (filter[name] ?? "") === "");
-  if (empty) throw invalidRequest(`the filter \`${empty}\` has no value; without it, more tasks would be selected`);
+  if (empty)
+    throw invalidRequest(
+      `the filter \`${empty}\` has no value; without it, more tasks would be selected`,
+    );
   const fields = { action, dry_run: dryRun || undefined, rate, from_step: fromStep, reason };
   const resultIn = (reply: Fields) => bulkResult(reply, publicAddress(client.names.known(address)));
   const onReply = (reply: Fields) => onProgress?.(resultIn(reply));
   return resultIn(await lastReply(client, { name: "TASK.BULK", address, fields, onReply }, filter));
 }
 
-function bulkResult({ total = 0, done = 0, failed = 0, failures = [] }: Fields, address: string): BulkResult {
-  return { total, done, failed, failures: failures.map((each: Fields) => ({ ...each, task: `${address}/${each.task}` })) };
+function bulkResult(
+  { total = 0, done = 0, failed = 0, failures = [] }: Fields,
+  address: string,
+): BulkResult {
+  return {
+    total,
+    done,
+    failed,
+    failures: failures.map((each: Fields) => ({ ...each, task: `${address}/${each.task}` })),
+  };
 }
 
 /** A command whose replies are cumulative. */
@@ -122,7 +156,11 @@ interface Scan {
   onReply?(reply: Fields): unknown;
 }
 
-async function lastReply(client: CommandClient, scan: Scan, options: TaskFilter & CallOptions): Promise<Fields> {
+async function lastReply(
+  client: CommandClient,
+  scan: Scan,
+  options: TaskFilter & CallOptions,
+): Promise<Fields> {
   // A misspelled filter or `dryRun` would delete too much.
   const unknown = Object.keys(options).find((name) => !COUNT_OPTIONS.includes(name));
   if (unknown) throw invalidRequest(`\`${unknown}\` is neither a filter nor an option`);
@@ -149,10 +187,21 @@ function withSession(
   options: TaskListOptions,
   request: (session?: string) => Promise<Fields>,
 ): Promise<Fields> {
-  return client.names.use(String(options.session ?? ""), options, (session) => request(session || undefined));
+  return client.names.use(String(options.session ?? ""), options, (session) =>
+    request(session || undefined),
+  );
 }
 
-function filterFields({ state, since, until, msgId, tags, waiting, error, errorGroup }: TaskFilter): Fields {
+function filterFields({
+  state,
+  since,
+  until,
+  msgId,
+  tags,
+  waiting,
+  error,
+  errorGroup,
+}: TaskFilter): Fields {
   return {
     state,
     since: since?.valueOf(),

@@ -59,7 +59,8 @@ export class Signals {
     const { run } = this;
     checkName(name, "waitFor");
     checkType(options.type);
-    const timeoutMs = options.timeoutMs === Number.POSITIVE_INFINITY ? undefined : wholeMs(options.timeoutMs);
+    const timeoutMs =
+      options.timeoutMs === Number.POSITIVE_INFINITY ? undefined : wholeMs(options.timeoutMs);
     run.beginWait("waitFor");
     run.becomeDurable();
     return run.perform(
@@ -70,7 +71,8 @@ export class Signals {
           await this.#readAll();
           return this.#find(call, options.type)?.timeMs ?? (deadlineOf(call) || undefined);
         },
-        execute: (call) => (run.isReadOnly ? run.halt() : this.#take(call, { ...options, timeoutMs })),
+        execute: (call) =>
+          run.isReadOnly ? run.halt() : this.#take(call, { ...options, timeoutMs }),
         outcome: (call) => this.#outcome(call, options.default),
         onDropped: (call) => this.#giveBack(call),
       },
@@ -119,8 +121,13 @@ export class Signals {
   #warnOfLoser(call: Call): void {
     const { after } = recordOf(call).began;
     const isEarlier = ({ kind, name, record }: Call) =>
-      kind === call.kind && name === call.name && record && !record.ended && record.began.after < after;
-    if ([...this.run.replay.open].some(isEarlier)) this.run.warn(new Mismatch("loser", undefined, call));
+      kind === call.kind &&
+      name === call.name &&
+      record &&
+      !record.ended &&
+      record.began.after < after;
+    if ([...this.run.replay.open].some(isEarlier))
+      this.run.warn(new Mismatch("loser", undefined, call));
   }
 
   /** The loser of a race has not received its signal, so the next call gets it. */
@@ -141,14 +148,22 @@ export class Signals {
     for (const signal of this.#untaken.get(call.name) ?? []) {
       if (dueMs && signal.timeMs > dueMs) break;
       if (fits(signal.value, { type })) return signal;
-      this.run.link.client.logger.warn(`signal ${signal.number} of a task does not have the type that \`waitFor\` needs`);
+      this.run.link.client.logger.warn(
+        `signal ${signal.number} of a task does not have the type that \`waitFor\` needs`,
+      );
     }
     return undefined;
   }
 
   /** Return when there is a new signal with this name, or the deadline has passed. Another branch may have read it. */
-  async #waitForName(wait: Required<Pick<Wait, "untilMs" | "signalName" | "signalsAfter">>, ended: AbortSignal): Promise<void> {
-    const hasNews = () => [...(this.#untaken.get(wait.signalName) ?? [])].some(({ number }) => number > wait.signalsAfter);
+  async #waitForName(
+    wait: Required<Pick<Wait, "untilMs" | "signalName" | "signalsAfter">>,
+    ended: AbortSignal,
+  ): Promise<void> {
+    const hasNews = () =>
+      [...(this.#untaken.get(wait.signalName) ?? [])].some(
+        ({ number }) => number > wait.signalsAfter,
+      );
     while (!hasNews()) {
       wait.signalsAfter = this.#last;
       const remainingMs = wait.untilMs ? wait.untilMs - this.run.store.nowMs() : WAIT_MS;
@@ -166,7 +181,12 @@ export class Signals {
   /** Read the next page. Returns whether there is a further one. */
   async #read(waitMs: number, ended?: AbortSignal): Promise<boolean> {
     const { link, store } = this.run;
-    const reply = await link.read("TASK.SIGNALS", store.name, { after: this.#last, max_wait_ms: waitMs }, ended);
+    const reply = await link.read(
+      "TASK.SIGNALS",
+      store.name,
+      { after: this.#last, max_wait_ms: waitMs },
+      ended,
+    );
     store.onReply(reply);
     this.#adding = this.#adding.then(() => this.#add(reply.signals));
     await this.#adding;
@@ -183,7 +203,8 @@ export class Signals {
       this.#last = number;
       if (!isValid) continue;
       this.#byNumber.set(number, signal);
-      if (!this.#takenEarlier.has(number)) this.#untaken.set(name, (this.#untaken.get(name) ?? new Set()).add(signal));
+      if (!this.#takenEarlier.has(number))
+        this.#untaken.set(name, (this.#untaken.get(name) ?? new Set()).add(signal));
     }
   }
 

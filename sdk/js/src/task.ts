@@ -1,7 +1,15 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
 import type { CommandClient } from "./commands.js";
-import { type Content, inlineContent, loadContent, openContent, resultContent, resultValue, saveContent } from "./content.js";
+import {
+  type Content,
+  inlineContent,
+  loadContent,
+  openContent,
+  resultContent,
+  resultValue,
+  saveContent,
+} from "./content.js";
 import {
   invalidRequest,
   isError,
@@ -23,7 +31,14 @@ import { describe, shortReason } from "./reason.js";
 import type { StepKind } from "./replay/journal.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { type Routing, routingFrom } from "./routing.js";
-import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
+import {
+  checkSealOptions,
+  type Head,
+  isSealedValue,
+  newHead,
+  newId,
+  type TaskSeal,
+} from "./sealing.js";
 import { type DueOptions, dueFields, wholeMs } from "./times.js";
 import { type Usage, usageIn } from "./usage.js";
 import { decodePayload, encodeJson, jsonCopy, kindOf } from "./values.js";
@@ -35,7 +50,9 @@ const EVENTS_MAX = 1000;
 const WHY_MS = 1000; // after its deadline, `result` waits this long for the reason
 // Of a row. The second line is what a replay needs to restore the type.
 const VALUE_FIELDS = [
-  ..."result bytes parts default id node reason state candidates exception nested_keys base $sealed".split(" "),
+  ..."result bytes parts default id node reason state candidates exception nested_keys base $sealed".split(
+    " ",
+  ),
   ..."types fits unfit class subclasses".split(" "),
 ];
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
@@ -44,7 +61,14 @@ const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the 
 
 /** In the last four states, the task has ended. */
 export type TaskState =
-  "submitted" | "working" | "input-required" | "auth-required" | "completed" | "failed" | "rejected" | "canceled";
+  | "submitted"
+  | "working"
+  | "input-required"
+  | "auth-required"
+  | "completed"
+  | "failed"
+  | "rejected"
+  | "canceled";
 
 /** Something that happened to a task. */
 export interface TaskEvent {
@@ -100,7 +124,8 @@ export interface TaskStatus {
 }
 
 /** One item of `Task.tree`. */
-export interface TaskNode extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs" | "usage"> {
+export interface TaskNode
+  extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs" | "usage"> {
   /** Its name in the tree, and that of its parent. */
   node: string;
   parent: string | null;
@@ -242,7 +267,15 @@ export class Task {
     const { attempts = [] } = await this.#get({ limit: 0, details: true }, options);
     return attempts.map((item: Fields) => {
       const { attempt, worker = "", outcome = "", reason = "", traceback = "" } = item;
-      return { attempt, worker, startedMs: item.started_ms ?? 0, endedMs: item.ended_ms ?? 0, outcome, reason, traceback };
+      return {
+        attempt,
+        worker,
+        startedMs: item.started_ms ?? 0,
+        endedMs: item.ended_ms ?? 0,
+        outcome,
+        reason,
+        traceback,
+      };
     });
   }
 
@@ -252,10 +285,18 @@ export class Task {
     const nodes: TaskNode[] = [];
     let after: string | undefined;
     do {
-      const reply = await this.client.command("TASK.TREE", [this.#address, this.#task], { after }, options);
+      const reply = await this.client.command(
+        "TASK.TREE",
+        [this.#address, this.#task],
+        { after },
+        options,
+      );
       for (const item of reply.tasks) {
         const { node, parent = null, mail_address: mailAddress, agent = "", task } = item;
-        const { id, state, reason, attempt, createdMs, updatedMs } = taskStatus(task ? `${mailAddress}/${task}` : "", item);
+        const { id, state, reason, attempt, createdMs, updatedMs } = taskStatus(
+          task ? `${mailAddress}/${task}` : "",
+          item,
+        );
         const question = item.question ? await this.#openQuestion(item.question) : null;
         nodes.push({
           node,
@@ -283,8 +324,15 @@ export class Task {
     await this.client.openWithKey(this.#address); // only the owner gets results
     const steps: StoredStep[] = [];
     do {
-      const reply = await this.client.command("TASK.STEPS", [this.#address, this.#task], { after, values: true }, options);
-      steps.push(...(reply.steps ?? []).filter(({ kind }: Fields) => kind !== "calls").map(storedStep));
+      const reply = await this.client.command(
+        "TASK.STEPS",
+        [this.#address, this.#task],
+        { after, values: true },
+        options,
+      );
+      steps.push(
+        ...(reply.steps ?? []).filter(({ kind }: Fields) => kind !== "calls").map(storedStep),
+      );
       after = reply.next;
     } while (after);
     return steps;
@@ -295,7 +343,12 @@ export class Task {
     if (!this.#seal) return questionFrom(fields);
     if (!OWN_QUESTION.test(fields.id)) return null;
     const { value } = await this.client.sealer.openValue(fields.question, "event", this.#seal);
-    return questionFrom({ id: fields.id, agent: fields.agent, deadline_ms: fields.deadline_ms, question: value });
+    return questionFrom({
+      id: fields.id,
+      agent: fields.agent,
+      deadline_ms: fields.deadline_ms,
+      question: value,
+    });
   }
 
   /** In a sealed task, the field `result` contains the result, or the reason for a failure. */
@@ -305,12 +358,18 @@ export class Task {
     // Of a sealed result, only its signed head says that it is a reference.
     if (this.#seal || isSealedValue(status.result)) delete status.resultObject;
     if (this.#seal && status.state === "completed") {
-      const { value, head } = await this.client.sealer.openValue(status.result, "result", this.#seal);
+      const { value, head } = await this.client.sealer.openValue(
+        status.result,
+        "result",
+        this.#seal,
+      );
       status.result = value;
       hasFiles = head.files;
       if (head.object) status.resultObject = true;
     } else if (this.#seal && status.result !== null) {
-      status.reason = describe((await this.client.sealer.openValue(status.result, "reason", this.#seal)).value);
+      status.reason = describe(
+        (await this.client.sealer.openValue(status.result, "reason", this.#seal)).value,
+      );
       status.result = null;
     }
     const isFile = hasFiles && !status.resultObject && fileIn(status.result);
@@ -322,12 +381,19 @@ export class Task {
     let value = fields.event ?? null;
     if (message) {
       const headers = message.headers ?? {};
-      const isOpaque = this.#seal || [SEALED, OBJECT].some((name) => header(headers, name) !== undefined);
+      const isOpaque =
+        this.#seal || [SEALED, OBJECT].some((name) => header(headers, name) !== undefined);
       value = isOpaque ? null : decodePayload(messagePayload(message), headers);
     } else if (this.#seal && value !== null) {
       value = (await this.client.sealer.openValue(value, "event", this.#seal)).value;
     }
-    return { generation: fields.generation, state: fields.state, timeMs: fields.time_ms, value, reason: fields.reason ?? "" };
+    return {
+      generation: fields.generation,
+      state: fields.state,
+      timeMs: fields.time_ms,
+      value,
+      reason: fields.reason ?? "",
+    };
   }
 
   /**
@@ -342,7 +408,10 @@ export class Task {
   }
 
   /** @internal */
-  protected async loaded({ result, resultObject, hasFiles }: Completed, signal?: AbortSignal): Promise<unknown> {
+  protected async loaded(
+    { result, resultObject, hasFiles }: Completed,
+    signal?: AbortSignal,
+  ): Promise<unknown> {
     if (resultObject) {
       const reference = this.#referenceIn(result);
       const advice = "read it with `openResult` or `saveResult`";
@@ -364,7 +433,9 @@ export class Task {
 
   async #resultContent(options: CallOptions): Promise<Content> {
     const { result, resultObject } = await this.completed(options);
-    return resultObject ? this.client.objects.content(this.#referenceIn(result)) : inlineContent(resultContent(result)[0]);
+    return resultObject
+      ? this.client.objects.content(this.#referenceIn(result))
+      : inlineContent(resultContent(result)[0]);
   }
 
   #referenceIn(result: unknown): Reference {
@@ -375,24 +446,35 @@ export class Task {
 
   /** Waits for a broker, and not for the task. @internal */
   protected async statusNow(): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
-    return this.#status(await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, {})));
+    return this.#status(
+      await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, {})),
+    );
   }
 
   /** @internal */
-  protected async completed({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions): Promise<Completed> {
+  protected async completed({
+    timeoutMs = Number.POSITIVE_INFINITY,
+    signal,
+  }: CallOptions): Promise<Completed> {
     const endMs = performance.now() + timeoutMs;
     for (let isQuestionLogged = false; ; ) {
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMsUntil(endMs) };
-      const { status, hasFiles } = await this.#status(await this.#follow(endMs, () => this.#get(fields, { signal })));
+      const { status, hasFiles } = await this.#status(
+        await this.#follow(endMs, () => this.#get(fields, { signal })),
+      );
       const completed = completedIn({ status, hasFiles });
       if (completed) return completed;
       if (performance.now() >= endMs) {
         const text = `no result after ${timeoutMs / 1000} s: the task is ${status.state}`;
-        const reason = (await this.status({ timeoutMs: WHY_MS, signal }).catch(() => status)).waiting || status.reason;
+        const reason =
+          (await this.status({ timeoutMs: WHY_MS, signal }).catch(() => status)).waiting ||
+          status.reason;
         throw new RequestTimeout("TIMEOUT", reason ? `${text}; ${reason}` : text);
       }
       if (status.state === "input-required" && !isQuestionLogged) {
-        this.client.logger.warn(`task ${this.id} waits for an answer: use \`events\` and \`answer\`, or \`mq9 task answer\``);
+        this.client.logger.warn(
+          `task ${this.id} waits for an answer: use \`events\` and \`answer\`, or \`mq9 task answer\``,
+        );
         isQuestionLogged = true;
       }
     }
@@ -442,14 +524,23 @@ export class Task {
     const { questions, typed, signal } = options;
     let after = options.after || undefined;
     for (let address = this.#address; ; ) {
-      const fields = { after, max_wait_ms: WAIT_MS, [questions ? "questions" : "cursors"]: true, typed: typed || undefined };
+      const fields = {
+        after,
+        max_wait_ms: WAIT_MS,
+        [questions ? "questions" : "cursors"]: true,
+        typed: typed || undefined,
+      };
       const reply = await this.#follow(Number.POSITIVE_INFINITY, () =>
-        this.client.command("TASK.STREAM", [address, this.#task], fields, { signal, waitMs: WAIT_MS }),
+        this.client.command("TASK.STREAM", [address, this.#task], fields, {
+          signal,
+          waitMs: WAIT_MS,
+        }),
       );
       for (const item of reply.parts ?? []) {
         const part = await this.#part(item);
         if (part.type && !typed) continue; // the broker cannot read a sealed label
-        if (part.kind === "question" && part.value) this.#knowsOwnQuestion = OWN_QUESTION.test(part.value.id);
+        if (part.kind === "question" && part.value)
+          this.#knowsOwnQuestion = OWN_QUESTION.test(part.value.id);
         if (part.kind !== "question" || part.value) yield part;
       }
       after = reply.next;
@@ -463,9 +554,12 @@ export class Task {
     if (kind === "question") return newPart(kind, await this.#openQuestion(value), rest);
     if (!this.#seal) return newPart(kind, value, rest);
     const position = { omitted: rest.omitted, cursor: rest.cursor };
-    if (kind === "summary" || kind === "restart") return newPart(kind, kind === "summary" ? "" : null, position);
+    if (kind === "summary" || kind === "restart")
+      return newPart(kind, kind === "summary" ? "" : null, position);
     const { sealer } = this.client;
-    const label: Fields = Object(rest.label && (await sealer.openValue(rest.label, "part", this.#seal)).value);
+    const label: Fields = Object(
+      rest.label && (await sealer.openValue(rest.label, "part", this.#seal)).value,
+    );
     const opened = await sealer.openValue(value, "part", this.#seal);
     return newPart("part", label.type ? label.value : opened.value, { ...label, ...position });
   }
@@ -498,13 +592,20 @@ export class Task {
    *
    * Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
    */
-  async answer(payload: Payload, { question: given, ...options }: CallOptions & { question?: string } = {}): Promise<boolean> {
+  async answer(
+    payload: Payload,
+    { question: given, ...options }: CallOptions & { question?: string } = {},
+  ): Promise<boolean> {
     if (!this.#seal) checkSealOptions(options);
     const { state, generation, question_id: openSince } = await this.#get({ limit: 0 }, options);
     let id = given || this.#subtaskQuestion;
-    if (!id && state === "working" && !openSince && !this.#knowsOwnQuestion) id = await this.#onlyQuestionOfSubtask(options);
+    if (!id && state === "working" && !openSince && !this.#knowsOwnQuestion)
+      id = await this.#onlyQuestionOfSubtask(options);
     if (id && !OWN_QUESTION.test(id)) {
-      if (this.#seal) throw invalidRequest("the caller of a sealed task can answer only the questions of this task");
+      if (this.#seal)
+        throw invalidRequest(
+          "the caller of a sealed task can answer only the questions of this task",
+        );
       return isAccepted(this.#change("TASK.ANSWER", { id, answer: payload ?? null }, options));
     }
     const seen = id ? Number(id.slice(1)) : this.#lastEvent || generation;
@@ -516,9 +617,22 @@ export class Task {
     return this.#postAnswer(payload, generation, options, await this.#answerHead(question));
   }
 
-  #postAnswer(payload: Payload, generation: number, options: CallOptions, head?: Head): Promise<boolean> {
+  #postAnswer(
+    payload: Payload,
+    generation: number,
+    options: CallOptions,
+    head?: Head,
+  ): Promise<boolean> {
     const headers = { "mq9-task": this.#task, "mq9-if-generation": String(generation) };
-    return isAccepted(this.client.post(this.#address, payload, { ...options, sealFor: this.#seal?.agent }, headers, head));
+    return isAccepted(
+      this.client.post(
+        this.#address,
+        payload,
+        { ...options, sealFor: this.#seal?.agent },
+        headers,
+        head,
+      ),
+    );
   }
 
   async #onlyQuestionOfSubtask(options: CallOptions): Promise<string | undefined> {
@@ -528,7 +642,9 @@ export class Task {
     });
     const ids = nodes.slice(1).flatMap(({ question }) => question?.id ?? []);
     if (ids.length <= 1) return ids[0];
-    throw invalidRequest(`${ids.length} subtasks ask, so the answer needs \`question\`: an id from \`stream\` or \`tree\``);
+    throw invalidRequest(
+      `${ids.length} subtasks ask, so the answer needs \`question\`: an id from \`stream\` or \`tree\``,
+    );
   }
 
   /**
@@ -536,7 +652,11 @@ export class Task {
    *
    * Signals with the same `msgId` count once. Returns false if the task has ended.
    */
-  async signal(name: string, value?: unknown, options: CallOptions & { msgId?: string } = {}): Promise<boolean> {
+  async signal(
+    name: string,
+    value?: unknown,
+    options: CallOptions & { msgId?: string } = {},
+  ): Promise<boolean> {
     const fields = await signalFields(this.client, { name, value }, this.#seal);
     await this.#get({ limit: 0 }, options); // finds the current address
     return isAccepted(this.#change("TASK.SIGNAL", fields, options, options.msgId));
@@ -547,10 +667,17 @@ export class Task {
    *
    * The task keeps its steps. With `fromStep`, it forgets the first one with this name or number and all later ones; with "", all.
    */
-  async retry({ fromStep, ...options }: CallOptions & { fromStep?: string | number } = {}): Promise<void> {
+  async retry({
+    fromStep,
+    ...options
+  }: CallOptions & { fromStep?: string | number } = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
     const isName = fromStep && typeof fromStep === "string";
-    await this.#change("TASK.RETRY", { from_step: isName ? this.#storedName(fromStep) : fromStep }, options);
+    await this.#change(
+      "TASK.RETRY",
+      { from_step: isName ? this.#storedName(fromStep) : fromStep },
+      options,
+    );
     this.#lastEvent = 0;
   }
 
@@ -563,8 +690,14 @@ export class Task {
   /** Delete an ended task with its subtasks, steps, files, dead letter and copies in its session. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    const address = publicAddress(this.#givenAddress) === this.#address ? this.#givenAddress : this.#address;
-    await this.client.command("TASK.DELETE", [address, this.#task], {}, { ...options, msgId: this.client.nextId() });
+    const address =
+      publicAddress(this.#givenAddress) === this.#address ? this.#givenAddress : this.#address;
+    await this.client.command(
+      "TASK.DELETE",
+      [address, this.#task],
+      {},
+      { ...options, msgId: this.client.nextId() },
+    );
   }
 
   /**
@@ -577,9 +710,16 @@ export class Task {
     typed,
     ...options
   }: CallOptions & { ttlMs?: number; mayAnswer?: boolean; typed?: boolean } = {}): Promise<string> {
-    if (this.#seal) throw invalidRequest("a sealed task has no token, because a page could not decrypt it");
+    if (this.#seal)
+      throw invalidRequest("a sealed task has no token, because a page could not decrypt it");
     await this.#get({ limit: 0 }, options); // finds the current address
-    return (await this.#change("TASK.TOKEN", { ttl_ms: wholeMs(ttlMs), may_answer: mayAnswer, typed }, options)).token;
+    return (
+      await this.#change(
+        "TASK.TOKEN",
+        { ttl_ms: wholeMs(ttlMs), may_answer: mayAnswer, typed },
+        options,
+      )
+    ).token;
   }
 
   #storedName(name: string): string {
@@ -587,7 +727,10 @@ export class Task {
   }
 
   #change(name: string, fields: Fields, options: CallOptions, msgId?: string): Promise<Fields> {
-    return this.client.command(name, [this.#address, this.#task], fields, { ...options, msgId: msgId || this.client.nextId() });
+    return this.client.command(name, [this.#address, this.#task], fields, {
+      ...options,
+      msgId: msgId || this.client.nextId(),
+    });
   }
 
   /** A sealed answer names its question, so that the broker cannot use it for another one. */
@@ -596,7 +739,8 @@ export class Task {
       const asked = await this.client.sealer.openValue(question, "event", this.#seal);
       return newHead("answer", this.#seal.address, newId(), asked.head.id);
     }
-    if (isSealedValue(question)) throw noKey("the task is sealed: an answer needs the complete id that `submit` has returned");
+    if (isSealedValue(question))
+      throw noKey("the task is sealed: an answer needs the complete id that `submit` has returned");
     return undefined;
   }
 
@@ -616,7 +760,14 @@ export class Task {
    * the task is not delayed any more, and TaskEnded.
    */
   async move(options: DueOptions & CallOptions = {}): Promise<number> {
-    return (await this.client.command("TASK.MOVE", [this.#address, this.#task], dueFields(options), options)).due_ms;
+    return (
+      await this.client.command(
+        "TASK.MOVE",
+        [this.#address, this.#task],
+        dueFields(options),
+        options,
+      )
+    ).due_ms;
   }
 
   #follow(endMs: number, get: () => Promise<Fields>): Promise<Fields> {
@@ -632,12 +783,20 @@ export class Task {
   }
 
   #getAt(address: string, fields: Fields, options: CallOptions): Promise<Fields> {
-    return this.client.command("TASK.GET", [address, this.#task], fields, { waitMs: fields.max_wait_ms ?? 0, ...options });
+    return this.client.command("TASK.GET", [address, this.#task], fields, {
+      waitMs: fields.max_wait_ms ?? 0,
+      ...options,
+    });
   }
 }
 
 /** The task in the reply to a message for `address`. The id of a sealed one says what its values must belong to. */
-export function submitted(client: CommandClient, address: string, reply: Fields, sealFor?: string): Task {
+export function submitted(
+  client: CommandClient,
+  address: string,
+  reply: Fields,
+  sealFor?: string,
+): Task {
   const id =
     typeof sealFor === "string"
       ? `${publicAddress(address)}/${reply.task}.${client.sealer.recipient(sealFor).id}.${reply.sealed_id}`
@@ -655,7 +814,10 @@ export async function signalFields(
   const fields = { name: storedName(seal?.id ?? "", name), value: jsonCopy(value, "value") };
   if (!seal) return fields;
   const head = newHead("signal", seal.address, newId(), seal.id);
-  return { ...fields, value: await client.sealer.sealValue(seal.agent, head, encodeJson(fields, "value")) };
+  return {
+    ...fields,
+    value: await client.sealer.sealValue(seal.agent, head, encodeJson(fields, "value")),
+  };
 }
 
 async function isAccepted(answer: Promise<unknown>): Promise<boolean> {
@@ -669,11 +831,15 @@ async function isAccepted(answer: Promise<unknown>): Promise<boolean> {
 }
 
 /** The parts of the id of a task or a task group. `keyId` and `sealedId` are empty if it is not sealed. */
-export function splitId(id: string, form: string): { address: string; name: string; keyId: string; sealedId: string } {
+export function splitId(
+  id: string,
+  form: string,
+): { address: string; name: string; keyId: string; sealedId: string } {
   const end = id.lastIndexOf("/");
   const rest = id.slice(end + 1);
   const [, name = rest, keyId = "", sealedId = ""] = SEALED_ID.exec(rest) ?? [];
-  if (end < 1 || !name || name.includes(".")) throw invalidRequest(`${JSON.stringify(id)} is not the id of ${form}`);
+  if (end < 1 || !name || name.includes("."))
+    throw invalidRequest(`${JSON.stringify(id)} is not the id of ${form}`);
   return { address: id.slice(0, end), name, keyId, sealedId };
 }
 
@@ -693,7 +859,10 @@ export async function followRequest(
     try {
       return await get();
     } catch (failure) {
-      const isFinal = !(failure instanceof UnavailableError) || failure instanceof Closed || performance.now() >= endMs;
+      const isFinal =
+        !(failure instanceof UnavailableError) ||
+        failure instanceof Closed ||
+        performance.now() >= endMs;
       if (isFinal) throw failure;
       client.logger.warn(`cannot read ${what}: ${failure}; retrying`);
     }
@@ -701,18 +870,31 @@ export async function followRequest(
   }
 }
 
-function newPart(kind: Part["kind"], value: unknown, { omitted = 0, cursor = "", ...label }: Fields): Part {
+function newPart(
+  kind: Part["kind"],
+  value: unknown,
+  { omitted = 0, cursor = "", ...label }: Fields,
+): Part {
   return {
     kind,
     value,
     omitted,
     cursor,
     ...labelIn(label),
-    text: typeof value === "string" && !label.type && (kind === "part" || kind === "summary") ? value : "",
+    text:
+      typeof value === "string" && !label.type && (kind === "part" || kind === "summary")
+        ? value
+        : "",
   };
 }
 
-function completedIn({ status, hasFiles }: { status: TaskStatus; hasFiles?: boolean }): Completed | undefined {
+function completedIn({
+  status,
+  hasFiles,
+}: {
+  status: TaskStatus;
+  hasFiles?: boolean;
+}): Completed | undefined {
   if (status.state === "completed") return { ...status, hasFiles };
   if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
   return undefined;
@@ -721,11 +903,25 @@ function completedIn({ status, hasFiles }: { status: TaskStatus; hasFiles?: bool
 /** One row in the reply to TASK.STEPS. */
 function storedStep(item: Fields): StoredStep {
   const { number, kind, name, attempt = 0, error = "", value = null } = item;
-  const times = { timeMs: item.time_ms ?? 0, durationMs: item.duration_ms ?? 0, dueMs: item.due_ms ?? 0 };
+  const times = {
+    timeMs: item.time_ms ?? 0,
+    durationMs: item.duration_ms ?? 0,
+    dueMs: item.due_ms ?? 0,
+  };
   // A worker without an mq9 client can store a value of any form.
-  const hasOwnForm = kindOf(value) === "Object" && Object.keys(value).every((key) => VALUE_FIELDS.includes(key));
+  const hasOwnForm =
+    kindOf(value) === "Object" && Object.keys(value).every((key) => VALUE_FIELDS.includes(key));
   const isReadable = hasOwnForm && (!value.bytes || BASE64.test(value.result));
-  return { number, kind, name, attempt, error, ...times, ...usageIn(item), result: isReadable ? resultIn(value) : value };
+  return {
+    number,
+    kind,
+    name,
+    attempt,
+    error,
+    ...times,
+    ...usageIn(item),
+    result: isReadable ? resultIn(value) : value,
+  };
 }
 
 function isAsking(state: TaskState): boolean {
@@ -757,7 +953,9 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     tags: fields.tags ?? [],
     running: fields.running ?? [],
     inputPreview: fields.input_preview ?? "",
-    unreadSignals: (fields.unread_signals ?? []).map(({ number, name, time_ms: timeMs }: Fields) => ({ number, name, timeMs })),
+    unreadSignals: (fields.unread_signals ?? []).map(
+      ({ number, name, time_ms: timeMs }: Fields) => ({ number, name, timeMs }),
+    ),
     result: fields.result ?? null,
     ...usageIn(fields),
     ...(fields.routing ? { routing: routingFrom(fields.routing) } : {}),

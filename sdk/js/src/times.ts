@@ -31,14 +31,17 @@ export function wholeMs(durationMs: number | undefined): number | undefined {
 export function momentS(name: string, moment: Moment): number {
   const timeMs = moment instanceof Date ? moment.getTime() : moment;
   if (!Number.isFinite(timeMs) || timeMs < MOMENT_MS_MIN) {
-    throw invalidRequest(`${name} must be a Date after the year 2001, or milliseconds since 1970; it is ${moment}`);
+    throw invalidRequest(
+      `${name} must be a Date after the year 2001, or milliseconds since 1970; it is ${moment}`,
+    );
   }
   return timeMs / 1000;
 }
 
 /** The field of a request that says when something is due. */
 export function dueFields({ delayMs, at }: DueOptions): object {
-  if ((delayMs === undefined) === (at === undefined)) throw invalidRequest("pass exactly one of `delayMs` and `at`");
+  if ((delayMs === undefined) === (at === undefined))
+    throw invalidRequest("pass exactly one of `delayMs` and `at`");
   return at === undefined ? { delay: toSeconds(delayMs) } : { at: momentS("at", at) };
 }
 

@@ -57,7 +57,9 @@ export class Tries {
     for (let stopping = true; lease && stopping && !client.isClosing; ) {
       await this.#isIdle.wait(lease.lengthMs / 3, { keepsAlive: false });
       stopping = this.#running.size > 0;
-      await client.command("TASK.UPDATE", [lease.mailAddress, name], { fence: lease.fence, stopping }).catch(() => {});
+      await client
+        .command("TASK.UPDATE", [lease.mailAddress, name], { fence: lease.fence, stopping })
+        .catch(() => {});
     }
   }
 
@@ -66,8 +68,11 @@ export class Tries {
     this.#isReporting = true;
     const send = async () => {
       this.#isReporting = false;
-      const running = [...this.#running].flatMap(({ name, stopping }) => (name && !stopping.signal.aborted ? name : []));
-      if (running.length) await this.link.command("TASK.UPDATE", { running: running.slice(0, NAMES_MAX) });
+      const running = [...this.#running].flatMap(({ name, stopping }) =>
+        name && !stopping.signal.aborted ? name : [],
+      );
+      if (running.length)
+        await this.link.command("TASK.UPDATE", { running: running.slice(0, NAMES_MAX) });
     };
     this.inOrder(send).catch(() => {}); // the names are only for people
   }

@@ -27,7 +27,9 @@ function isLoop(rows: Row[], floor: number): boolean {
   const named = rows.filter((row) => row.kind !== "calls" && row.kind !== "warning");
   const topic = (row: Row) => `${row.kind === "answer" && !row.place ? row.key : ""} ${row.name}`;
   const saved = new Set(named.filter((row) => row.number <= floor).map(topic));
-  return rows.length >= ROWS_KEPT_MAX || named.some((row) => row.number > floor && saved.has(topic(row)));
+  return (
+    rows.length >= ROWS_KEPT_MAX || named.some((row) => row.number > floor && saved.has(topic(row)))
+  );
 }
 
 /** The numbers of the signals that the function has got through these rows. `all` are the rows of the task. */
@@ -38,7 +40,9 @@ export function signalsReadIn(rows: Row[], all = rows): number[] {
     if (is === "void") dropped.delete(id);
   }
   const isDropped = (row: Row) => row.order?.some(({ is, id }) => is === "row" && dropped.has(id));
-  return rows.filter((row) => row.kind === "signal" && row.ref && !isDropped(row)).map((row) => row.ref);
+  return rows
+    .filter((row) => row.kind === "signal" && row.ref && !isDropped(row))
+    .map((row) => row.ref);
 }
 
 /** The field `free` of a TASK.UPDATE. */
@@ -50,6 +54,8 @@ export function freeFields(rows: Row[], all: Row[]): Fields | undefined {
     if (range?.[1] === number - 1) range[1] = number;
     else steps.push([number, number]);
   }
-  const children = rows.flatMap((row) => (row.kind === "result" && (row.plain ?? row.value)?.node) || []);
+  const children = rows.flatMap(
+    (row) => (row.kind === "result" && (row.plain ?? row.value)?.node) || [],
+  );
   return { steps, signals: signalsReadIn(rows, all), children };
 }

@@ -24,7 +24,8 @@ export interface ModelCall extends Required<Tokens> {
 export function modelCall(model: string, { inputTokens = 0, outputTokens = 0 }: Tokens): ModelCall {
   for (const count of [inputTokens, outputTokens]) {
     const isValid = Number.isInteger(count) && count >= 0 && count <= TOKENS_MAX;
-    if (!isValid) throw invalidRequest(`a number of tokens must be a whole number from 0; it is ${count}`);
+    if (!isValid)
+      throw invalidRequest(`a number of tokens must be a whole number from 0; it is ${count}`);
   }
   return { model: String(model), inputTokens, outputTokens };
 }
@@ -35,13 +36,21 @@ export function usageFields(calls: ModelCall[], { isSealed }: { isSealed: boolea
   const names = [...new Set(calls.map((each) => each.model))].filter(Boolean).join(", ");
   return {
     model: (!isSealed && [...names].slice(0, MODEL_CHARS_MAX).join("")) || undefined,
-    usage: { model_calls: calls.length, input_tokens: sum("inputTokens"), output_tokens: sum("outputTokens") },
+    usage: {
+      model_calls: calls.length,
+      input_tokens: sum("inputTokens"),
+      output_tokens: sum("outputTokens"),
+    },
   };
 }
 
 /** The fields for a task or a step in a reply. */
 export function usageIn({ usage, model }: Fields): { usage?: Usage; model?: string } {
   if (!usage) return {};
-  const counted = { modelCalls: usage.model_calls, inputTokens: usage.input_tokens, outputTokens: usage.output_tokens };
+  const counted = {
+    modelCalls: usage.model_calls,
+    inputTokens: usage.input_tokens,
+    outputTokens: usage.output_tokens,
+  };
   return model ? { usage: counted, model } : { usage: counted };
 }

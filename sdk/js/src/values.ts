@@ -27,7 +27,8 @@ const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 export function encodePayload(value: unknown): [payload: Uint8Array, kind: string] {
   const bytes = bytesOf(value);
   if (bytes) return [bytes, ""];
-  if (value instanceof Blob) throw invalidRequest("a Blob can only be read with `await`: use `await blob.arrayBuffer()`");
+  if (value instanceof Blob)
+    throw invalidRequest("a Blob can only be read with `await`: use `await blob.arrayBuffer()`");
   const plain = value instanceof Mailbox || value instanceof String ? String(value) : value;
   if (typeof plain === "string") return [encoder.encode(plain), looksLikeJson(plain) ? "text" : ""];
   const text = encodeJson(plain, "payload");
@@ -43,7 +44,8 @@ export function decodePayload(payload: Uint8Array, headers: Record<string, strin
   } catch {
     return payload;
   }
-  const kind = headers[TYPE] ?? Object.entries(headers).find(([name]) => name.toLowerCase() === TYPE)?.[1];
+  const kind =
+    headers[TYPE] ?? Object.entries(headers).find(([name]) => name.toLowerCase() === TYPE)?.[1];
   if (kind === "json" || (kind !== "text" && isContainer(text))) {
     try {
       return parseJson(text);
@@ -68,15 +70,21 @@ function looksLikeJson(text: string): boolean {
 /** The bytes of a buffer or a view of one, also from another window or worker. */
 export function bytesOf(value: unknown): Uint8Array | undefined {
   if (value instanceof Uint8Array) return value;
-  if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
-  return ["ArrayBuffer", "SharedArrayBuffer"].includes(kindOf(value)) ? new Uint8Array(value as ArrayBuffer) : undefined;
+  if (ArrayBuffer.isView(value))
+    return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
+  return ["ArrayBuffer", "SharedArrayBuffer"].includes(kindOf(value))
+    ? new Uint8Array(value as ArrayBuffer)
+    : undefined;
 }
 
 let hasWarned = false;
 
 /** Bytes in JSON are deprecated: they arrive as an object with one number for each byte. */
 function olderBytes(value: object): string {
-  if (!hasWarned) console.warn("mq9: bytes in JSON are deprecated: use text, or send the bytes as a message or a file");
+  if (!hasWarned)
+    console.warn(
+      "mq9: bytes in JSON are deprecated: use text, or send the bytes as a message or a file",
+    );
   hasWarned = true;
   return JSON.stringify(value);
 }
@@ -97,7 +105,9 @@ const MARK = `mq9-integer-${Math.random()}:`;
 export function parseJson(text: string): any {
   const value = JSON.parse(text);
   if (!LONG_NUMBER.test(text)) return value;
-  const marked = text.replace(STRING_OR_NUMBER, (token) => (isExact(token) ? token : `"${MARK}${token}"`));
+  const marked = text.replace(STRING_OR_NUMBER, (token) =>
+    isExact(token) ? token : `"${MARK}${token}"`,
+  );
   if (marked === text) return value;
   return JSON.parse(marked, (_, item) =>
     typeof item === "string" && item.startsWith(MARK) ? BigInt(item.slice(MARK.length)) : item,
@@ -117,12 +127,19 @@ export class Json {
 }
 
 /** `value` as JSON. `name` is what an error calls it, for example `result`. With `writeFile`, it can contain files. */
-export function encodeJson(value: unknown, name: string, writeFile?: (file: object) => string): string {
+export function encodeJson(
+  value: unknown,
+  name: string,
+  writeFile?: (file: object) => string,
+): string {
   try {
     return new JsonWriter(name, writeFile).write(value) ?? "null";
   } catch (failure) {
     if (!(failure instanceof RangeError)) throw failure;
-    throw invalidRequest(`${name || "the value"} contains itself, or is nested too deeply`, failure);
+    throw invalidRequest(
+      `${name || "the value"} contains itself, or is nested too deeply`,
+      failure,
+    );
   }
 }
 
@@ -165,24 +182,39 @@ class JsonWriter {
     if (value instanceof Mailbox) return text(value.address);
     if (value instanceof Json) return value.text;
     const kind = kindOf(value);
-    if (this.writeFile && ["Attachment", "FileResult", "Blob", "File"].includes(kind)) return this.writeFile(value);
-    if (kind === "Attachment") throw this.#invalid("a file", "only the input and the result of a task can contain one");
+    if (this.writeFile && ["Attachment", "FileResult", "Blob", "File"].includes(kind))
+      return this.writeFile(value);
+    if (kind === "Attachment")
+      throw this.#invalid("a file", "only the input and the result of a task can contain one");
     if (kind === "Uint8Array" || kind === "Uint8ClampedArray") return olderBytes(value);
     if (["DataView", "ArrayBuffer", "SharedArrayBuffer", "Blob", "File"].includes(kind)) {
       throw this.#invalid("bytes", "send them as a message, or convert them to text");
     }
-    if (kind === "FileResult" || kind === "ReadableStream" || (Symbol.asyncIterator in value && "pipe" in value)) {
-      throw this.#invalid("a file or a stream", "use `sendFile` or `submitFile`, or return a FileResult");
+    if (
+      kind === "FileResult" ||
+      kind === "ReadableStream" ||
+      (Symbol.asyncIterator in value && "pipe" in value)
+    ) {
+      throw this.#invalid(
+        "a file or a stream",
+        "use `sendFile` or `submitFile`, or return a FileResult",
+      );
     }
     if (ArrayBuffer.isView(value)) return this.#array([...(value as unknown as Iterable<unknown>)]); // for example a Float32Array
-    if (value instanceof Date && Number.isNaN(value.getTime())) throw this.#invalid("an invalid date");
+    if (value instanceof Date && Number.isNaN(value.getTime()))
+      throw this.#invalid("an invalid date");
     if ("toJSON" in value && typeof value.toJSON === "function")
       return this.write(value.toJSON(String(this.#path.at(-1) ?? "")));
-    if (["Number", "String", "Boolean", "BigInt"].includes(kind)) return this.write(value.valueOf());
+    if (["Number", "String", "Boolean", "BigInt"].includes(kind))
+      return this.write(value.valueOf());
     if (value instanceof Map) return this.#map(value);
     const keys = Object.keys(value);
     if (value instanceof Error || (kind !== "Object" && !keys.length)) {
-      const hints: Record<string, string> = { Set: "use an array", Promise: "an `await` is missing", Error: "use its text" };
+      const hints: Record<string, string> = {
+        Set: "use an array",
+        Promise: "an `await` is missing",
+        Error: "use its text",
+      };
       throw this.#invalid(kind, hints[kind]);
     }
     return this.#fields(keys.map((key) => [key, value[key as keyof object]]));
@@ -190,7 +222,8 @@ class JsonWriter {
 
   #array(items: unknown[]): string {
     const texts: string[] = [];
-    for (let index = 0; index < items.length; index++) texts.push(this.#item(index, items[index]) ?? "null"); // also for gaps
+    for (let index = 0; index < items.length; index++)
+      texts.push(this.#item(index, items[index]) ?? "null"); // also for gaps
     return `[${texts.join(",")}]`;
   }
 
@@ -223,7 +256,9 @@ class JsonWriter {
   }
 
   #invalid(what: string, hint = ""): RequestError {
-    const steps = this.#path.map((key) => (/^[A-Za-z_$][\w$]*$/.test(String(key)) ? `.${key}` : `[${JSON.stringify(key)}]`));
+    const steps = this.#path.map((key) =>
+      /^[A-Za-z_$][\w$]*$/.test(String(key)) ? `.${key}` : `[${JSON.stringify(key)}]`,
+    );
     const place = (this.name + steps.join("")).replace(/^\./, "");
     return invalidRequest(`JSON cannot represent ${what} (${place})${hint && `: ${hint}`}`);
   }
@@ -242,6 +277,10 @@ function text(value: string): string {
 export function isEqual(one: unknown, other: unknown): boolean {
   if (typeof one !== "object" || typeof other !== "object" || !one || !other) return one === other;
   const fields = Object.entries(one);
-  if (Array.isArray(one) !== Array.isArray(other) || fields.length !== Object.keys(other).length) return false;
-  return fields.every(([name, item]) => Object.hasOwn(other, name) && isEqual(item, (other as Record<string, unknown>)[name]));
+  if (Array.isArray(one) !== Array.isArray(other) || fields.length !== Object.keys(other).length)
+    return false;
+  return fields.every(
+    ([name, item]) =>
+      Object.hasOwn(other, name) && isEqual(item, (other as Record<string, unknown>)[name]),
+  );
 }

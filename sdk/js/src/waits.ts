@@ -97,7 +97,9 @@ export class Waits {
   get overdueQuestionMs(): number {
     const [startMs] = this.#questions.values();
     const ageMs = startMs === undefined ? 0 : performance.now() - startMs;
-    return ageMs > (Math.min(10 * this.owner.lingerMs, QUESTION_MS_MAX) || QUESTION_MS_MAX) ? ageMs : 0;
+    return ageMs > (Math.min(10 * this.owner.lingerMs, QUESTION_MS_MAX) || QUESTION_MS_MAX)
+      ? ageMs
+      : 0;
   }
 
   endReason(): Error {
@@ -154,7 +156,11 @@ export class Waits {
   }
 
   /** Return the outcome if it arrives while the run lasts. The program can give up the wait with `signal`. */
-  async wait<T>(wait: Wait, outcome?: (signal: AbortSignal) => Promise<T>, signal?: AbortSignal): Promise<T> {
+  async wait<T>(
+    wait: Wait,
+    outcome?: (signal: AbortSignal) => Promise<T>,
+    signal?: AbortSignal,
+  ): Promise<T> {
     do await this.enter();
     while (this.#ending); // another branch was faster
     const endsAtOnce = wait.question && !this.isDurable;
@@ -186,7 +192,8 @@ export class Waits {
   #onNews(): void {
     clearTimeout(this.#timer);
     const isOver = this.#ending || this.isSuspended || this.#isClosed;
-    this.#timer = this.canEnd && !isOver ? setTimeout(() => this.#onSettled(), SETTLE_MS) : undefined;
+    this.#timer =
+      this.canEnd && !isOver ? setTimeout(() => this.#onSettled(), SETTLE_MS) : undefined;
   }
 
   async #onSettled(): Promise<void> {
@@ -268,7 +275,8 @@ export function waitFields(waits: Wait[], isAsking: boolean): Fields | undefined
   const children = new Set<string>();
   const signals = new Set<string>();
   for (const { untilMs, name, child, mayRace, signalName, signalsAfter = 0 } of waits) {
-    if (untilMs && untilMs < (fields.until_ms ?? Number.POSITIVE_INFINITY)) Object.assign(fields, { until_ms: untilMs, name });
+    if (untilMs && untilMs < (fields.until_ms ?? Number.POSITIVE_INFINITY))
+      Object.assign(fields, { until_ms: untilMs, name });
     if (child && (mayRace || !isAsking)) children.add(child);
     if (!signalName) continue;
     signals.add(signalName);

@@ -21,5 +21,7 @@ export interface Webhook {
 export function webhookFrom(fields: Fields): Webhook {
   const { url, secret = "", calls = 0, failures = 0, last_ms: lastMs = 0, problem = "" } = fields;
   const webhook = { url, secret, calls, failures, lastMs, problem };
-  return Object.defineProperty(webhook, INSPECT, { value: () => ({ ...webhook, secret: "(hidden)" }) });
+  return Object.defineProperty(webhook, INSPECT, {
+    value: () => ({ ...webhook, secret: "(hidden)" }),
+  });
 }

@@ -90,7 +90,9 @@ export class Window {
   #resize(size: number): void {
     this.#size = size;
     this.#isFull = false;
-    this.#request.send(fetchBody({ ...this.options, numMsgs: size || 1 }, size, this.options.hasMailboxLease));
+    this.#request.send(
+      fetchBody({ ...this.options, numMsgs: size || 1 }, size, this.options.hasMailboxLease),
+    );
   }
 
   /** The messages in flight have changed. If the window needs another size, end `wait`. */
@@ -155,7 +157,8 @@ export class Window {
     this.#fence = message.fence;
     this.take([message], replyTo);
     // Fast workers finish the first messages of a full window before the last ones arrive.
-    this.#isFull ||= this.inflight.unfinishedCount >= this.#size || 2 * this.#sameFence > this.#size;
+    this.#isFull ||=
+      this.inflight.unfinishedCount >= this.#size || 2 * this.#sameFence > this.#size;
     this.check();
   }
 

@@ -2,7 +2,14 @@
 
 import type { FetchOptions } from "./commands.js";
 import { errorFromReply, invalidRequest, type Mq9Error, RequestError } from "./errors.js";
-import { type Address, Capability, type ContextMessage, Message, type Payload, type Priority } from "./message.js";
+import {
+  type Address,
+  Capability,
+  type ContextMessage,
+  Message,
+  type Payload,
+  type Priority,
+} from "./message.js";
 import type { CallOptions } from "./retry.js";
 import type { RoutingCandidate } from "./routing.js";
 import { wholeMs } from "./times.js";
@@ -101,7 +108,9 @@ export function subject(command: string, ...tokens: string[]): string {
 /** The address as text. Throws INVALID_REQUEST for a Capability. */
 export function checkMailbox(mailAddress: Address, call: string): string {
   if (mailAddress instanceof Capability) {
-    throw invalidRequest(`\`${call}\` needs an address, not a Capability: find one with \`agentRoute\``);
+    throw invalidRequest(
+      `\`${call}\` needs an address, not a Capability: find one with \`agentRoute\``,
+    );
   }
   return String(mailAddress);
 }
@@ -115,7 +124,11 @@ export function jsonBody(value: object): Uint8Array {
 }
 
 /** The body of a FETCH. With `window`, it opens a window of this size, changes its size, or ends it with 0. */
-export function fetchBody(options: FetchOptions, window?: number, hasMailboxLease?: boolean): Uint8Array {
+export function fetchBody(
+  options: FetchOptions,
+  window?: number,
+  hasMailboxLease?: boolean,
+): Uint8Array {
   return jsonBody({
     group_name: options.groupName || undefined,
     deliver: options.deliver ?? "earliest",
@@ -150,8 +163,13 @@ export function header(headers: Record<string, string>, name: string): string | 
 }
 
 /** The other headers. `names` are in lower case. */
-export function withoutHeaders(headers: Record<string, string>, names: readonly string[]): Record<string, string> {
-  return Object.fromEntries(Object.entries(headers).filter(([name]) => !names.includes(name.toLowerCase())));
+export function withoutHeaders(
+  headers: Record<string, string>,
+  names: readonly string[],
+): Record<string, string> {
+  return Object.fromEntries(
+    Object.entries(headers).filter(([name]) => !names.includes(name.toLowerCase())),
+  );
 }
 
 /** The payload as bytes, and the headers with the type that the receiver needs. The program can set the type itself. */
@@ -209,7 +227,8 @@ export function sendHeaders(options: SendOptions, msgId?: string): Record<string
   if (context && !Number.isInteger(context)) {
     throw invalidHeader(CONTEXT, "`context` is a number of bytes; the broker selects the messages");
   }
-  if (!PRIORITIES.includes(priority)) throw invalidHeader("mq9-priority", `${priority} is not one of ${PRIORITIES.join(", ")}`);
+  if (!PRIORITIES.includes(priority))
+    throw invalidHeader("mq9-priority", `${priority} is not one of ${PRIORITIES.join(", ")}`);
   const headers: Record<string, string> = {};
   const add: AddHeader = (name, value) => {
     if (value) headers[name] = value;
@@ -269,7 +288,10 @@ export function sendItem(mailAddress: Address, message: Encoded): SendItem {
 /** A message in the body of a request. */
 export function messageFields([raw, headers]: Encoded): Omit<SendItem, "to"> {
   try {
-    return { headers, payload: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(raw) };
+    return {
+      headers,
+      payload: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(raw),
+    };
   } catch {
     return { headers, payload: base64(raw), encoding: "base64" };
   }
@@ -302,7 +324,10 @@ export function errorIn(fields: Fields): Mq9Error {
 }
 
 export function candidatesIn({ candidates }: Fields): RoutingCandidate[] {
-  return (candidates ?? []).map(({ mail_address, ...others }: Fields) => ({ ...others, mailAddress: mail_address }));
+  return (candidates ?? []).map(({ mail_address, ...others }: Fields) => ({
+    ...others,
+    mailAddress: mail_address,
+  }));
 }
 
 // --- Messages ---------------------------------------------------------------------------------------------------
@@ -315,12 +340,17 @@ export function jsonMessages(data: Uint8Array): Message[] {
 /** The same for a FETCH, and how long the messages are leased, if the broker says it. */
 export function leasedMessages(data: Uint8Array): { messages: Message[]; leaseMs?: number } {
   const reply = replyFields(data, JSON.parse); // the payloads are encoded, so there is no number of a program
-  return { messages: (reply.messages ?? []).map((item: Fields) => messageFrom(item)), leaseMs: reply.ack_wait_ms };
+  return {
+    messages: (reply.messages ?? []).map((item: Fields) => messageFrom(item)),
+    leaseMs: reply.ack_wait_ms,
+  };
 }
 
 /** The payload of a message in a reply. Without `payload_encoding`, it is base64, as in the published SDK. */
 export function messagePayload(item: Fields): Uint8Array {
-  return item.payload_encoding === "text" ? encoder.encode(item.payload) : fromBase64(item.payload ?? "");
+  return item.payload_encoding === "text"
+    ? encoder.encode(item.payload)
+    : fromBase64(item.payload ?? "");
 }
 
 /** Decode a message of a window from its header block and its payload. */
@@ -396,7 +426,8 @@ function takeContext(message: Message): void {
 function contextMessage(item: Fields): ContextMessage {
   const { id = 0, time_ms: timeMs = 0, to = "", text = "", cut = false, summary = false } = item;
   const types = [item, id, timeMs, to, text, cut, summary].map((value) => typeof value).join(" ");
-  if (types !== "object number number string string boolean boolean") throw new TypeError("not a message of a context");
+  if (types !== "object number number string string boolean boolean")
+    throw new TypeError("not a message of a context");
   return { id, timeMs, to, text, cut, summary };
 }
 
@@ -407,7 +438,10 @@ export function messageItem(message: Message): Fields {
   return {
     msg_id: message.msgId,
     create_time_ms: message.createTimeMs,
-    headers: messages.length || omitted ? { ...headers, [CONTEXT]: JSON.stringify({ messages, omitted }) } : headers,
+    headers:
+      messages.length || omitted
+        ? { ...headers, [CONTEXT]: JSON.stringify({ messages, omitted }) }
+        : headers,
     key: message.key,
     tags: message.tags,
     task: message.task,

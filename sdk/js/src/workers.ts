@@ -20,7 +20,13 @@ import type { CommandClient, FetchOptions } from "./commands.js";
 import type { Consumer, WorkOptions } from "./consumer.js";
 import { discard, isLocalFile } from "./content.js";
 import { currentTask, runOutside } from "./context.js";
-import { DeliveryLost, type Mq9Error, type RetryLater, type TaskFailed, unavailable } from "./errors.js";
+import {
+  DeliveryLost,
+  type Mq9Error,
+  type RetryLater,
+  type TaskFailed,
+  unavailable,
+} from "./errors.js";
 import { asTaskFailed, deciding, hasCode } from "./failures.js";
 import { variable, workerName } from "./files.js";
 import { nowS } from "./leases.js";
@@ -65,7 +71,11 @@ export class Workers {
     { concurrency, loadInput, strict, version = variable("MQ9_WORKER_VERSION") }: WorkOptions,
   ) {
     this.#replay = { strict, version: String(version ?? "") };
-    this.description = { worker: workerName(), journal: FORMAT, version: this.#replay.version || randomHex(8) };
+    this.description = {
+      worker: workerName(),
+      journal: FORMAT,
+      version: this.#replay.version || randomHex(8),
+    };
     this.#concurrency = concurrency;
     this.#loadsInput = loadInput ?? true;
   }
@@ -103,7 +113,9 @@ export class Workers {
   #stop(task: RunningTask, reason: Mq9Error): void {
     const msgId = this.#running.get(task);
     if (!this.#running.delete(task)) return;
-    this.client.logger.warn(`the function for message ${msgId} of ${this.consumer.mailAddress} is aborted: ${reason}`);
+    this.client.logger.warn(
+      `the function for message ${msgId} of ${this.consumer.mailAddress} is aborted: ${reason}`,
+    );
     task.stop(reason);
   }
 
@@ -116,9 +128,23 @@ export class Workers {
       this.consumer.addParents(1);
       runOutside(() => this.#addLoop());
     };
-    const place = { ...this.#replay, mayPark: true, giveUp, isLimited: this.#concurrency !== undefined };
-    for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
-      const fresh = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), place);
+    const place = {
+      ...this.#replay,
+      mayPark: true,
+      giveUp,
+      isLimited: this.#concurrency !== undefined,
+    };
+    for (
+      let message = await this.consumer.nextMessage();
+      message;
+      message = await this.consumer.nextMessage()
+    ) {
+      const fresh = new RunningTask(
+        this.client,
+        message,
+        this.consumer.leaseOf.bind(this.consumer, message),
+        place,
+      );
       const parked = this.#parked.take(message.task);
       const task = parked && (await parked.takeOver(fresh)) ? parked : fresh;
       if (this.#isDraining) task.drain();
@@ -153,7 +179,10 @@ export class Workers {
       await task.load();
       const { message } = task;
       let input: unknown;
-      if (this.#loadsInput) input = message.isReference ? await message.loadValue({ signal: task.signal }) : message.value;
+      if (this.#loadsInput)
+        input = message.isReference
+          ? await message.loadValue({ signal: task.signal })
+          : message.value;
       if (task.stoppedBy) throw task.stoppedBy;
       const result = task.execute(this.work, input);
       return await (limit === undefined ? result : this.#waitOrLeave(result, isLate));
@@ -171,7 +200,11 @@ export class Workers {
   }
 
   /** The timer for the time limit of the attempt, if it has one. At the limit, it aborts the function and sets `isLate`. */
-  #beginLimit(task: RunningTask, message: Message, isLate: Event): ReturnType<typeof setTimeout> | undefined {
+  #beginLimit(
+    task: RunningTask,
+    message: Message,
+    isLate: Event,
+  ): ReturnType<typeof setTimeout> | undefined {
     const limitS = timeLimitS(task.message);
     const lease = this.consumer.leaseOf(message);
     if (!lease || limitS * 1000 > TIMER_MAX_MS) return undefined; // a renewal finds the end of a longer limit
@@ -180,7 +213,10 @@ export class Workers {
       isLate.set();
       if (task.stoppedBy) return; // the next attempt may continue under this message
       this.consumer.leaseOf(message)?.unfinished.delete(message.msgId); // no more renewals, also if the function ends late
-      this.#stop(task, new DeliveryLost("DELIVERY_LOST", `the attempt took longer than ${limitS} s`));
+      this.#stop(
+        task,
+        new DeliveryLost("DELIVERY_LOST", `the attempt took longer than ${limitS} s`),
+      );
     };
     const timer = setTimeout(onLimit, Math.max(0, task.limitEndS - nowS()) * 1000);
     (timer as { unref?(): void }).unref?.(); // a function that never ends must not keep the program alive after `close`
@@ -195,7 +231,9 @@ export class Workers {
     await Promise.race([ended, isLate.wait()]);
     await hasEnded.wait(CLEAN_UP_MS);
     if (hasEnded.isSet || this.#leftCount >= LEFT_FUNCTIONS_MAX) return result;
-    this.client.logger.warn("a function still runs after its time limit: pass `task.signal` to everything that it waits for");
+    this.client.logger.warn(
+      "a function still runs after its time limit: pass `task.signal` to everything that it waits for",
+    );
     this.#leftCount += 1;
     void ended.then(() => {
       this.#leftCount -= 1;
@@ -206,7 +244,9 @@ export class Workers {
   /** The function has returned a result or asked a question, or it has acknowledged the message itself. */
   async #report(task: RunningTask, message: Message, result: unknown): Promise<void> {
     if (task.isHandedOver) return this.consumer.return(message, { outcome: "release" });
-    const isOpen = !task.isSuspended && (task.isAcknowledged || !this.consumer.autoAck || !(await task.complete(result)));
+    const isOpen =
+      !task.isSuspended &&
+      (task.isAcknowledged || !this.consumer.autoAck || !(await task.complete(result)));
     if (isOpen) this.consumer.onHandled(message);
     else this.consumer.onReported(message);
   }
@@ -217,7 +257,8 @@ export class Workers {
     const decided = deciding(thrown, (each) => task.isFinal(each));
     const failure = task.isFinal(decided) ? asTaskFailed(decided) : decided;
     const hidden = message.sealedHead && className(failure);
-    const logged = hidden && `${hidden} (no text, because the message is sealed)${stackFrames(decided)}`;
+    const logged =
+      hidden && `${hidden} (no text, because the message is sealed)${stackFrames(decided)}`;
     const trace = task.id && !hidden ? traceback(decided) : undefined;
     try {
       if (hasCode(failure, "NOT_SEALED") && !task.isLoaded) {
@@ -230,7 +271,11 @@ export class Workers {
         const { delayMs, at } = failure;
         const reason = hidden ?? failure.reason;
         logger.warn(`${where} waits for ${delayMs / 1000} s: ${reason}`);
-        await this.consumer.return(message, { ...(at && delayMs ? { at } : { delayMs }), reason, outcome: "release" });
+        await this.consumer.return(message, {
+          ...(at && delayMs ? { at } : { delayMs }),
+          reason,
+          outcome: "release",
+        });
       } else {
         if (logged) logger.error(`the function failed for ${where}: ${logged}`);
         else logger.error(`the function failed for ${where}`, failure);

@@ -63,7 +63,7 @@ const core = {
           counts[index] += 1;
           seen.add(text(message));
         },
-      })
+      }),
     );
     for (let i = 0; i < 200; i += 1) nc.publish(`${prefix}.queue`, `${i}`);
     await nc.flush();
@@ -78,7 +78,7 @@ const core = {
       callback: (_error, message) => message.respond(`re: ${text(message)}`),
     });
     const replies = await Promise.all(
-      [1, 2, 3].map((i) => nc.request(`${prefix}.service`, `${i}`, { timeout: 5000 }))
+      [1, 2, 3].map((i) => nc.request(`${prefix}.service`, `${i}`, { timeout: 5000 })),
     );
     assert.deepEqual(replies.map(text), ["re: 1", "re: 2", "re: 3"]);
     service.unsubscribe();
@@ -146,14 +146,26 @@ const mq9 = {
 
   async send(nc) {
     const first = await call(nc, `MSG.SEND.${prefix}`, "plain");
-    const second = await call(nc, `MSG.SEND.${prefix}`, "hello", { "mq9-priority": "urgent", Trace: "abc" });
-    assert.deepEqual([first, second], [{ error: "", msg_id: 1 }, { error: "", msg_id: 2 }]);
+    const second = await call(nc, `MSG.SEND.${prefix}`, "hello", {
+      "mq9-priority": "urgent",
+      Trace: "abc",
+    });
+    assert.deepEqual(
+      [first, second],
+      [
+        { error: "", msg_id: 1 },
+        { error: "", msg_id: 2 },
+      ],
+    );
   },
 
   async fetch(nc) {
     const { error, messages } = await call(nc, `MSG.FETCH.${prefix}`, group);
     assert.equal(error, "");
-    assert.deepEqual(messages.map((message) => message.payload), ["hello", "plain"]);
+    assert.deepEqual(
+      messages.map((message) => message.payload),
+      ["hello", "plain"],
+    );
     assert.equal(messages[0].priority, "urgent");
     assert.equal(messages[0].headers.Trace, "abc");
   },
@@ -161,9 +173,13 @@ const mq9 = {
   async stream(nc) {
     const inbox = `_INBOX.${prefix}.stream`;
     const subscription = nc.subscribe(inbox);
-    nc.publish(`$mq9.AI.MSG.FETCH.${prefix}`, JSON.stringify({ ...group, group_name: null, config: { stream: true } }), {
-      reply: inbox,
-    });
+    nc.publish(
+      `$mq9.AI.MSG.FETCH.${prefix}`,
+      JSON.stringify({ ...group, group_name: null, config: { stream: true } }),
+      {
+        reply: inbox,
+      },
+    );
     const [hello, plain, end] = await collect(subscription, 3);
     assert.deepEqual([text(hello), text(plain)], ["hello", "plain"]);
     assert.equal(hello.headers.get("mq9-msg-id"), "2");
@@ -178,7 +194,10 @@ const mq9 = {
 
   async query(nc) {
     const { messages } = await call(nc, `MSG.QUERY.${prefix}`, { limit: 10 });
-    assert.deepEqual(messages.map((message) => atob(message.payload)), ["plain", "hello"]);
+    assert.deepEqual(
+      messages.map((message) => atob(message.payload)),
+      ["plain", "hello"],
+    );
   },
 
   async delete(nc) {
@@ -194,7 +213,10 @@ const mq9 = {
 
   async report(nc) {
     assert.equal((await call(nc, "AGENT.REPORT", { name: agent, status: "busy" })).error, "");
-    assert.equal((await call(nc, "AGENT.REPORT", { name: `${agent}.nobody` })).error, "agent not found");
+    assert.equal(
+      (await call(nc, "AGENT.REPORT", { name: `${agent}.nobody` })).error,
+      "agent not found",
+    );
   },
 
   async discover(nc) {
@@ -218,7 +240,12 @@ async function reconnect() {
     return buffer.toString("utf8", 0, readSync(0, buffer)).trim();
   };
   const authenticator = tokenAuthenticator(token);
-  const nc = await connect({ servers: url, authenticator, reconnectTimeWait: 100, maxReconnectAttempts: -1 });
+  const nc = await connect({
+    servers: url,
+    authenticator,
+    reconnectTimeWait: 100,
+    maxReconnectAttempts: -1,
+  });
   console.log("connected");
   for await (const { type } of nc.status()) {
     if (type === "reconnect") console.log("connected");

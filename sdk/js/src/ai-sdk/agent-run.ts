@@ -108,13 +108,20 @@ export class AgentRun {
     this.#agent = hash(JSON.stringify(agentId ?? instructions ?? "")).slice(0, 12);
     const outer = currentRun();
     this.#steps = new KeyedSteps(task);
-    this.#budget = budgetWithin(options.budget ?? {}, outer ? outer.#budget : {}, task.message.headers);
+    this.#budget = budgetWithin(
+      options.budget ?? {},
+      outer ? outer.#budget : {},
+      task.message.headers,
+    );
     this.#meter = meters.get(task) ?? new Meter(task, this.#steps);
     meters.set(task, this.#meter);
     const hasConversation = !outer && !this.isInStep && options.conversation !== false;
     const form = hasConversation ? `ai-sdk ${options.name ?? "agent"}` : "";
     this.conversation = new Conversation(task, this.#steps, form, this.#agent, options.ifBusy);
-    this.output = new AgentOutput(task, sourcePath(outer?.output.source, agentId ?? options.name ?? "agent"));
+    this.output = new AgentOutput(
+      task,
+      sourcePath(outer?.output.source, agentId ?? options.name ?? "agent"),
+    );
   }
 
   get isInStep(): boolean {
@@ -123,18 +130,30 @@ export class AgentRun {
 
   /** The first step, whose prompt distinguishes this agent from others in the same task. Returns the messages for the model. */
   async begin(prompt: string | ModelMessage[]): Promise<ModelMessage[]> {
-    const first = async () => ({ scope: newId(), agent: this.#agent, ...(await this.conversation.enter()) });
-    const { scope, agent, ...entered } = await this.task.step(this.options.name ?? "agent", first, { input: toStored(prompt) });
+    const first = async () => ({
+      scope: newId(),
+      agent: this.#agent,
+      ...(await this.conversation.enter()),
+    });
+    const { scope, agent, ...entered } = await this.task.step(this.options.name ?? "agent", first, {
+      input: toStored(prompt),
+    });
     this.#checkOwner(agent);
     this.#scope = scope;
-    return this.conversation.open(entered, scope, typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt);
+    return this.conversation.open(
+      entered,
+      scope,
+      typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt,
+    );
   }
 
   /** Parallel agents with the same prompt can begin in another order in a replay, and would swap their responses. */
   #checkOwner(stored: string): void {
     const begun = begunAgents.get(this.task) ?? new Set();
     if (stored !== this.#agent && begun.has(stored)) {
-      throw new TaskFailed("a replay has mixed up two agents with the same prompt: give each `runAgent` its own `name`");
+      throw new TaskFailed(
+        "a replay has mixed up two agents with the same prompt: give each `runAgent` its own `name`",
+      );
     }
     begunAgents.set(this.task, begun.add(this.#agent));
   }
@@ -187,7 +206,11 @@ export class AgentRun {
   }
 
   /** The same for a hook or a tool. Its prompt can contain the time, so an ordinary step finds its key: that tolerates changes. */
-  async callOtherModel(model: ModelName, request: ModelRequest, prompt: () => unknown): Promise<unknown> {
+  async callOtherModel(
+    model: ModelName,
+    request: ModelRequest,
+    prompt: () => unknown,
+  ): Promise<unknown> {
     if (this.isInStep) return this.guard(() => this.#request(model, request));
     const key = await this.#watched(
       this.task.step(`hook ${this.#responses}`, () => newId(), { input: [this.#scope, prompt()] }),
@@ -196,31 +219,46 @@ export class AgentRun {
   }
 
   async #modelStep(key: string, model: ModelName, request: ModelRequest): Promise<unknown> {
-    const response = await this.guard(() => this.#steps.step("model", key, () => this.#request(model, request)));
+    const response = await this.guard(() =>
+      this.#steps.step("model", key, () => this.#request(model, request)),
+    );
     this.#meter.hasResponse = true;
     this.#hasFailedRequest = false;
     return response;
   }
 
   async #request({ modelId, provider }: ModelName, request: ModelRequest): Promise<unknown> {
-    const attributes = { "gen_ai.provider.name": provider.split(".")[0], "gen_ai.request.model": modelId };
+    const attributes = {
+      "gen_ai.provider.name": provider.split(".")[0],
+      "gen_ai.request.model": modelId,
+    };
     let billed: (Tokens & { model?: string }) | undefined;
     const onBilled = (tokens: Tokens) => {
       billed = tokens;
     };
     await this.#meter.beginCall(this.#budget);
     try {
-      return await genAiSpan(this.options.tracer, { operation: "chat", target: modelId, attributes }, async (span) => {
-        const { value, messages, model = modelId, inputTokens = 0, outputTokens = 0 } = await request(onBilled);
-        billed = { model, inputTokens, outputTokens };
-        span?.setAttributes({
-          "gen_ai.response.model": model,
-          "gen_ai.usage.input_tokens": inputTokens,
-          "gen_ai.usage.output_tokens": outputTokens,
-        });
-        if (messages) await this.conversation.add(`model ${this.#responses}`, messages);
-        return value;
-      });
+      return await genAiSpan(
+        this.options.tracer,
+        { operation: "chat", target: modelId, attributes },
+        async (span) => {
+          const {
+            value,
+            messages,
+            model = modelId,
+            inputTokens = 0,
+            outputTokens = 0,
+          } = await request(onBilled);
+          billed = { model, inputTokens, outputTokens };
+          span?.setAttributes({
+            "gen_ai.response.model": model,
+            "gen_ai.usage.input_tokens": inputTokens,
+            "gen_ai.usage.output_tokens": outputTokens,
+          });
+          if (messages) await this.conversation.add(`model ${this.#responses}`, messages);
+          return value;
+        },
+      );
     } catch (failure) {
       this.#hasFailedRequest = true;
       if (isBilled(failure)) billed ??= {};
@@ -237,23 +275,37 @@ export class AgentRun {
   /** The stored result, or that of the function, which must be JSON. */
   callTool(call: ToolCall, work: () => Promise<unknown>): Promise<unknown> {
     const { toolName, toolCallId } = call;
-    const attributes = { "gen_ai.tool.name": toolName, "gen_ai.tool.call.id": toolCallId, "gen_ai.tool.type": "function" };
-    const traced = () => genAiSpan(this.options.tracer, { operation: "execute_tool", target: toolName, attributes }, work);
+    const attributes = {
+      "gen_ai.tool.name": toolName,
+      "gen_ai.tool.call.id": toolCallId,
+      "gen_ai.tool.type": "function",
+    };
+    const traced = () =>
+      genAiSpan(
+        this.options.tracer,
+        { operation: "execute_tool", target: toolName, attributes },
+        work,
+      );
     return this.#steps.step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
   keep(call: ToolCall, result: () => ToolOutput | Promise<ToolOutput>): Promise<void> {
     const providerOptions = this.callMetadata.get(call.toolCallId);
-    return this.conversation.add(this.#keyOf(call), async () => [resultMessage(call, await result(), providerOptions)]);
+    return this.conversation.add(this.#keyOf(call), async () => [
+      resultMessage(call, await result(), providerOptions),
+    ]);
   }
 
   /** The stored verdict of an approval policy. The SDK asks the policy again after an approval. */
   async verdict<T>(call: ToolCall, policy: () => T): Promise<Awaited<T>> {
     const key = `${this.#keyOf(call)} ${this.#decisions.has(this.#questionName(call))}`;
     const work = async () => ({ verdict: await policy() });
-    return Object(await this.guard(() => this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work)))
-      .verdict;
+    return Object(
+      await this.guard(() =>
+        this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work),
+      ),
+    ).verdict;
   }
 
   /** Around each tool: the worker must get errors such as TaskFailed. */
@@ -275,7 +327,9 @@ export class AgentRun {
   /** Whether the caller has refused this call in an earlier run, and the present code does not ask. */
   async wasRefused(call: ToolCall): Promise<boolean> {
     const name = this.#questionName(call);
-    return (this.#decisions.has(name) || this.#steps.hasAnswer(name)) && !(await this.approve(call));
+    return (
+      (this.#decisions.has(name) || this.#steps.hasAnswer(name)) && !(await this.approve(call))
+    );
   }
 
   /** Ask the caller for the result of a tool that runs elsewhere. */
@@ -284,11 +338,22 @@ export class AgentRun {
   }
 
   /** The result of a subtask, which shares the budget. That of a hand-off writes to the live output. Throws TaskFailed. */
-  async callAgent(agent: string | Capability, text: string, call: ToolCall, isHandOff = false): Promise<unknown> {
-    const options = { name: this.#nameOf(call), headers: await this.#meter.headersForSubtask(this.#budget) };
+  async callAgent(
+    agent: string | Capability,
+    text: string,
+    call: ToolCall,
+    isHandOff = false,
+  ): Promise<unknown> {
+    const options = {
+      name: this.#nameOf(call),
+      headers: await this.#meter.headersForSubtask(this.#budget),
+    };
     if (!isHandOff) return this.task.call(agent, text, options);
     const source = sourcePath(this.output.source, call.toolName);
-    return this.task.relay(await this.task.submit(agent, text, options), { source, idleMs: RELAY_IDLE_MS });
+    return this.task.relay(await this.task.submit(agent, text, options), {
+      source,
+      idleMs: RELAY_IDLE_MS,
+    });
   }
 
   #questionName(call: ToolCall): string {

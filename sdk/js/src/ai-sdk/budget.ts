@@ -19,7 +19,9 @@ export function checkBudget(budget: Budget): void {
   const isLimit = ([name, limit]: [string, unknown]) =>
     name in HEADERS && (limit === undefined || (Number.isInteger(limit) && Number(limit) >= 0));
   if (typeof budget !== "object" || !Object.entries(budget).every(isLimit)) {
-    throw invalidRequest("a budget needs whole numbers: budget: { modelCalls: 20, tokens: 100_000 }");
+    throw invalidRequest(
+      "a budget needs whole numbers: budget: { modelCalls: 20, tokens: 100_000 }",
+    );
   }
 }
 
@@ -29,9 +31,15 @@ export function budgetWithin(own: Budget, outer: Budget, headers: Record<string,
   for (const name of LIMITS) {
     const text = header(headers, HEADERS[name])?.trim();
     if (text !== undefined && !/^[0-9]{1,15}$/.test(text)) {
-      throw new TaskFailed(`the header ${HEADERS[name]} must be a whole number, such as 5000; it is ${text.slice(0, 60)}`);
+      throw new TaskFailed(
+        `the header ${HEADERS[name]} must be a whole number, such as 5000; it is ${text.slice(0, 60)}`,
+      );
     }
-    const limit = Math.min(own[name] ?? Infinity, outer[name] ?? Infinity, Number(text ?? Infinity));
+    const limit = Math.min(
+      own[name] ?? Infinity,
+      outer[name] ?? Infinity,
+      Number(text ?? Infinity),
+    );
     if (limit < Infinity) budget[name] = limit;
   }
   return budget;
@@ -41,21 +49,28 @@ export function budgetWithin(own: Budget, outer: Budget, headers: Record<string,
 export function restHeaders(budget: Budget, usage: Usage): Record<string, string> {
   const used = { modelCalls: usage.modelCalls, tokens: usage.inputTokens + usage.outputTokens };
   const names = LIMITS.filter((name) => name in budget);
-  return Object.fromEntries(names.map((name) => [HEADERS[name], String(Math.max(0, (budget[name] ?? 0) - used[name]))]));
+  return Object.fromEntries(
+    names.map((name) => [HEADERS[name], String(Math.max(0, (budget[name] ?? 0) - used[name]))]),
+  );
 }
 
 /** The budgets of the ancestors of a subtask, by their depth. */
 export type SharedBudgets = Record<number, Budget>;
 
 export function sharedHeaders(budgets: SharedBudgets): Record<string, string> {
-  const limits = Object.entries(budgets).map(([depth, budget]) => [depth, LIMITS.map((name) => budget[name] ?? null)]);
+  const limits = Object.entries(budgets).map(([depth, budget]) => [
+    depth,
+    LIMITS.map((name) => budget[name] ?? null),
+  ]);
   return { [SHARED_HEADER]: JSON.stringify(Object.fromEntries(limits)) };
 }
 
 /** The inverse of `sharedHeaders`. Throws TaskFailed. */
 export function sharedIn(headers: Record<string, string>): SharedBudgets {
   try {
-    const limits: Record<string, (number | null)[]> = JSON.parse(header(headers, SHARED_HEADER) || "{}");
+    const limits: Record<string, (number | null)[]> = JSON.parse(
+      header(headers, SHARED_HEADER) || "{}",
+    );
     const budgets = Object.entries(limits).map(([depth, [modelCalls, tokens]]) => {
       const budget = { modelCalls: modelCalls ?? undefined, tokens: tokens ?? undefined };
       checkBudget(budget);
@@ -68,14 +83,21 @@ export function sharedIn(headers: Record<string, string>): SharedBudgets {
 }
 
 /** Throws TaskFailed unless the task may call a model once more. `usage` includes this call. */
-export function checkRoom({ modelCalls, tokens }: Budget, usage: Usage, hasResponse: boolean): void {
+export function checkRoom(
+  { modelCalls, tokens }: Budget,
+  usage: Usage,
+  hasResponse: boolean,
+): void {
   if (modelCalls !== undefined && usage.modelCalls > modelCalls) {
     throw new TaskFailed(`the task has used its budget of ${modelCalls} model calls`);
   }
   if (tokens === undefined) return;
   const used = usage.inputTokens + usage.outputTokens;
-  if (used >= tokens) throw new TaskFailed(`the task has used ${used} tokens, and its budget is ${tokens}`);
+  if (used >= tokens)
+    throw new TaskFailed(`the task has used ${used} tokens, and its budget is ${tokens}`);
   if (hasResponse && !used) {
-    throw new TaskFailed("the task has a budget of tokens, but its model reports none: turn on its usage for streams");
+    throw new TaskFailed(
+      "the task has a budget of tokens, but its model reports none: turn on its usage for streams",
+    );
   }
 }

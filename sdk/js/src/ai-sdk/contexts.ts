@@ -28,7 +28,11 @@ export function copyOf<T>(value: T, copies = new Map<unknown, unknown>()): T {
   copies.set(value, copy);
   for (const key of Reflect.ownKeys(value)) {
     const field = Object.getOwnPropertyDescriptor(value, key) as PropertyDescriptor;
-    Object.defineProperty(copy, key, "value" in field ? { ...field, value: copyOf(field.value, copies) } : field);
+    Object.defineProperty(
+      copy,
+      key,
+      "value" in field ? { ...field, value: copyOf(field.value, copies) } : field,
+    );
   }
   return copy;
 }
@@ -36,7 +40,11 @@ export function copyOf<T>(value: T, copies = new Map<unknown, unknown>()): T {
 const warnedOf = new WeakSet<object>();
 
 /** Gives a copy to one run. The program may expect what tools write in its original, so each `owner` warns once. @internal */
-export async function withCopy<T, R>(owner: object, given: T, run: (copy: T) => Promise<R>): Promise<R> {
+export async function withCopy<T, R>(
+  owner: object,
+  given: T,
+  run: (copy: T) => Promise<R>,
+): Promise<R> {
   if (warnedOf.has(owner)) return run(copyOf(given));
   const before = copyOf(given);
   const copy = copyOf(given);
@@ -55,13 +63,24 @@ export async function withCopy<T, R>(owner: object, given: T, run: (copy: T) => 
 }
 
 /** `before` is an earlier copy of `after`. @internal */
-export function changesIn(before: unknown, after: unknown, path: string[] = [], outer: unknown[] = []): Change[] {
+export function changesIn(
+  before: unknown,
+  after: unknown,
+  path: string[] = [],
+  outer: unknown[] = [],
+): Change[] {
   if (Object.is(before, after) || outer.includes(after)) return [];
   if (isContainer(before) && isContainer(after) && Array.isArray(before) === Array.isArray(after)) {
     const keys = new Set([...Object.keys(before), ...Object.getOwnPropertyNames(after)]); // with the length of an array
-    return [...keys].flatMap((key) => changesIn(fieldOf(before, key), fieldOf(after, key), [...path, key], [...outer, after]));
+    return [...keys].flatMap((key) =>
+      changesIn(fieldOf(before, key), fieldOf(after, key), [...path, key], [...outer, after]),
+    );
   }
-  if (isCollection(before) && isCollection(after) && !changesIn([...before], [...after], [], [...outer, after]).length)
+  if (
+    isCollection(before) &&
+    isCollection(after) &&
+    !changesIn([...before], [...after], [], [...outer, after]).length
+  )
     return [];
   return isData(after) ? [{ path, value: after === undefined ? undefined : toStored(after) }] : [];
 }
@@ -103,7 +122,9 @@ function isCollection(value: unknown): value is Collection {
 }
 
 function hasPrototype(value: unknown, prototypes: unknown[]): boolean {
-  return typeof value === "object" && value !== null && prototypes.includes(Object.getPrototypeOf(value));
+  return (
+    typeof value === "object" && value !== null && prototypes.includes(Object.getPrototypeOf(value))
+  );
 }
 
 /** Whether a step can store it. */
@@ -111,5 +132,8 @@ function isData(value: unknown, outer: unknown[] = []): boolean {
   if (outer.includes(value)) return false;
   const members = isCollection(value) ? [...value] : isContainer(value) && Object.values(value);
   if (members) return members.every((each) => isData(each, [...outer, value]));
-  return Object(value) !== value || [Date, URL, Uint8Array, ArrayBuffer].some((kind) => value instanceof kind);
+  return (
+    Object(value) !== value ||
+    [Date, URL, Uint8Array, ArrayBuffer].some((kind) => value instanceof kind)
+  );
 }

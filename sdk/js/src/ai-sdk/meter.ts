@@ -5,7 +5,14 @@ import type { KeyedSteps } from "../keyed-steps.js";
 import type { RunningTask } from "../running-task.js";
 import { type Tokens, type Usage, usageIn } from "../usage.js";
 import type { Fields } from "../wire.js";
-import { type Budget, checkRoom, restHeaders, type SharedBudgets, sharedHeaders, sharedIn } from "./budget.js";
+import {
+  type Budget,
+  checkRoom,
+  restHeaders,
+  type SharedBudgets,
+  sharedHeaders,
+  sharedIn,
+} from "./budget.js";
 import { Queue } from "./queue.js";
 
 const NO_USAGE: Usage = { modelCalls: 0, inputTokens: 0, outputTokens: 0 };
@@ -48,7 +55,10 @@ export class Meter {
   async headersForSubtask(budget: Budget): Promise<Record<string, string>> {
     if (!this.#isLimited(budget)) return {};
     const { ancestors, own } = await this.#claims.run(() => this.#claim(0));
-    return { ...restHeaders(budget, own), ...sharedHeaders({ ...this.#shared, [ancestors.length]: budget }) };
+    return {
+      ...restHeaders(budget, own),
+      ...sharedHeaders({ ...this.#shared, [ancestors.length]: budget }),
+    };
   }
 
   #isLimited(budget: Budget): boolean {
@@ -58,7 +68,8 @@ export class Meter {
   async #check(budget: Budget): Promise<void> {
     const { ancestors, own } = await this.#claim(1);
     try {
-      for (const [depth, used] of ancestors.entries()) checkRoom(this.#shared[depth] ?? {}, used, false);
+      for (const [depth, used] of ancestors.entries())
+        checkRoom(this.#shared[depth] ?? {}, used, false);
       checkRoom(budget, own, this.hasResponse);
     } catch (failure) {
       await this.#claim(0);
@@ -75,7 +86,9 @@ export class Meter {
         this.#learn((await this.steps.usage()) ?? NO_USAGE);
         return { ancestors: [], own: this.#used(more) };
       }
-      const ancestors: Usage[] = reply.usage.map((usage: Fields) => usageIn({ usage }).usage ?? NO_USAGE);
+      const ancestors: Usage[] = reply.usage.map(
+        (usage: Fields) => usageIn({ usage }).usage ?? NO_USAGE,
+      );
       const tree = ancestors.pop() ?? NO_USAGE;
       this.#learn({ ...tree, modelCalls: reply.stored_calls });
       if (this.#earlier.modelCalls === knownCalls)
@@ -86,10 +99,12 @@ export class Meter {
   /** An older broker has no `usage` for it. */
   async #announce(modelCalls: number): Promise<Fields> {
     if (!this.task.id) return {};
-    return this.task.run.link.command("TASK.USAGE", { model_calls: modelCalls }).catch((failure) => {
-      if (hasCode(failure, "UNKNOWN_COMMAND")) return {};
-      throw failure;
-    });
+    return this.task.run.link
+      .command("TASK.USAGE", { model_calls: modelCalls })
+      .catch((failure) => {
+        if (hasCode(failure, "UNKNOWN_COMMAND")) return {};
+        throw failure;
+      });
   }
 
   #used(more: number): Usage {

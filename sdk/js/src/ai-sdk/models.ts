@@ -1,6 +1,12 @@
 /** Makes each call of a model a step. The step reads the stream itself, so the SDK always gets a complete response. */
 
-import { type AssistantContent, gateway, type LanguageModel, type ModelMessage, wrapLanguageModel } from "ai";
+import {
+  type AssistantContent,
+  gateway,
+  type LanguageModel,
+  type ModelMessage,
+  wrapLanguageModel,
+} from "ai";
 import type { AgentRun, ModelReply, ModelRequest } from "./agent-run.js";
 import type { EmitTokens } from "./output.js";
 import { fromStored, toStored } from "./stored-values.js";
@@ -12,12 +18,23 @@ export type Response = Awaited<ReturnType<Model["doGenerate"]>>;
 export type Stream = Awaited<ReturnType<Model["doStream"]>>["stream"];
 type Text = Extract<Response["content"][number], { type: "text" | "reasoning" }>;
 
-const WHOLE_PARTS = ["tool-call", "tool-result", "tool-approval-request", "file", "reasoning-file", "source", "custom"];
+const WHOLE_PARTS = [
+  "tool-call",
+  "tool-result",
+  "tool-approval-request",
+  "file",
+  "reasoning-file",
+  "source",
+  "custom",
+];
 let hasWarned = false;
 
 /** @internal */
 export function stepModel(given: LanguageModel, run: AgentRun): Model {
-  const model = typeof given === "string" ? (globalThis.AI_SDK_DEFAULT_PROVIDER ?? gateway).languageModel(given) : given;
+  const model =
+    typeof given === "string"
+      ? (globalThis.AI_SDK_DEFAULT_PROVIDER ?? gateway).languageModel(given)
+      : given;
   // A stream would bypass a guardrail or a fallback that has only `wrapGenerate`. The models of providers have classes.
   const mayHaveMiddleware = Object.getPrototypeOf(model) === Object.prototype;
   const streams = run.options.stream ?? !mayHaveMiddleware;
@@ -33,8 +50,11 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
       async wrapGenerate({ doGenerate, doStream }) {
         const request: ModelRequest = async (onBilled) => {
           const emit = run.options.stream === false ? () => {} : run.output.response();
-          const response = streams ? await readStream((await doStream()).stream, emit, onBilled) : await doGenerate();
-          for (const part of streams ? [] : response.content) if (isText(part)) emit(part.type, part.text);
+          const response = streams
+            ? await readStream((await doStream()).stream, emit, onBilled)
+            : await doGenerate();
+          for (const part of streams ? [] : response.content)
+            if (isText(part)) emit(part.type, part.text);
           return { ...replyWith(response), messages: () => withToolCalls(response) };
         };
         const response = fromStored<Response>(await run.callModel(model, request));
@@ -93,9 +113,16 @@ export function replyWith({ request: _, response = {}, ...rest }: Response): Mod
 }
 
 /** Throws unless the response is complete. @internal */
-export async function readStream(stream: Stream, emit: EmitTokens, onBilled: Parameters<ModelRequest>[0]): Promise<Response> {
+export async function readStream(
+  stream: Stream,
+  emit: EmitTokens,
+  onBilled: Parameters<ModelRequest>[0],
+): Promise<Response> {
   onBilled({});
-  const whole: Pick<Response, "content" | "warnings"> & Partial<Response> = { content: [], warnings: [] };
+  const whole: Pick<Response, "content" | "warnings"> & Partial<Response> = {
+    content: [],
+    warnings: [],
+  };
   const texts = new Map<string, Text>(); // by type and id
   for await (const part of stream) {
     switch (part.type) {
@@ -105,7 +132,12 @@ export async function readStream(stream: Stream, emit: EmitTokens, onBilled: Par
       case "reasoning-start":
       case "reasoning-delta":
       case "reasoning-end": {
-        const { type, id, delta = "", ...details } = part as { type: string; id: string; delta?: string };
+        const {
+          type,
+          id,
+          delta = "",
+          ...details
+        } = part as { type: string; id: string; delta?: string };
         const kind = type.startsWith("text") ? "text" : "reasoning";
         const known = type.endsWith("start") ? undefined : texts.get(`${kind} ${id}`);
         const text = known ?? ({ type: kind, text: "" } as Text);
@@ -114,7 +146,10 @@ export async function readStream(stream: Stream, emit: EmitTokens, onBilled: Par
           whole.content.push(text);
         }
         text.text += delta;
-        Object.assign(text, Object.fromEntries(Object.entries(details).filter(([, value]) => value !== undefined)));
+        Object.assign(
+          text,
+          Object.fromEntries(Object.entries(details).filter(([, value]) => value !== undefined)),
+        );
         emit(kind, delta);
         break;
       }
@@ -125,13 +160,23 @@ export async function readStream(stream: Stream, emit: EmitTokens, onBilled: Par
         whole.response = part;
         break;
       case "finish":
-        onBilled({ inputTokens: part.usage.inputTokens.total, outputTokens: part.usage.outputTokens.total });
-        Object.assign(whole, { usage: part.usage, finishReason: part.finishReason, providerMetadata: part.providerMetadata });
+        onBilled({
+          inputTokens: part.usage.inputTokens.total,
+          outputTokens: part.usage.outputTokens.total,
+        });
+        Object.assign(whole, {
+          usage: part.usage,
+          finishReason: part.finishReason,
+          providerMetadata: part.providerMetadata,
+        });
         break;
       case "error":
-        throw part.error instanceof Error ? part.error : new Error(`the model has failed: ${JSON.stringify(part.error)}`);
+        throw part.error instanceof Error
+          ? part.error
+          : new Error(`the model has failed: ${JSON.stringify(part.error)}`);
       default:
-        if (WHOLE_PARTS.includes(part.type)) whole.content.push(part as Response["content"][number]);
+        if (WHOLE_PARTS.includes(part.type))
+          whole.content.push(part as Response["content"][number]);
     }
   }
   // Most providers add `finish` to a stream that breaks off, with their default reason.

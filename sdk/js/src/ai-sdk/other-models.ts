@@ -19,10 +19,14 @@ const integration: Telemetry = {
 
 /** @internal */
 export function watchOtherModels(): void {
-  if (!globalThis.AI_SDK_TELEMETRY_INTEGRATIONS?.includes(integration)) registerTelemetry(integration);
+  if (!globalThis.AI_SDK_TELEMETRY_INTEGRATIONS?.includes(integration))
+    registerTelemetry(integration);
 }
 
-function otherCall({ execute, provider = "", modelId = "", instructions, messages }: Call, run: AgentRun): Promise<unknown> {
+function otherCall(
+  { execute, provider = "", modelId = "", instructions, messages }: Call,
+  run: AgentRun,
+): Promise<unknown> {
   const { isInStep } = run; // then nothing is stored, so the caller gets the original, and a stream at once
   return new Promise((resolve, reject) => {
     let original: unknown;
@@ -35,7 +39,9 @@ function otherCall({ execute, provider = "", modelId = "", instructions, message
       const reply = replyWith(await readStream(counted, () => {}, onBilled));
       return { ...reply, value: isInStep ? null : { parts: toStored(await partsOf(passed)) } };
     };
-    const stored = run.callOtherModel({ provider, modelId }, request, () => toStored([modelId, instructions, messages]));
+    const stored = run.callOtherModel({ provider, modelId }, request, () =>
+      toStored([modelId, instructions, messages]),
+    );
     stored.then((value) => (isInStep ? original : resultIn(value))).then(resolve, reject);
   });
 }

@@ -11,7 +11,8 @@ const QUESTION_BYTES_MAX = 44_000; // so much fits into an event, also with a se
 const CUT_CHARS = [Infinity, 16_000, 4000, 1000]; // for the texts in a larger question
 const PREVIEW_CHARS = 4000;
 // Characters that a person does not see.
-const HIDDEN = /[\u007f-\u009f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]/gu;
+const HIDDEN =
+  /[\u007f-\u009f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]/gu;
 
 /** Emits the tokens of one response. @internal */
 export type EmitTokens = (type: "text" | "reasoning", tokens: string) => void;
@@ -46,7 +47,11 @@ export class AgentOutput {
     this.#tool("tool_result", call, { denied: true });
   }
 
-  #tool(type: "tool_call" | "tool_result", { toolName, toolCallId }: ToolCall, fields: object): void {
+  #tool(
+    type: "tool_call" | "tool_result",
+    { toolName, toolCallId }: ToolCall,
+    fields: object,
+  ): void {
     const label = { type, source: this.source, id: toolCallId.slice(0, LABEL_CHARS_MAX) };
     this.task.emit({ name: toolName.slice(0, LABEL_CHARS_MAX), ...fields }, label);
   }
@@ -55,17 +60,28 @@ export class AgentOutput {
 /** If the arguments exceed an event, each of them stays, long texts lose their end, and the question says `cut`. @internal */
 export function questionAbout(verb: "approve" | "call", { toolName, input }: ToolCall): object {
   for (const charsMax of CUT_CHARS) {
-    const json = JSON.stringify(input ?? null, (_, value) => (typeof value === "string" ? cut(value, charsMax) : value));
+    const json = JSON.stringify(input ?? null, (_, value) =>
+      typeof value === "string" ? cut(value, charsMax) : value,
+    );
     const shown = verb === "approve" ? json.replace(HIDDEN, "\ufffd") : json;
     if (sizeBytes(shown) > QUESTION_BYTES_MAX) continue;
-    return { [verb]: toolName, arguments: JSON.parse(shown), ...(charsMax < Infinity && { cut: true }) };
+    return {
+      [verb]: toolName,
+      arguments: JSON.parse(shown),
+      ...(charsMax < Infinity && { cut: true }),
+    };
   }
-  throw new TaskFailed(`the arguments of ${toolName} do not fit into a question of ${QUESTION_BYTES_MAX} bytes`);
+  throw new TaskFailed(
+    `the arguments of ${toolName} do not fit into a question of ${QUESTION_BYTES_MAX} bytes`,
+  );
 }
 
 function preview(value: unknown): unknown {
-  const json = JSON.stringify(value, (_, each) => (typeof each === "bigint" ? String(each) : each)) ?? "null";
-  return sizeBytes(json) <= VALUE_BYTES_MAX ? JSON.parse(json) : cut(typeof value === "string" ? value : json, PREVIEW_CHARS);
+  const json =
+    JSON.stringify(value, (_, each) => (typeof each === "bigint" ? String(each) : each)) ?? "null";
+  return sizeBytes(json) <= VALUE_BYTES_MAX
+    ? JSON.parse(json)
+    : cut(typeof value === "string" ? value : json, PREVIEW_CHARS);
 }
 
 function cut(text: string, charsMax: number): string {

@@ -17,15 +17,24 @@ export function isBilled(failure: unknown): boolean {
 
 /** How long the provider wants to be left alone; 0 if it has not said so. @internal */
 export function retryAfterMs(failure: unknown): number {
-  const headers = new Headers(withCauses(failure).find((each) => each.responseHeaders)?.responseHeaders);
+  const headers = new Headers(
+    withCauses(failure).find((each) => each.responseHeaders)?.responseHeaders,
+  );
   const text = headers.get("retry-after") ?? "";
-  const ofStandard = Number.isNaN(Number(text)) ? Date.parse(text) - Date.now() : Number(text) * 1000;
+  const ofStandard = Number.isNaN(Number(text))
+    ? Date.parse(text) - Date.now()
+    : Number(text) * 1000;
   const delayMs = Number(headers.get("retry-after-ms")) || ofStandard;
   return delayMs > 0 ? Math.min(Math.ceil(delayMs), RETRY_AFTER_MS_MAX) : 0;
 }
 
 function withCauses(failure: unknown): Fields[] {
   const chain: Fields[] = [];
-  for (let each = failure as Fields; each && !chain.includes(each); each = each.lastError ?? each.cause) chain.push(each);
+  for (
+    let each = failure as Fields;
+    each && !chain.includes(each);
+    each = each.lastError ?? each.cause
+  )
+    chain.push(each);
   return chain;
 }

@@ -30,7 +30,10 @@ export interface AgentResult {
 }
 
 /** A function for `work`. The payload is the prompt, and the output is the result. */
-export function agentWorker(agent: AnyAgent, options: AgentOptions = {}): (payload: unknown) => Promise<unknown> {
+export function agentWorker(
+  agent: AnyAgent,
+  options: AgentOptions = {},
+): (payload: unknown) => Promise<unknown> {
   checkArguments(agent, options);
   return (payload) =>
     withCopy(options, { options: options.options }, async (copy) => {
@@ -50,12 +53,18 @@ export async function runAgent(
   if (!task) throw invalidRequest("`runAgent` needs the function of a worker");
   watchOtherModels();
   const run = new AgentRun(task, options, agent.settings);
-  const span = { operation: "invoke_agent", target: agent.id ?? "", attributes: { "gen_ai.agent.name": agent.id } } as const;
+  const span = {
+    operation: "invoke_agent",
+    target: agent.id ?? "",
+    attributes: { "gen_ai.agent.name": agent.id },
+  } as const;
   // The promise of a run that waits never settles, but its span must end.
   const until = options.tracer && task.signal;
   const { toolsContext, runtimeContext } = agent.settings;
   return withCopy(agent, { toolsContext, runtimeContext }, (copy) =>
-    genAiSpan(options.tracer, { ...span, until }, () => runToEnd({ ...agent.settings, ...copy }, prompt, run, options.options)),
+    genAiSpan(options.tracer, { ...span, until }, () =>
+      runToEnd({ ...agent.settings, ...copy }, prompt, run, options.options),
+    ),
   );
 }
 
@@ -84,15 +93,23 @@ async function runToEnd(
       responses.push(...result.responseMessages);
       if (await answerApprovals(result, responses, run)) continue;
       await run.end(responses);
-      return { output: run.handOff ?? outputOf(settings, result), messages: [...earlier, ...responses] };
+      return {
+        output: run.handOff ?? outputOf(settings, result),
+        messages: [...earlier, ...responses],
+      };
     }
   });
 }
 
 /** Those of calls that have reached no `execute`. */
-function emitOtherResults({ content, toolCalls }: Generated["finalStep"], { output }: AgentRun): void {
+function emitOtherResults(
+  { content, toolCalls }: Generated["finalStep"],
+  { output }: AgentRun,
+): void {
   const isOther = ({ toolCallId }: ToolCall) =>
-    toolCalls.some((call) => call.toolCallId === toolCallId && (call.invalid || call.providerExecuted));
+    toolCalls.some(
+      (call) => call.toolCallId === toolCallId && (call.invalid || call.providerExecuted),
+    );
   for (const part of content) {
     if (part.type === "tool-result" && isOther(part)) output.toolResult(part, part.output);
     if (part.type === "tool-error" && isOther(part)) output.toolError(part, part.error);
@@ -128,7 +145,11 @@ function stepSettings(settings: Settings, run: AgentRun): Settings {
 }
 
 /** Ask the caller, and add the answers to the messages. Returns whether there were any. */
-async function answerApprovals(result: Generated, messages: ModelMessage[], run: AgentRun): Promise<boolean> {
+async function answerApprovals(
+  result: Generated,
+  messages: ModelMessage[],
+  run: AgentRun,
+): Promise<boolean> {
   const content = [];
   for (const part of result.finalStep.content) {
     if (part.type !== "tool-approval-request" || part.isAutomatic) continue;
@@ -139,7 +160,13 @@ async function answerApprovals(result: Generated, messages: ModelMessage[], run:
       run.output.toolDenied(part.toolCall);
       await run.keep(part.toolCall, () => ({ type: "execution-denied", reason }));
     }
-    content.push({ type: "tool-approval-response", approvalId: part.approvalId, approved, reason, providerExecuted } as const);
+    content.push({
+      type: "tool-approval-response",
+      approvalId: part.approvalId,
+      approved,
+      reason,
+      providerExecuted,
+    } as const);
   }
   if (!content.length) return false;
   // A call of a tool without `execute` beside them has no result, which the provider would reject.
@@ -169,9 +196,12 @@ function outputOf(settings: Settings, result: Generated): unknown {
 
 function checkArguments(agent: AnyAgent, options: AgentOptions): void {
   const { budget = {}, toolsWithSteps = [], toolsOfCaller = [], ifBusy = "wait" } = options;
-  if (!agent?.settings?.model) throw invalidRequest("the adapter needs a ToolLoopAgent: new ToolLoopAgent({ model, tools })");
-  if (!Array.isArray(toolsWithSteps)) throw invalidRequest('`toolsWithSteps` needs a list of names, such as ["askUser"]');
-  if (!Array.isArray(toolsOfCaller)) throw invalidRequest('`toolsOfCaller` needs a list of names, such as ["locate"]');
+  if (!agent?.settings?.model)
+    throw invalidRequest("the adapter needs a ToolLoopAgent: new ToolLoopAgent({ model, tools })");
+  if (!Array.isArray(toolsWithSteps))
+    throw invalidRequest('`toolsWithSteps` needs a list of names, such as ["askUser"]');
+  if (!Array.isArray(toolsOfCaller))
+    throw invalidRequest('`toolsOfCaller` needs a list of names, such as ["locate"]');
   if (!["wait", "interrupt", "refuse"].includes(ifBusy))
     throw invalidRequest('`ifBusy` must be "wait", "interrupt" or "refuse"');
   checkBudget(budget);
@@ -183,6 +213,8 @@ function promptOf(payload: unknown): string {
     typeof value !== "object" ||
     ([Object, Array].includes(value.constructor as never) && Object.values(value).every(isJson));
   if (!isJson(payload))
-    throw new TaskFailed("this agent accepts text or JSON; for files, write a function that calls `runAgent`");
+    throw new TaskFailed(
+      "this agent accepts text or JSON; for files, write a function that calls `runAgent`",
+    );
   return typeof payload === "string" ? payload : JSON.stringify(payload);
 }

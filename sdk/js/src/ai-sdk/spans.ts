@@ -15,7 +15,11 @@ interface Span {
 
 /** What the adapter needs of `trace.getTracer(...)` from @opentelemetry/api. */
 export interface Tracer {
-  startActiveSpan(name: string, options: { kind: number; attributes: Attributes }, work: (span: Span) => unknown): unknown;
+  startActiveSpan(
+    name: string,
+    options: { kind: number; attributes: Attributes },
+    work: (span: Span) => unknown,
+  ): unknown;
 }
 
 interface SpanOptions {
@@ -34,7 +38,10 @@ export function genAiSpan<T>(
   work: (span?: Span) => Promise<T>,
 ): Promise<T> {
   if (!tracer) return work();
-  const options = { kind: KINDS[operation], attributes: { "gen_ai.operation.name": operation, ...attributes } };
+  const options = {
+    kind: KINDS[operation],
+    attributes: { "gen_ai.operation.name": operation, ...attributes },
+  };
   const traced = async (span: Span) => {
     let isOpen = true;
     const end = () => {

@@ -9,7 +9,8 @@ const NodeBuffer = Reflect.get(globalThis, "Buffer"); // browsers have none
 export function toStored(value: unknown): unknown {
   function replace(this: Record<string, unknown>, name: string, json: unknown): unknown {
     const original = this[name];
-    if (original instanceof Uint8Array) return { [TYPE]: "bytes", text: base64(original), kind: kindOf(original) };
+    if (original instanceof Uint8Array)
+      return { [TYPE]: "bytes", text: base64(original), kind: kindOf(original) };
     if (original instanceof ArrayBuffer)
       return { [TYPE]: "bytes", text: base64(new Uint8Array(original)), kind: "ArrayBuffer" };
     if (original instanceof Date) return { [TYPE]: "date", text: json };

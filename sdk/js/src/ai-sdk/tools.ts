@@ -18,7 +18,11 @@ interface Subtask {
 }
 
 /** A tool that gives a subtask to an agent of mq9, by name, address or Capability. With `handOff`, its result ends the agent. */
-export function agentTool(agent: string | Capability, description: string, { handOff }: { handOff?: boolean } = {}): Tool {
+export function agentTool(
+  agent: string | Capability,
+  description: string,
+  { handOff }: { handOff?: boolean } = {},
+): Tool {
   const tool = {
     description,
     inputSchema: jsonSchema({
@@ -27,7 +31,8 @@ export function agentTool(agent: string | Capability, description: string, { han
       required: ["text"],
       additionalProperties: false,
     }),
-    execute: () => Promise.reject(invalidRequest("an `agentTool` needs `agentWorker` or `runAgent`")),
+    execute: () =>
+      Promise.reject(invalidRequest("an `agentTool` needs `agentWorker` or `runAgent`")),
     [SUBTASK]: { agent, handOff },
   };
   return tool;
@@ -35,15 +40,23 @@ export function agentTool(agent: string | Capability, description: string, { han
 
 /** @internal */
 export function stepTools(tools: ToolSet, run: AgentRun): ToolSet {
-  return Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, stepTool(name, tool, run)]));
+  return Object.fromEntries(
+    Object.entries(tools).map(([name, tool]) => [name, stepTool(name, tool, run)]),
+  );
 }
 
 /** A policy can read what a tool changes later, so its verdicts are steps. `policy` is the setting `toolApproval`. @internal */
 export function stepPolicy<T>(policy: T, run: AgentRun): T {
   if (typeof policy === "function") {
-    return ((options: { toolCall: ToolCall }) => run.verdict(options.toolCall, () => policy(options))) as T;
+    return ((options: { toolCall: ToolCall }) =>
+      run.verdict(options.toolCall, () => policy(options))) as T;
   }
-  return policy && (Object.fromEntries(Object.entries(policy).map(([name, rule]) => [name, stepRule(name, rule, run)])) as T);
+  return (
+    policy &&
+    (Object.fromEntries(
+      Object.entries(policy).map(([name, rule]) => [name, stepRule(name, rule, run)]),
+    ) as T)
+  );
 }
 
 function stepRule(toolName: string, rule: unknown, run: AgentRun): unknown {
@@ -82,7 +95,12 @@ function stepTool(toolName: string, tool: Tool, run: AgentRun): Tool {
   return { ...tool, execute, needsApproval: stepRule(toolName, tool.needsApproval, run) } as Tool;
 }
 
-async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, options: CallOptions, run: AgentRun) {
+async function outputOf(
+  tool: Tool & { [SUBTASK]?: Subtask },
+  call: ToolCall,
+  options: CallOptions,
+  run: AgentRun,
+) {
   const work = () => lastOutput(tool.execute?.(call.input, options as never));
   const kept = async (output: unknown) => {
     await run.keep(call, () => modelOutputOf(tool, call, { output: toStored(output) }));
@@ -103,12 +121,19 @@ async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, op
   })) as Outcome;
   if (!hasRun) applyChanges(options.context, outcome.changes ?? []);
   if (outcome.error === undefined) return fromStored(outcome.output);
-  throw outcome.name === undefined ? outcome.error : Object.assign(new Error(outcome.error), { name: outcome.name });
+  throw outcome.name === undefined
+    ? outcome.error
+    : Object.assign(new Error(outcome.error), { name: outcome.name });
 }
 
 /** What the SDK will show the model of an outcome. */
-async function modelOutputOf(tool: Tool, call: ToolCall, { output: stored, error, name }: Outcome): Promise<ToolOutput> {
-  if (error !== undefined) return { type: "error-text", value: name === undefined ? error : `${name}: ${error}` };
+async function modelOutputOf(
+  tool: Tool,
+  call: ToolCall,
+  { output: stored, error, name }: Outcome,
+): Promise<ToolOutput> {
+  if (error !== undefined)
+    return { type: "error-text", value: name === undefined ? error : `${name}: ${error}` };
   const output = fromStored(stored);
   if (tool.toModelOutput) return tool.toModelOutput({ ...call, output });
   if (typeof output === "string") return { type: "text", value: output };
@@ -124,14 +149,18 @@ async function outcomeOf(toolName: string, work: () => Promise<unknown>): Promis
     const { name, message } = failure;
     if (!isForWorker(failure)) return { error: message, name };
     if (!message.includes("cannot be inside a step")) throw failure;
-    throw new TaskFailed(`the tool ${toolName} waits: pass toolsWithSteps: ["${toolName}"] to the adapter`);
+    throw new TaskFailed(
+      `the tool ${toolName} waits: pass toolsWithSteps: ["${toolName}"] to the adapter`,
+    );
   }
 }
 
 /** As the SDK shows it to the model. Database clients often throw plain objects. */
 function textOf(thrown: unknown): string {
   try {
-    return typeof thrown === "string" ? thrown : (JSON.stringify(thrown ?? undefined) ?? "unknown error");
+    return typeof thrown === "string"
+      ? thrown
+      : (JSON.stringify(thrown ?? undefined) ?? "unknown error");
   } catch {
     return String(thrown);
   }
@@ -146,7 +175,11 @@ async function lastOutput(result: unknown): Promise<unknown> {
 }
 
 /** A model also gets the failure of the subtask as text, but a hand-off fails the task. */
-async function askAgent({ agent, handOff }: Subtask, call: ToolCall, run: AgentRun): Promise<string> {
+async function askAgent(
+  { agent, handOff }: Subtask,
+  call: ToolCall,
+  run: AgentRun,
+): Promise<string> {
   const { text } = Object(call.input);
   if (typeof text !== "string") throw new Error("the tool needs `text`");
   try {

@@ -20,7 +20,16 @@ const CALL_OF_ROW: Partial<Record<StepKind, CallKind>> = {
   cleanup: "cleanup",
 };
 const DEFAULTS: Partial<Record<JournalEvent["is"], Fields>> = {
-  call: { place: 0, after: 0, cause: 0, shape: "", hint: "", late_ms: 0, main: false, optional: false },
+  call: {
+    place: 0,
+    after: 0,
+    cause: 0,
+    shape: "",
+    hint: "",
+    late_ms: 0,
+    main: false,
+    optional: false,
+  },
   end: { error: false, final: false },
   drop: { after: 0, late_ms: 0 },
   void: { final: false },
@@ -97,7 +106,9 @@ export function newRow(
 }
 
 export function withoutDefaults(event: JournalEvent): Fields {
-  return Object.fromEntries(Object.entries(event).filter(([name, value]) => value !== DEFAULTS[event.is]?.[name]));
+  return Object.fromEntries(
+    Object.entries(event).filter(([name, value]) => value !== DEFAULTS[event.is]?.[name]),
+  );
 }
 
 function withDefaults(event: Fields): JournalEvent {
@@ -216,7 +227,17 @@ export class Journal {
     const identity = `${kind} ${key} ${isSaved} ${name}`;
     let record = this.#openByKey.get(identity);
     if (!record) {
-      record = this.#newRecord(withDefaults({ is: "call", id: number, kind, name, key, place, after: number - 1 }) as Began);
+      record = this.#newRecord(
+        withDefaults({
+          is: "call",
+          id: number,
+          kind,
+          name,
+          key,
+          place,
+          after: number - 1,
+        }) as Began,
+      );
       record.isByName = true;
       record.isSaved = isSaved;
       this.#openByKey.set(identity, record);
@@ -224,7 +245,9 @@ export class Journal {
     record.rows.push(row);
     this.last = Math.max(this.last, number);
     const isError = row.kind === "failure" ? row.ref === LAST_TRY : Boolean(row.error);
-    const isOutcome = isError ? number > this.retriedAt : !["failure", "wait", "sleep"].includes(row.kind);
+    const isOutcome = isError
+      ? number > this.retriedAt
+      : !["failure", "wait", "sleep"].includes(row.kind);
     if (!isOutcome) return;
     record.ended = { is: "end", id: record.began.id, at: number, error: isError, final: isError };
     this.#openByKey.delete(identity);

@@ -6,7 +6,14 @@
  */
 
 import type { Fields } from "../wire.js";
-import { type Dropped, Journal, type JournalEvent, Recorded, type Row, withoutDefaults } from "./journal.js";
+import {
+  type Dropped,
+  Journal,
+  type JournalEvent,
+  Recorded,
+  type Row,
+  withoutDefaults,
+} from "./journal.js";
 import { type Call, Matcher, Mismatch, RecordQueue } from "./matching.js";
 
 const FIRST_STALL_MS = 1000; // for code outside steps that was quick in the first run
@@ -77,18 +84,21 @@ export class Replay {
   }
 
   #onTwins({ record }: Call, second: Call): void {
-    if (record && record.began.id <= this.journal.last && !record.isByName) throw new Mismatch("ambiguous", record, second);
+    if (record && record.began.id <= this.journal.last && !record.isByName)
+      throw new Mismatch("ambiguous", record, second);
     this.#warn(new Mismatch("ambiguous", undefined, second));
   }
 
   /** The function cancels an open call. `lateMs` is not 0 if no outcome has caused this: the age of the run. */
   drop(call: Call, lateMs = 0): void {
-    for (const calls of [this.open, this.#held, this.#unstarted, this.#undropped]) calls.delete(call);
+    for (const calls of [this.open, this.#held, this.#unstarted, this.#undropped])
+      calls.delete(call);
     const { record } = call;
     if (!record) return;
     this.#errors.set(call, this.#calls.length);
     if (record.dropped) return;
-    if (record.isRequired && record.ended && record.ended.at <= this.#lastAfter) throw new Mismatch("canceled", record, call);
+    if (record.isRequired && record.ended && record.ended.at <= this.#lastAfter)
+      throw new Mismatch("canceled", record, call);
     record.dropped = { is: "drop", id: record.began.id, after: this.position, late_ms: lateMs };
     this.#events.push(record.dropped);
   }
@@ -107,8 +117,11 @@ export class Replay {
   /** Whether an earlier run has come further. */
   isBehind(): boolean {
     if (this.position > this.journal.last) return false;
-    const isToCome = (each: Recorded) => !each.isClaimed && !(each.isSaved && this.matcher.hasReadSnapshot);
-    return Boolean(this.journal.records.findLast((each) => each.began.after >= this.position && isToCome(each)));
+    const isToCome = (each: Recorded) =>
+      !each.isClaimed && !(each.isSaved && this.matcher.hasReadSnapshot);
+    return Boolean(
+      this.journal.records.findLast((each) => each.began.after >= this.position && isToCome(each)),
+    );
   }
 
   /** A framework continues from its own checkpoint, and skips calls. */
@@ -177,14 +190,21 @@ export class Replay {
 
   /** If there is nothing to execute or deliver: the silence after which the client calls `stall`. Undefined: never. */
   patienceMs(): number | undefined {
-    const isStuck = this.#held.size || this.#unstarted.size || this.#undropped.size || (this.#nextOutcome() && this.missing());
-    return isStuck ? (this.#hasStalled ? NEXT_STALL_MS : FIRST_STALL_MS) + 2 * this.lateMs() : undefined;
+    const isStuck =
+      this.#held.size ||
+      this.#unstarted.size ||
+      this.#undropped.size ||
+      (this.#nextOutcome() && this.missing());
+    return isStuck
+      ? (this.#hasStalled ? NEXT_STALL_MS : FIRST_STALL_MS) + 2 * this.lateMs()
+      : undefined;
   }
 
   /** How long the first run has needed for the calls and cancellations that are due. */
   lateMs(): number {
     let lateMs = 0;
-    for (const each of this.#undropped.values()) if (each.after <= this.position) lateMs = Math.max(lateMs, each.late_ms);
+    for (const each of this.#undropped.values())
+      if (each.after <= this.position) lateMs = Math.max(lateMs, each.late_ms);
     for (const { began } of this.#expected) {
       if (began.after > this.position) break;
       lateMs = Math.max(lateMs, began.late_ms);
@@ -208,7 +228,8 @@ export class Replay {
       this.matcher.onNew(call);
       this.#begin(call);
     }
-    if (this.#undropped.size && !hasSkipped) throw new Mismatch("canceled", firstOf(this.#undropped.keys())?.record);
+    if (this.#undropped.size && !hasSkipped)
+      throw new Mismatch("canceled", firstOf(this.#undropped.keys())?.record);
   }
 
   /** The first call that the function must still make. */
@@ -217,7 +238,10 @@ export class Replay {
   }
 
   #addOutcome(at: number, call: Call): void {
-    this.#outcomes.splice(this.#outcomes.findLastIndex((each) => each.at < at) + 1, 0, { at, call });
+    this.#outcomes.splice(this.#outcomes.findLastIndex((each) => each.at < at) + 1, 0, {
+      at,
+      call,
+    });
   }
 
   #nextOutcome(): { at: number; call: Call } | undefined {
@@ -228,21 +252,30 @@ export class Replay {
   /** Whether a call or a cancellation that has preceded this outcome is missing. */
   #isBlocked(position: number): boolean {
     if (position <= this.journal.lastSaved) return false;
-    return [this.missing()?.began, ...this.#undropped.values()].some((each) => each && each.after < position);
+    return [this.missing()?.began, ...this.#undropped.values()].some(
+      (each) => each && each.after < position,
+    );
   }
 
   #claimSimilar(hidden?: boolean): boolean {
     const count = this.#held.size;
     for (const call of this.#held) this.#claim(call, this.matcher.sameInput(call, hidden));
     if (this.#held.size < count) return true;
-    for (const call of this.#held) this.#claim(call, this.matcher.similar(call, this.#held, this.position, hidden));
+    for (const call of this.#held)
+      this.#claim(call, this.matcher.similar(call, this.#held, this.position, hidden));
     return this.#held.size < count;
   }
 
   #skipExpected(position: number): boolean {
     const first = this.missing();
     if (!first || first.began.after >= position) return false;
-    this.#warn(new Mismatch(this.#held.size ? "added" : "missing", first, firstOf(this.#held) ?? firstOf(this.open)));
+    this.#warn(
+      new Mismatch(
+        this.#held.size ? "added" : "missing",
+        first,
+        firstOf(this.#held) ?? firstOf(this.open),
+      ),
+    );
     for (const record of this.#expected) {
       if (record.began.after >= position) break;
       record.isRequired = false;
@@ -259,7 +292,8 @@ export class Replay {
     this.matcher.claim(record);
     this.#held.delete(call);
     call.record = record;
-    if (record.dropped && !(record.isByName || record.began.optional)) this.#undropped.set(call, record.dropped);
+    if (record.dropped && !(record.isByName || record.began.optional))
+      this.#undropped.set(call, record.dropped);
     else if (record.ended) this.#addOutcome(record.ended.at, call);
     else this.#unstarted.add(call);
   }
@@ -268,7 +302,13 @@ export class Replay {
     this.matcher.makeUnique(call);
     const { kind, name, key, place, cause, shape, hint, main, optional } = call;
     const described = { kind, name, key, place, cause, shape, hint, main, optional };
-    call.record = new Recorded({ is: "call", id: ++this.#last, after: this.position, late_ms: call.lateMs, ...described });
+    call.record = new Recorded({
+      is: "call",
+      id: ++this.#last,
+      after: this.position,
+      late_ms: call.lateMs,
+      ...described,
+    });
     call.record.isClaimed = true;
     this.#events.push(call.record.began);
     this.#held.delete(call);
@@ -285,15 +325,19 @@ export class Replay {
   /** Before a snapshot: the next row has what must outlast the earlier ones. */
   mark(): void {
     this.#events.push({ is: "mark", last: this.#last, version: this.version });
-    for (const [name, isNew] of this.#patches) if (isNew) this.#events.push({ is: "patch", name, after: 0 });
+    for (const [name, isNew] of this.#patches)
+      if (isNew) this.#events.push({ is: "patch", name, after: 0 });
   }
 
   /** Directly after that row is made: continue like a run that starts from the snapshot. */
   saved(): void {
     // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
-    const ahead = this.matcher.hasReadSnapshot ? [] : this.journal.records.filter((each) => !each.isClaimed);
+    const ahead = this.matcher.hasReadSnapshot
+      ? []
+      : this.journal.records.filter((each) => !each.isClaimed);
     this.journal = new Journal([]);
-    for (const record of ahead) this.journal.records.push(Object.assign(record, { isSaved: true, isRequired: false }));
+    for (const record of ahead)
+      this.journal.records.push(Object.assign(record, { isSaved: true, isRequired: false }));
     this.journal.lastSaved = this.#last;
     this.matcher = new Matcher(this.journal);
     for (const [name, isNew] of this.#patches) if (!isNew) this.#patches.delete(name);
@@ -317,7 +361,9 @@ export class Replay {
 
   /** A step that only an error has caused, such as a refund, although the failed call has run again. */
   #lostReaction(): Recorded | undefined {
-    const lost = this.journal.records.filter((each) => each.isAfterVoid && !each.isClaimed && !each.isSaved);
+    const lost = this.journal.records.filter(
+      (each) => each.isAfterVoid && !each.isClaimed && !each.isSaved,
+    );
     return lost.find(({ began, ended }) => began.kind === "step" && ended && !began.optional);
   }
 
@@ -328,7 +374,9 @@ export class Replay {
     const unhandled = failed.filter((call) => !this.#isHandled(call, causes));
     // An error cancels the other branches of its group. If it runs again, so do they.
     const first = unhandled.find(hasError)?.record?.ended?.at ?? this.#last + 1;
-    const canceled = failed.filter(({ record }) => record?.dropped && record.dropped.after >= first);
+    const canceled = failed.filter(
+      ({ record }) => record?.dropped && record.dropped.after >= first,
+    );
     const again = [...new Set([...unhandled, ...canceled, ...[...this.open].filter(hasError)])];
     for (const { began, dropped, ended } of again.map(recordOf)) {
       this.#events.push({ is: "void", id: began.id, final: Boolean(!dropped && ended?.final) });
@@ -339,7 +387,9 @@ export class Replay {
   #isHandled(call: Call, causes: Call[]): boolean {
     const callsBefore = this.#errors.get(call) as number;
     if (causes.length && !causes.includes(call)) return callsBefore < this.#calls.length;
-    const reactions = this.#calls.slice(callsBefore).filter((each) => each.joins || each.follows === call);
+    const reactions = this.#calls
+      .slice(callsBefore)
+      .filter((each) => each.joins || each.follows === call);
     return reactions.some((each) => this.#delivered.has(each) || !causes.length);
   }
 }

@@ -4,7 +4,16 @@ import type { CallKind, Journal, Recorded } from "./journal.js";
 
 /** How a replay can differ from the journal. */
 export type MismatchCode =
-  "added" | "missing" | "changed" | "ambiguous" | "taken" | "canceled" | "patch" | "raised" | "loser" | "timing";
+  | "added"
+  | "missing"
+  | "changed"
+  | "ambiguous"
+  | "taken"
+  | "canceled"
+  | "patch"
+  | "raised"
+  | "loser"
+  | "timing";
 
 interface Topic {
   kind: CallKind;
@@ -76,7 +85,8 @@ export class RecordQueue {
   ) {}
 
   first(): Recorded | undefined {
-    while (this.#head < this.records.length && !this.counts(this.records[this.#head] as Recorded)) this.#head++;
+    while (this.#head < this.records.length && !this.counts(this.records[this.#head] as Recorded))
+      this.#head++;
     return this.records[this.#head];
   }
 
@@ -117,7 +127,8 @@ export class Matcher {
   /** A new call must not get the idempotency key of a recorded one. */
   makeUnique(call: Call): void {
     while (!call.keyed && this.#used.has(at("key", call, call.key))) call.key = this.#nextKey(call);
-    while (call.placed && this.#used.has(at("place", call, call.place))) call.place = this.#next(at("name", call));
+    while (call.placed && this.#used.has(at("place", call, call.place)))
+      call.place = this.#next(at("name", call));
   }
 
   reserve({ began }: Recorded): void {
@@ -152,8 +163,16 @@ export class Matcher {
   #keysOf({ began, input, isSaved, isByName }: Recorded): string[] {
     if (isSaved) return [at("saved", began, input), at("saved", began, input, began.cause)];
     if (isByName || began.key === input)
-      return [at("key", began, began.key), ...(began.place ? [at("place", began, began.place)] : [])];
-    return [this.identity(began, input), this.identity(began, input, began.hint), at("input", began, input), at("name", began)];
+      return [
+        at("key", began, began.key),
+        ...(began.place ? [at("place", began, began.place)] : []),
+      ];
+    return [
+      this.identity(began, input),
+      this.identity(began, input, began.hint),
+      at("input", began, input),
+      at("name", began),
+    ];
   }
 
   buildIndex(): void {
@@ -189,7 +208,10 @@ export class Matcher {
 
   /** The records that calls with this explicit key would get. */
   keyed({ input = "", ...topic }: CallFields): Recorded[] {
-    return [...(this.#usesSaved ? this.#all(at("saved", topic, input)) : []), ...this.#all(at("key", topic, input))];
+    return [
+      ...(this.#usesSaved ? this.#all(at("saved", topic, input)) : []),
+      ...this.#all(at("key", topic, input)),
+    ];
   }
 
   /** The record that belongs to a call without doubt. Throws Mismatch if another call has taken it. */
@@ -199,7 +221,8 @@ export class Matcher {
     const hinted = this.identity(call, input, call.hint);
     let record: Recorded | undefined;
     if (this.#usesSaved) {
-      record = this.#first(at("saved", call, input, call.cause)) ?? this.#first(at("saved", call, input));
+      record =
+        this.#first(at("saved", call, input, call.cause)) ?? this.#first(at("saved", call, input));
     }
     record ??= this.#first(at("key", call, call.key)) ?? this.#first(at("key", call, `${input}.0`));
     record ??= this.#first(hinted);
@@ -211,7 +234,9 @@ export class Matcher {
 
   /** Whether `similar` could find a record. */
   hasRivals(call: Call): boolean {
-    return Boolean(this.#atPlace(call) ?? this.#first(at("input", call, call.input)) ?? this.#namesake(call));
+    return Boolean(
+      this.#atPlace(call) ?? this.#first(at("input", call, call.input)) ?? this.#namesake(call),
+    );
   }
 
   #atPlace(call: Call): Recorded | undefined {
@@ -231,7 +256,8 @@ export class Matcher {
     const caused = this.#first(this.identity(call, call.input));
     if (caused) return this.#guess(caused);
     const [first, second] = hinted.length ? hinted : equal;
-    if (first && second && call.kind !== "sleep" && areConcurrent(first, second)) throw new Mismatch("ambiguous", first, call);
+    if (first && second && call.kind !== "sleep" && areConcurrent(first, second))
+      throw new Mismatch("ambiguous", first, call);
     return first && this.#guess(first);
   }
 
@@ -248,23 +274,37 @@ export class Matcher {
   }
 
   /** The only record that a call with a changed input can be. Throws Mismatch if there are several. */
-  similar(call: Call, held: Iterable<Call>, position: number, hidden?: boolean): Recorded | undefined {
+  similar(
+    call: Call,
+    held: Iterable<Call>,
+    position: number,
+    hidden?: boolean,
+  ): Recorded | undefined {
     const placed = this.#atPlace(call);
     if (placed || call.exact || call.keyed) return placed;
     const hasCause = (other: { cause: number }) => this.#cause(other) === this.#cause(call);
-    const due = [...this.#all(at("name", call))].filter(({ began, input }) => began.after <= position && input !== call.input);
+    const due = [...this.#all(at("name", call))].filter(
+      ({ began, input }) => began.after <= position && input !== call.input,
+    );
     const caused = due.filter(({ began }) => hasCause(began));
-    const namesakes = [...held].filter(({ kind, name }) => kind === call.kind && name === call.name);
-    const [records, peers] = caused.length ? [caused, namesakes.filter(hasCause)] : [due, namesakes];
+    const namesakes = [...held].filter(
+      ({ kind, name }) => kind === call.kind && name === call.name,
+    );
+    const [records, peers] = caused.length
+      ? [caused, namesakes.filter(hasCause)]
+      : [due, namesakes];
     if (!records.length || this.#isOtherItem(call, records, hidden)) return undefined;
-    const keepsOrder = call.kind !== "step" && !this.journal.isTimed && peers.length === records.length;
-    if (records.length + peers.length > 2 && !keepsOrder) throw new Mismatch("ambiguous", records[0], call);
+    const keepsOrder =
+      call.kind !== "step" && !this.journal.isTimed && peers.length === records.length;
+    if (records.length + peers.length > 2 && !keepsOrder)
+      throw new Mismatch("ambiguous", records[0], call);
     return records[0];
   }
 
   /** Whether a semaphore may have admitted another branch than in the first run. */
   #isOtherItem(call: Call, records: Recorded[], hidden?: boolean): boolean {
-    if (!this.journal.isTimed || records.every(({ began }) => began.shape !== call.shape)) return false;
+    if (!this.journal.isTimed || records.every(({ began }) => began.shape !== call.shape))
+      return false;
     const isRepeated = this.#free.get(at("name", call))?.records.length !== 1;
     return hidden || (call.kind === "step" && (hidden === undefined || isRepeated));
   }
@@ -294,7 +334,8 @@ function areConcurrent(first: Recorded, second: Recorded): boolean {
 
 /** Whether a call can belong to a saved record. If a newer one has the same name, the function is a loop, and skips those. */
 function mayStartFromTop(records: Recorded[]): boolean {
-  const topic = ({ began, input }: Recorded) => `${began.kind === "answer" && !began.place ? input : ""} ${began.name}`;
+  const topic = ({ began, input }: Recorded) =>
+    `${began.kind === "answer" && !began.place ? input : ""} ${began.name}`;
   const saved = new Set(records.filter((each) => each.isSaved).map(topic));
   const newer = records.filter((each) => !each.isSaved);
   return newer.length > 0 && !newer.some((each) => saved.has(topic(each)));

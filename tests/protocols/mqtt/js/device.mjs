@@ -23,7 +23,9 @@ async function connect(name, options = {}) {
     for (let done = 0; done < count; done++) {
       const [topic, payload, { qos, retain }] = (await messages.next()).value;
       const text = payload.length > 100 ? `${payload.length} bytes` : payload;
-      console.log(`${topic.replace(prefix, "PREFIX")} ${text} qos=${qos}${retain ? " retained" : ""}`);
+      console.log(
+        `${topic.replace(prefix, "PREFIX")} ${text} qos=${qos}${retain ? " retained" : ""}`,
+      );
     }
   }
   return [client, print];
@@ -41,7 +43,10 @@ await app.publishAsync(`${prefix}/live/large`, Buffer.alloc(300_000), { qos: 1 }
 await print(1);
 
 const persistent = { clean: false, properties: { sessionExpiryInterval: 3600 } };
-const [device] = await connect("device", { ...persistent, will: { topic: `${prefix}/live/will`, payload: "gone", qos: 1 } });
+const [device] = await connect("device", {
+  ...persistent,
+  will: { topic: `${prefix}/live/will`, payload: "gone", qos: 1 },
+});
 await device.subscribeAsync([`${prefix}/queued`, `$mq9/${prefix}/#`], { qos: 1 });
 device.stream.destroy();
 await print(1);

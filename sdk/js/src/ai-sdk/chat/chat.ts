@@ -1,6 +1,11 @@
 /** One chat on the server: each user message is a task in its session. The page never gets an address or the id of a task. */
 
-import { createUIMessageStream, readUIMessageStream, type UIMessage, type UIMessageChunk } from "ai";
+import {
+  createUIMessageStream,
+  readUIMessageStream,
+  type UIMessage,
+  type UIMessageChunk,
+} from "ai";
 import type { Client } from "../../client.js";
 import { invalidRequest, NotFound, TaskChanged, TaskEnded, TaskFailed } from "../../errors.js";
 import { hash } from "../../history.js";
@@ -31,9 +36,15 @@ export class Chat {
     if (known) return this.client.task(known.task);
     for (const { task } of turns.filter(isOpen)) {
       const nodes = await this.client.task(task).tree().catch(unless(NotFound));
-      if (nodes?.some((node) => node.question)) await cancel(this.client.task(task), "the user has sent another message");
+      if (nodes?.some((node) => node.question))
+        await cancel(this.client.task(task), "the user has sent another message");
     }
-    const options = { session: this.session, context: CONTEXT_BYTES, tags: [TURN], headers: { [TURN]: turn } };
+    const options = {
+      session: this.session,
+      context: CONTEXT_BYTES,
+      tags: [TURN],
+      headers: { [TURN]: turn },
+    };
     return this.client.submit(this.agent, payload, { ...options, msgId: this.#msgId(turn) });
   }
 
@@ -41,7 +52,8 @@ export class Chat {
   async retry(turn: string, payload: Payload): Promise<void> {
     const task = await this.send(turn, payload);
     const { state, hasEnded } = await task.status();
-    if (state === "completed") throw invalidRequest("a completed reply cannot be regenerated: send a new message");
+    if (state === "completed")
+      throw invalidRequest("a completed reply cannot be regenerated: send a new message");
     if (hasEnded) await task.retry().catch(unless(TaskChanged));
   }
 
@@ -63,7 +75,11 @@ export class Chat {
     const turns = await this.#shownTurns();
     const messages: UIMessage[] = [];
     while (turns.length) {
-      messages.push(...(await Promise.all(turns.splice(0, READS_AT_ONCE).map((turn) => this.#messagesOf(turn)))).flat());
+      messages.push(
+        ...(
+          await Promise.all(turns.splice(0, READS_AT_ONCE).map((turn) => this.#messagesOf(turn)))
+        ).flat(),
+      );
     }
     return messages;
   }
@@ -82,13 +98,17 @@ export class Chat {
     const reply = new Reply(turn.id);
     const chunks: UIMessageChunk[] = [];
     try {
-      for await (const chunk of outputOf(this.client.task(turn.task), reply, {})) chunks.push(chunk);
+      for await (const chunk of outputOf(this.client.task(turn.task), reply, {}))
+        chunks.push(chunk);
     } catch (failure) {
       if (!(failure instanceof TaskFailed || failure instanceof NotFound)) throw failure;
       chunks.push(...reply.complete(turn.result)); // the session outlives its tasks
     }
     const parts = await partsOf([...chunks, ...reply.close()]);
-    return [user, { id: REPLY + turn.id, role: "assistant", parts, metadata: { state: turn.state } }];
+    return [
+      user,
+      { id: REPLY + turn.id, role: "assistant", parts, metadata: { state: turn.state } },
+    ];
   }
 
   /** A page chooses the id of its turn, so it must not reach the tasks of another session. */
@@ -114,12 +134,18 @@ export async function* follow(
   try {
     const state = yield* outputOf(task, reply, options);
     yield* reply.close();
-    yield { type: "finish", finishReason: state === "completed" ? "stop" : "tool-calls", messageMetadata: { state } };
+    yield {
+      type: "finish",
+      finishReason: state === "completed" ? "stop" : "tool-calls",
+      messageMetadata: { state },
+    };
   } catch (failure) {
     if (!(failure instanceof TaskFailed)) throw failure;
     yield* reply.close();
     yield { type: "message-metadata", messageMetadata: { state: failure.state } };
-    yield failure.state === "canceled" ? { type: "abort" } : { type: "error", errorText: options.onError(failure) };
+    yield failure.state === "canceled"
+      ? { type: "abort" }
+      : { type: "error", errorText: options.onError(failure) };
   }
 }
 
@@ -150,7 +176,8 @@ async function* outputOf(task: Task, reply: Reply, following: Following) {
 async function partsOf(chunks: UIMessageChunk[]): Promise<UIMessage["parts"]> {
   const stream = createUIMessageStream({ execute: ({ writer }) => chunks.forEach(writer.write) });
   let parts: UIMessage["parts"] = [];
-  for await (const message of readUIMessageStream({ stream, terminateOnError: true })) parts = message.parts;
+  for await (const message of readUIMessageStream({ stream, terminateOnError: true }))
+    parts = message.parts;
   return parts;
 }
 

@@ -45,40 +45,65 @@ export function chatHandler(given: ChatHandlerOptions): (request: Request) => Pr
       const body = await bodyOf(request);
       const session = await options.session(request, body.id);
       if (!session) return new Response("This chat is not available.", { status: 403 });
-      const reply = await serve(new Chat(options.client, String(options.agent), String(session)), body, request, options);
+      const reply = await serve(
+        new Chat(options.client, String(options.agent), String(session)),
+        body,
+        request,
+        options,
+      );
       if (reply instanceof Response) return reply;
-      return new Response(encodeJson(reply ?? null, "reply"), { headers: { "Content-Type": "application/json" } });
+      return new Response(encodeJson(reply ?? null, "reply"), {
+        headers: { "Content-Type": "application/json" },
+      });
     } catch (failure) {
       if (isError(failure, "INVALID_REQUEST")) return new Response(failure.text, { status: 400 });
-      if (isError(failure, "TASK_NOT_FOUND")) return new Response("This chat has no such turn.", { status: 404 });
-      return new Response(options.onError(failure), { status: failure instanceof UnavailableError ? 503 : 500 });
+      if (isError(failure, "TASK_NOT_FOUND"))
+        return new Response("This chat has no such turn.", { status: 404 });
+      return new Response(options.onError(failure), {
+        status: failure instanceof UnavailableError ? 503 : 500,
+      });
     }
   };
 }
 
 /** A form of another site cannot send this content type. */
 async function bodyOf(request: Request): Promise<ChatRequest & { id: string }> {
-  const isJson = request.method === "POST" && request.headers.get("Content-Type")?.toLowerCase().startsWith("application/json");
+  const isJson =
+    request.method === "POST" &&
+    request.headers.get("Content-Type")?.toLowerCase().startsWith("application/json");
   const body = isJson ? await request.json().catch(() => null) : null;
-  if (typeof body?.id !== "string") throw invalidRequest("a chat needs a POST with JSON from Mq9ChatTransport");
+  if (typeof body?.id !== "string")
+    throw invalidRequest("a chat needs a POST with JSON from Mq9ChatTransport");
   return body;
 }
 
-async function serve(chat: Chat, body: ChatRequest, request: Request, { input, onError }: Options): Promise<unknown> {
+async function serve(
+  chat: Chat,
+  body: ChatRequest,
+  request: Request,
+  { input, onError }: Options,
+): Promise<unknown> {
   switch (body.action) {
     case "send":
     case "retry": {
       const { message } = body;
-      if (message?.role !== "user" || !Array.isArray(message.parts)) throw invalidRequest("`message` must be a user message");
+      if (message?.role !== "user" || !Array.isArray(message.parts))
+        throw invalidRequest("`message` must be a user message");
       await chat[body.action](turnId(message.id), await input(message, request));
       return null;
     }
     case "answer":
-      if (!body.question || typeof body.question !== "string") throw invalidRequest("an answer needs its `question`");
-      return (await chat.task(turnId(body.turn))).answer((body.answer ?? null) as Payload, { question: body.question });
+      if (!body.question || typeof body.question !== "string")
+        throw invalidRequest("an answer needs its `question`");
+      return (await chat.task(turnId(body.turn))).answer((body.answer ?? null) as Payload, {
+        question: body.question,
+      });
     case "follow": {
       const task = await chat.task(turnId(body.turn));
-      return eventStream((signal) => follow(task, body.turn, { answered: body.answered, signal, onError }), onError);
+      return eventStream(
+        (signal) => follow(task, body.turn, { answered: body.answered, signal, onError }),
+        onError,
+      );
     }
     case "stop":
       return chat.stop(turnId(body.turn));
@@ -87,7 +112,9 @@ async function serve(chat: Chat, body: ChatRequest, request: Request, { input, o
     case "history":
       return chat.history();
     default:
-      throw invalidRequest("the page must use Mq9ChatTransport: useChat({ transport: new Mq9ChatTransport() })");
+      throw invalidRequest(
+        "the page must use Mq9ChatTransport: useChat({ transport: new Mq9ChatTransport() })",
+      );
   }
 }
 
@@ -99,16 +126,23 @@ function turnId(id: unknown): string {
 function textOf({ parts }: UIMessage): string {
   const texts = parts.map((part) => (part?.type === "text" ? part.text : undefined));
   if (texts.length && texts.every((text) => typeof text === "string")) return texts.join("\n");
-  throw invalidRequest("this chat accepts only text; for files, `chatHandler` needs the option `input`");
+  throw invalidRequest(
+    "this chat accepts only text; for files, `chatHandler` needs the option `input`",
+  );
 }
 
 /** A page that disconnects ends only its stream, and not the task. */
-function eventStream(open: (signal: AbortSignal) => AsyncIterator<UIMessageChunk>, onError: Options["onError"]): Response {
+function eventStream(
+  open: (signal: AbortSignal) => AsyncIterator<UIMessageChunk>,
+  onError: Options["onError"],
+): Response {
   const closing = new AbortController();
   const chunks = open(closing.signal);
   const onFailure = (failure: unknown): IteratorResult<UIMessageChunk> => {
     const mayReconnect = closing.signal.aborted || failure instanceof UnavailableError;
-    return mayReconnect ? { done: true, value: null } : { value: { type: "error", errorText: onError(failure) } };
+    return mayReconnect
+      ? { done: true, value: null }
+      : { value: { type: "error", errorText: onError(failure) } };
   };
   const encoder = new TextEncoder();
   let heartbeat: ReturnType<typeof setInterval> | undefined;

@@ -54,7 +54,14 @@ export class Reply {
     this.#calls.delete(key);
     const toolCallId = call?.toolCallId ?? `${this.id}-${question.id}`;
     const toolMetadata = { question: question.id };
-    yield { type: "tool-input-available", toolCallId, toolName, input, providerExecuted: isApproval, toolMetadata };
+    yield {
+      type: "tool-input-available",
+      toolCallId,
+      toolName,
+      input,
+      providerExecuted: isApproval,
+      toolMetadata,
+    };
     if (isApproval) yield { type: "tool-approval-request", toolCallId, approvalId: toolCallId };
   }
 
@@ -96,7 +103,8 @@ export class Reply {
     const { type = "text", value } = part;
     const id = `${this.id}-${this.#parts.push(part)}`; // some providers use the same ids in each response
     if (type === "tool_call" || type === "tool_result") yield* this.#tool(part, id);
-    else if (type === "custom" || typeof value !== "string") yield { type: "data-custom", data: value };
+    else if (type === "custom" || typeof value !== "string")
+      yield { type: "data-custom", data: value };
     else yield* this.#tokens(type, part, id);
   }
 
@@ -113,7 +121,13 @@ export class Reply {
   }
 
   *#tool(part: Emitted, id: string): Chunks {
-    const { name = "tool", arguments: input = {}, output = null, error, denied } = Object(part.value);
+    const {
+      name = "tool",
+      arguments: input = {},
+      output = null,
+      error,
+      denied,
+    } = Object(part.value);
     const key = JSON.stringify([part.source, part.id]);
     const known = part.type === "tool_result" ? this.#calls.get(key) : undefined;
     const toolCallId = known?.toolCallId ?? id;
@@ -126,7 +140,8 @@ export class Reply {
     if (part.type === "tool_call") return;
     this.#calls.delete(key);
     if (denied) yield* denial(toolCallId);
-    else if (error !== undefined) yield { type: "tool-output-error", toolCallId, errorText: String(error) };
+    else if (error !== undefined)
+      yield { type: "tool-output-error", toolCallId, errorText: String(error) };
     else yield { type: "tool-output-available", toolCallId, output };
   }
 
@@ -155,12 +170,17 @@ function metadataOf({ source }: Emitted) {
 }
 
 /** The standard questions of the adapters name their tool (docs/design/frameworks.md). All others are the tool `question`. */
-function asCall({ value, choices, type }: Question): { toolName: string; input: unknown; isApproval: boolean } {
+function asCall({ value, choices, type }: Question): {
+  toolName: string;
+  input: unknown;
+  isApproval: boolean;
+} {
   const fields = Object(value);
   const isYesOrNo = type === "boolean" || (!type && !choices.length);
   if ("arguments" in fields) {
     const input = fields.arguments;
-    if (typeof fields.approve === "string" && isYesOrNo) return { toolName: fields.approve, input, isApproval: true };
+    if (typeof fields.approve === "string" && isYesOrNo)
+      return { toolName: fields.approve, input, isApproval: true };
     if (typeof fields.call === "string") return { toolName: fields.call, input, isApproval: false };
   }
   const reviewed = fields.type === "tool_approval" ? [fields] : fields.action_requests; // by the middleware of LangChain
@@ -168,5 +188,9 @@ function asCall({ value, choices, type }: Question): { toolName: string; input: 
   if (isReview && reviewed.length === 1 && typeof reviewed[0]?.name === "string") {
     return { toolName: reviewed[0].name, input: reviewed[0].args, isApproval: true };
   }
-  return { toolName: "question", input: { question: value, choices, type }, isApproval: isReview || type === "boolean" };
+  return {
+    toolName: "question",
+    input: { question: value, choices, type },
+    isApproval: isReview || type === "boolean",
+  };
 }

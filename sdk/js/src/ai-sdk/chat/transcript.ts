@@ -33,7 +33,14 @@ export async function readTurns(client: Client, session: string): Promise<Stored
   }
   const byTask = new Map<string, StoredTurn>();
   for await (const message of tagged(client, session, "task")) {
-    const { mail_address: address, task, msg_id: msgId, state, time_ms: updatedMs, result } = eventIn(message);
+    const {
+      mail_address: address,
+      task,
+      msg_id: msgId,
+      state,
+      time_ms: updatedMs,
+      result,
+    } = eventIn(message);
     const turn = byTask.get(task) ?? byPrompt.get(`${message.headers["mq9-to"]} ${msgId}`);
     if (turn) byTask.set(task, { ...turn, task: `${address}/${task}`, state, updatedMs, result });
   }

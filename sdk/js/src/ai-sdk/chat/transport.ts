@@ -33,7 +33,9 @@ export function hasAnswers({ messages }: { messages: UIMessage[] }): boolean {
 }
 
 /** `useChat({ id, transport: new Mq9ChatTransport(), resume: true, sendAutomaticallyWhen: hasAnswers })` */
-export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements ChatTransport<Message> {
+export class Mq9ChatTransport<Message extends UIMessage = UIMessage>
+  implements ChatTransport<Message>
+{
   readonly resumeStreamIsReplay = true;
 
   constructor(private readonly options: Mq9ChatTransportOptions = {}) {}
@@ -49,7 +51,9 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
     if (turn) await this.#json({ chatId }, { action: "stop", turn });
   }
 
-  async sendMessages(call: Parameters<ChatTransport<Message>["sendMessages"]>[0]): Promise<ReadableStream<UIMessageChunk>> {
+  async sendMessages(
+    call: Parameters<ChatTransport<Message>["sendMessages"]>[0],
+  ): Promise<ReadableStream<UIMessageChunk>> {
     const { messages, messageId, trigger } = call;
     const message = messages.find((each) => each.id === messageId) ?? messages.at(-1);
     if (message?.role === "assistant") {
@@ -57,7 +61,8 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
       return this.#stream(call, turn, this.#answer(call, turn, message));
     }
     const isRetry = trigger === "regenerate-message";
-    if (!message || (messageId && !isRetry)) throw new Error("a conversation is append-only: send a new message");
+    if (!message || (messageId && !isRetry))
+      throw new Error("a conversation is append-only: send a new message");
     await this.#json(call, { action: isRetry ? "retry" : "send", message });
     return this.#stream(call, message.id, this.#follow(call, message.id));
   }
@@ -65,7 +70,9 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
   async reconnectToStream(call: Call): Promise<ReadableStream<UIMessageChunk> | null> {
     reconnects.set(call.chatId, (reconnects.get(call.chatId) ?? 0) + 1);
     const turn = await this.#json<string | null>(call, { action: "current" });
-    return turn && !call.abortSignal?.aborted ? this.#stream(call, turn, this.#follow(call, turn)) : null;
+    return turn && !call.abortSignal?.aborted
+      ? this.#stream(call, turn, this.#follow(call, turn))
+      : null;
   }
 
   /** The SDK also aborts a stream to replace it, and then reconnects at once. */
@@ -74,7 +81,9 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
       const before = reconnects.get(call.chatId);
       queueMicrotask(() => {
         if (this.options.stopOnAbort === false || reconnects.get(call.chatId) !== before) return;
-        this.#json(call, { action: "stop", turn }).catch((failure) => console.error("the agent was not stopped:", failure));
+        this.#json(call, { action: "stop", turn }).catch((failure) =>
+          console.error("the agent was not stopped:", failure),
+        );
       });
     };
     if (call.abortSignal?.aborted) stop();
@@ -108,7 +117,9 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
   /** Each connection has the whole reply, so a broken one needs no cursor. */
   async *#follow(call: Call, turn: string, answered?: string[]): Chunks {
     for (;;) {
-      for await (const chunk of chunksIn(await this.#post(call, { action: "follow", turn, answered }, call.abortSignal))) {
+      for await (const chunk of chunksIn(
+        await this.#post(call, { action: "follow", turn, answered }, call.abortSignal),
+      )) {
         yield chunk;
         if (LAST_CHUNKS.includes(chunk.type)) return;
       }
@@ -135,16 +146,30 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
   }
 
   async #postOnce(call: Call, request: ChatRequest, signal?: AbortSignal): Promise<Response> {
-    const { api = "/api/chat", headers: given, credentials, fetch = globalThis.fetch } = this.options;
+    const {
+      api = "/api/chat",
+      headers: given,
+      credentials,
+      fetch = globalThis.fetch,
+    } = this.options;
     const headers = new Headers(typeof given === "function" ? await given() : given);
     for (const [name, value] of new Headers(call.headers)) headers.set(name, value);
     headers.set("Content-Type", "application/json");
     const body = JSON.stringify({ id: call.chatId, ...request });
     const keepalive = request.action === "stop"; // the user may leave the page
-    const response = await fetch(api, { method: "POST", headers, credentials, body, signal, keepalive });
+    const response = await fetch(api, {
+      method: "POST",
+      headers,
+      credentials,
+      body,
+      signal,
+      keepalive,
+    });
     const isPage = response.headers.get("Content-Type")?.startsWith("text/html"); // for example that of a login
     if (response.ok && !isPage) return response;
-    const text = (!isPage && (await response.text())) || `${api} has replied with a page, and the status ${response.status}`;
+    const text =
+      (!isPage && (await response.text())) ||
+      `${api} has replied with a page, and the status ${response.status}`;
     throw RETRIED_STATUSES.includes(response.status) ? new Error(text) : new Refused(text);
   }
 }
@@ -168,7 +193,8 @@ async function* chunksIn(response: Response): Chunks {
     if (!read || read.done) return;
     const lines = (rest + read.value).split("\n");
     rest = lines.pop() ?? "";
-    for (const line of lines) if (line.startsWith("data:")) yield JSON.parse(line.slice("data:".length));
+    for (const line of lines)
+      if (line.startsWith("data:")) yield JSON.parse(line.slice("data:".length));
   }
 }
 

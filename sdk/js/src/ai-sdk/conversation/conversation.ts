@@ -51,12 +51,14 @@ export class Conversation {
   /** The function of a step: what a replay needs to begin at the same place. */
   async enter(): Promise<Earlier> {
     const { message } = this.task;
-    if (!this.form || !message.task || header(message.headers, "mq9-session") === undefined) return {};
+    if (!this.form || !message.task || header(message.headers, "mq9-session") === undefined)
+      return {};
     this.#hasEntered = true;
     const stored = await this.#link.read(true);
     if (stored && (stored.waits || !stored.session)) return { waits: stored.waits };
     this.#stored = stored;
-    if (stored?.entries.length) return { session: stored.session, until: stored.entries.at(-1)?.id };
+    if (stored?.entries.length)
+      return { session: stored.session, until: stored.entries.at(-1)?.id };
     return readEarlier(this.steps, message, this.form, Boolean(stored?.summary));
   }
 
@@ -65,7 +67,9 @@ export class Conversation {
     this.#earlier = entered;
     if (entered.waits && !this.#hasEntered) await this.#link.read(true); // after a retry, the broker does not know of this wait
     for (let pauseMs = 1000; this.#earlier.waits; pauseMs = Math.min(2 * pauseMs, POLL_MS_MAX)) {
-      await (this.steps.isSealed ? this.task.sleep(PREVIOUS_TURN, pauseMs) : this.task.waitFor(PREVIOUS_TURN));
+      await (this.steps.isSealed
+        ? this.task.sleep(PREVIOUS_TURN, pauseMs)
+        : this.task.waitFor(PREVIOUS_TURN));
       this.#earlier = await this.task.step("conversation", () => this.enter());
     }
     const { session, history, quotation } = this.#earlier;
@@ -74,7 +78,8 @@ export class Conversation {
     this.#prompt = [...asUser(quotation), ...prompt];
     this.#stored ??= await this.#link.read(true);
     // A retry has put this turn at the end of the queue.
-    if (this.#stored?.waits) throw new RetryLater(RETRIED_POLL_MS, "another turn of the conversation is open");
+    if (this.#stored?.waits)
+      throw new RetryLater(RETRIED_POLL_MS, "another turn of the conversation is open");
     if (this.#stored) await this.#begin(this.#stored, turnId);
     const summary = this.#stored?.summary && `${SUMMARY}\n${JSON.stringify(this.#stored.summary)}`;
     return [...asUser(summary), ...paired(fromStored(this.#before), this.#prompt), ...this.#prompt];
@@ -86,14 +91,17 @@ export class Conversation {
     const turns = turnsIn(entries);
     if (!history) {
       const known = entries.filter((entry) => entry.id <= until);
-      const earlier = historyIn(known, this.agent).filter((turn) => turn.task !== task && turns.has(turn.id));
+      const earlier = historyIn(known, this.agent).filter(
+        (turn) => turn.task !== task && turns.has(turn.id),
+      );
       this.#before = earlier.flatMap((turn) => turn.items);
       this.#previous = turns.get(earlier.filter((turn) => turn.order.length).at(-1)?.id ?? "");
     } else if (!turns.has("imported")) {
       await this.#append(new Turn("imported"), (turn) => turn.entryFor(history));
     }
     this.#own = turns.get(turnId) ?? new Turn(turnId, task, this.agent);
-    if (!this.#own.order.length) await this.#append(this.#own, (own) => own.entryAdding(itemsOf(this.#prompt), "prompt"));
+    if (!this.#own.order.length)
+      await this.#append(this.#own, (own) => own.entryAdding(itemsOf(this.#prompt), "prompt"));
   }
 
   /**
@@ -115,7 +123,12 @@ export class Conversation {
     const { session, history } = this.#earlier;
     if (!session) return;
     const items = itemsOf([...this.#prompt, ...responses]);
-    if (!this.#own) return this.steps.addHistory({ session, form: this.form, history: [...this.#before, ...items] });
+    if (!this.#own)
+      return this.steps.addHistory({
+        session,
+        form: this.form,
+        history: [...this.#before, ...items],
+      });
     await this.#append(this.#own, (own) => own.entryFor(items));
     // Otherwise the old checkpoint would return when the user has deleted all entries.
     if (history) await this.steps.addHistory({ session, form: this.form, history: null });
@@ -127,7 +140,9 @@ export class Conversation {
     if (this.#own?.order.length) {
       await this.#append(this.#own, (own) => own.entryMarking(REFUSED));
     } else if (this.#previous?.keys.has(REFUSED)) {
-      await this.#append(this.#previous, (previous) => previous.entryFor(withoutLastResults(previous)));
+      await this.#append(this.#previous, (previous) =>
+        previous.entryFor(withoutLastResults(previous)),
+      );
     }
   }
 
@@ -135,10 +150,14 @@ export class Conversation {
   async withdrawRefused(): Promise<void> {
     if (!this.#own) return;
     await this.#append(this.#own, (own) => {
-      const responses = [...own.keys].flatMap(([key, added]) => (key.startsWith("model") ? added : []));
+      const responses = [...own.keys].flatMap(([key, added]) =>
+        key.startsWith("model") ? added : [],
+      );
       if (!responses.length) return own.entryFor([]);
       const accepted = Math.max(...responses);
-      const kept = own.order.filter((each) => each <= accepted || JSON.stringify(own.pool[each]).length < REFUSED_CHARS_MIN);
+      const kept = own.order.filter(
+        (each) => each <= accepted || JSON.stringify(own.pool[each]).length < REFUSED_CHARS_MIN,
+      );
       return own.entryFor(kept.map((each) => own.pool[each]));
     });
   }

@@ -17,7 +17,10 @@ export function resultMessage(
   output: ToolOutput,
   providerOptions?: ProviderMetadata,
 ): ModelMessage {
-  return { role: "tool", content: [{ type: "tool-result", toolCallId, toolName, output, providerOptions }] };
+  return {
+    role: "tool",
+    content: [{ type: "tool-result", toolCallId, toolName, output, providerOptions }],
+  };
 }
 
 /** For a call without a result. @internal */
@@ -30,11 +33,17 @@ export function placeholder(call: Named): ModelMessage {
  * between runs, and a later turn must not execute their calls. @internal
  */
 export function itemsOf(messages: ModelMessage[]): unknown[] {
-  const responses = messages.flatMap(partsOf).filter((part) => part.type === "tool-approval-response");
-  const ofProvider = new Set(responses.filter((part) => part.providerExecuted).map((part) => part.approvalId));
+  const responses = messages
+    .flatMap(partsOf)
+    .filter((part) => part.type === "tool-approval-response");
+  const ofProvider = new Set(
+    responses.filter((part) => part.providerExecuted).map((part) => part.approvalId),
+  );
   return messages.flatMap((message) => {
     if (typeof message.content === "string") return toStored(message);
-    const parts = partsOf(message).filter((part) => !("approvalId" in part) || ofProvider.has(part.approvalId));
+    const parts = partsOf(message).filter(
+      (part) => !("approvalId" in part) || ofProvider.has(part.approvalId),
+    );
     const contents = message.role === "tool" ? parts.map((part) => [part]) : [parts];
     return contents.map((content) => toStored({ ...message, content }));
   });
@@ -51,17 +60,21 @@ export function paired(history: ModelMessage[], prompt: ModelMessage[]): ModelMe
   };
   for (const message of history) {
     if (message.role === "tool") {
-      const content = message.content.filter((part) => part.type !== "tool-result" || open.delete(part.toolCallId));
+      const content = message.content.filter(
+        (part) => part.type !== "tool-result" || open.delete(part.toolCallId),
+      );
       if (content.length) repaired.push({ ...message, content });
       continue;
     }
     closeCalls();
     repaired.push(message);
-    for (const part of partsOf(message)) if (part.type === "tool-call") open.set(part.toolCallId, part);
+    for (const part of partsOf(message))
+      if (part.type === "tool-call") open.set(part.toolCallId, part);
   }
   for (const message of prompt) {
     if (message.role !== "tool") break;
-    for (const part of message.content) if (part.type === "tool-result") open.delete(part.toolCallId);
+    for (const part of message.content)
+      if (part.type === "tool-result") open.delete(part.toolCallId);
   }
   closeCalls();
   return repaired;

@@ -30,7 +30,9 @@ export class SessionLink {
 
   /** With `enter`, only if all earlier turns have ended. Undefined: the broker cannot store this conversation. */
   read(enter: boolean): Promise<StoredConversation | undefined> {
-    return this.#read(enter).catch((failure) => (hasCode(failure, "UNKNOWN_COMMAND") ? undefined : throwFinal(failure)));
+    return this.#read(enter).catch((failure) =>
+      hasCode(failure, "UNKNOWN_COMMAND") ? undefined : throwFinal(failure),
+    );
   }
 
   async #read(enter: boolean): Promise<StoredConversation | undefined> {
@@ -40,7 +42,10 @@ export class SessionLink {
       const { session, waits, summary, next } = reply;
       if (reply.unsupported) return undefined;
       for (const { id, value, object } of reply.entries ?? []) {
-        const entry = await this.#opened(object ? await this.link.downloadJson(value) : value, session);
+        const entry = await this.#opened(
+          object ? await this.link.downloadJson(value) : value,
+          session,
+        );
         if (entry?.form === this.form) entries.push({ ...(entry as Entry), id });
       }
       if (!next) return { session, waits, entries, summary: this.link.seal ? undefined : summary };
@@ -52,7 +57,11 @@ export class SessionLink {
   async #opened(stored: Fields, session: string): Promise<Fields | undefined> {
     const { seal, client } = this.link;
     if (!seal) return stored;
-    const { value, head } = await client.sealer.openValue(stored, "history", { ...seal, id: "", agent: client.sealer.ownName });
+    const { value, head } = await client.sealer.openValue(stored, "history", {
+      ...seal,
+      id: "",
+      agent: client.sealer.ownName,
+    });
     const entry = value as Fields;
     return head.caller === seal.agent && entry.session === session ? entry : undefined;
   }
@@ -63,14 +72,20 @@ export class SessionLink {
     let append: object = { form: this.form, ...entry };
     if (seal) {
       const head = { ...newHead("history", seal.address, newId(), seal.id), caller: seal.agent };
-      append = await client.sealer.sealValue(client.sealer.ownName, head, encodeJson({ ...append, session }, "history"));
+      append = await client.sealer.sealValue(
+        client.sealer.ownName,
+        head,
+        encodeJson({ ...append, session }, "history"),
+      );
     }
     const json = new TextEncoder().encode(encodeJson(append, "history"));
     let headers: Record<string, string> | undefined;
     if (json.length > Math.min(INLINE_BYTES_MAX, client.objects.payloadMax() / 2)) {
       [append, headers] = await this.link.uploadJson(json).catch(throwFinal);
     }
-    await this.link.command("TASK.HISTORY", { append, if_busy: ifBusy }, { headers, msgId: client.nextId() }).catch(throwFinal);
+    await this.link
+      .command("TASK.HISTORY", { append, if_busy: ifBusy }, { headers, msgId: client.nextId() })
+      .catch(throwFinal);
   }
 }
 

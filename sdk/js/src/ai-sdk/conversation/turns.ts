@@ -35,7 +35,8 @@ export class Turn {
   apply({ at, items = [], order, task = this.task, agent = this.agent, key }: Entry): void {
     if (at < this.pool.length) {
       this.order = this.order.filter((position) => position < at);
-      for (const [name, added] of this.keys) if (added.some((position) => position >= at)) this.keys.delete(name);
+      for (const [name, added] of this.keys)
+        if (added.some((position) => position >= at)) this.keys.delete(name);
       this.pool.length = at;
     }
     const added = items.map((item) => this.pool.push(item) - 1);

@@ -47,7 +47,8 @@ async function route(kind, ...subscribers) {
     for (const key of [...keys, "end"]) await channel.bindQueue(queue, exchange, key);
     inboxes.push(await consume(channel, queue, true));
   }
-  for (const key of ["eu", "eu.paid", "us.paid", "us.paid.late", "end"]) out.publish(exchange, key, order);
+  for (const key of ["eu", "eu.paid", "us.paid", "us.paid.late", "end"])
+    out.publish(exchange, key, order);
   for (const next of inboxes) {
     const seen = [];
     while (seen.at(-1) !== "end") seen.push((await next()).fields.routingKey);
@@ -73,7 +74,8 @@ async function rpc(replyTo) {
 async function confirms() {
   const channel = await sender.createConfirmChannel();
   const { queue } = await channel.assertQueue(`${name}_confirms`);
-  for (let number = 0; number < 100; number++) channel.sendToQueue(queue, order, { persistent: true });
+  for (let number = 0; number < 100; number++)
+    channel.sendToQueue(queue, order, { persistent: true });
   await channel.waitForConfirms();
   console.log(`confirmed ${(await channel.deleteQueue(queue)).messageCount}`);
   channel.sendToQueue(queue, order, { mandatory: true });

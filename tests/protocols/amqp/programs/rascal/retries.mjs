@@ -8,7 +8,11 @@ const topology = (url) => ({
       exchanges: ["rascal.service", "rascal.delay", "rascal.retry", "rascal.dead"],
       queues: {
         "rascal.orders": { options: { arguments: { "x-dead-letter-exchange": "rascal.dead" } } },
-        "rascal.later": { options: { arguments: { "x-message-ttl": 100, "x-dead-letter-exchange": "rascal.retry" } } },
+        "rascal.later": {
+          options: {
+            arguments: { "x-message-ttl": 100, "x-dead-letter-exchange": "rascal.retry" },
+          },
+        },
         "rascal.letters": {},
       },
       bindings: [
@@ -30,7 +34,10 @@ const [sender, worker] = [await connect(process.argv[2]), await connect(process.
 
 (await worker.subscribe("orders")).on("message", (message, content, settle) => {
   console.log("attempt", content, message.fields.routingKey);
-  settle(new Error("later"), [{ strategy: "forward", publication: "later", attempts: 2, xDeathFix: true }, { strategy: "nack" }]);
+  settle(new Error("later"), [
+    { strategy: "forward", publication: "later", attempts: 2, xDeathFix: true },
+    { strategy: "nack" },
+  ]);
 });
 (await sender.subscribe("letters")).on("message", (message, content) => {
   console.log("dead", content, message.properties.headers["x-death"][0].reason);
